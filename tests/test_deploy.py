@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import tomllib
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -125,7 +124,7 @@ def test_one_file_names_the_image_and_applies_everything():
     others = {file.name for file in (DEPLOY / "kubernetes").glob("*.yaml")} - {"kustomization.yaml"}
     assert set(chosen["resources"]) == others
     (image,) = chosen["images"]
-    made = version("shardkv")
+    made = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert image["name"] == "shardkv" and image["newTag"] == made
     assert (DEPLOY / "kubernetes/kustomization.yaml").read_text().count(f"{image['newName']}:{made}") == 2
     used = {
