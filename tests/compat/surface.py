@@ -13,6 +13,7 @@ import importlib
 import inspect
 import json
 import re
+import socket
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from pathlib import Path
 import click
 from google.protobuf.descriptor import FieldDescriptor
 
-from shardkv import ShardClerk
+from shardkv import AsyncShardClerk, ShardClerk
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT, TOWER
@@ -44,7 +45,15 @@ status|admin status|admin query|admin history|admin auto|admin heat
 admin split 1 m|admin merge 1|admin rebalance|admin move 1 1|admin member list 1|admin check|admin damage|admin tx list
 admin user add u --role read-only|admin user list|admin user token u|admin user remove u|admin quota list
 backup create URL|backup list URL|backup verify URL|bench --ops 50 --keys 10|nonsense
+put w 1 --ttl 999|expire w 999|ttl w|ttl none|watch w --limit 2|dump all.jsonl|load all.jsonl|tx script
+lock l -- true|delete --prefix w|backup archive URL --once|backup put-back URL --dry-run|backup key backup.key
+restore URL|admin rebuild-map|admin abort-restore|admin transfer-leader 1
+admin quota set --prefix q --operations 9|admin quota list --timeout 10|admin pin 1|admin auto --timeout 10
+certs pki|up --detach
 """  # each with `-o json`, in this order
+# Clerk methods that return an object whose class no module exports.
+FACTORIES = ("transaction", "atomic", "batch", "lock", "semaphore", "register", "watch", "mirror")
+PROTOCOL_METHOD = re.compile(r"__(a?(enter|exit|iter|next)|(get|set|del)item|contains|await|len)__")
 
 
 def missing(promised: set[str], found: set[str]) -> set[str]:
@@ -64,6 +73,7 @@ def missing(promised: set[str], found: set[str]) -> set[str]:
 def static() -> set[str]:
     """What the installed package shows without a cluster."""
     facts = [fact for path in MODULES for fact in _module(path)]
+    facts += (fact for clerk in (ShardClerk, AsyncShardClerk) for fact in _returned_objects(clerk))
     facts += _command(importlib.import_module("shardkv.cli.main").main, None, "shardkv")
     for path in _sources():
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
@@ -75,7 +85,7 @@ def static() -> set[str]:
 
 
 def running() -> set[str]:
-    """What only a running cluster shows: JSON documents of commands, metrics, routes."""
+    """What only a running cluster shows: JSON documents of commands, metrics, routes, Redis commands."""
     with tempfile.TemporaryDirectory(prefix="shardkv-surface-") as directory:
 
         def run(*words: str) -> str:
@@ -86,21 +96,25 @@ def running() -> set[str]:
         sizes = ("--groups", "1", "--replicas", "2", "--controllers", "1", "--shards", "1")
         ports = ("--port", str(port), "--metrics-port", str(port + 10), "--web-port", str(port + 20))
         try:
-            run("up", "--detach", *ports, *sizes)
+            run("up", "--detach", *ports, *sizes, "--redis-port", str(port + 25))
+            Path(directory, "script").write_text("put t 1\n")
             facts = []
             for line in re.split(r"[|\n]", COMMANDS.strip()):
                 words = line.replace("URL", f"file://{directory}/backup").split()
                 while words == ["admin", "heat"] and not json.loads(run(*words, "-o", "json"))["columns"]:
                     time.sleep(0.2)  # the picture begins with the groups' first report of their load
-                for document in run(*words, "-o", "json").splitlines():
+                end = words.index("--") if "--" in words else len(words)
+                for document in run(*words[:end], "-o", "json", *words[end:]).splitlines():
                     with suppress(json.JSONDecodeError):  # a line for people
                         facts += _keys(f"json {line}:", json.loads(document))
             for process in json.loads(Path(directory, "data/cluster.json").read_text())["processes"]:
-                facts += _metrics(f"http://{process['metrics']}/metrics")
+                if process["metrics"]:
+                    facts += _metrics(f"http://{process['metrics']}/metrics")
+            facts += _redis_commands(port + 25)
             facts += _routes(f"http://127.0.0.1:{port + 20}")
         finally:
             run("down")
-    return {_tidy(fact) for fact in facts}
+    return {_tidy(fact) for fact in facts if ".timeline[]." not in fact}  # Only a slow `bench` has a timeline.
 
 
 def _tidy(fact: str) -> str:
@@ -131,6 +145,31 @@ def _module(path: str) -> Iterator[str]:
             ):
                 yield f"{full}.{member}"
                 yield from _signature(f"{full}.{member}", getattr(each, member))
+
+
+def _returned_objects(clerk: type) -> Iterator[str]:
+    """The methods of transactions, batches, locks, watches and mirrors."""
+    for name in FACTORIES:
+        method, full = getattr(clerk, name), f"python shardkv.{clerk.__name__}.{name}()"
+        annotation = re.split(r"[^\w.]", str(inspect.signature(method).return_annotation))[0]
+        returned = eval(annotation, inspect.unwrap(method).__globals__)
+        for member in dir(returned) if returned.__module__.startswith("shardkv") else ():
+            if PROTOCOL_METHOD.fullmatch(member):
+                yield f"{full}.{member}"
+            elif not member.startswith("_"):
+                yield f"{full}.{member}"
+                yield from _signature(f"{full}.{member}", getattr(returned, member))
+
+
+def _redis_commands(port: int) -> Iterator[str]:
+    """Send each upper-case string of the proxy's source as a command, and keep those that it knows."""
+    source = "\n".join(path.read_text() for path in _sources() if "resp" in path.parts)
+    for word in sorted(set(re.findall(r'"([A-Z]{3,20})"', source))):
+        with socket.create_connection(("127.0.0.1", port), 20) as proxy:
+            proxy.sendall(f"*1\r\n${len(word)}\r\n{word}\r\n".encode())
+            reply = proxy.recv(4096)
+        if reply[:1] not in (b"", b"-") or re.search(rb"wrong number|without MULTI", reply):
+            yield f"redis {word}"
 
 
 def _signature(name: str, function: object) -> Iterator[str]:
@@ -219,6 +258,8 @@ def _keys(name: str, value: object, path: str = "") -> Iterator[str]:
 def _metrics(url: str) -> Iterator[str]:
     with urllib.request.urlopen(url, timeout=20) as answer:
         text = answer.read().decode()
+    for name, kind in re.findall(r"(?m)^# TYPE (\w+) (\w+)$", text):  # Includes metrics without a sample.
+        yield f"metric {name} is a {kind}"
     for name, labels in re.findall(r"(?m)^(\w+)(?:\{(.*?)\})? \S+$", text):
         yield f"metric {name}"
         for label, value in re.findall(r'(\w+)="([^"]*)"', labels):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.compat import surface
 
-FROM_A_CLUSTER = ("json ", "metric ", "http ")
+FROM_A_CLUSTER = ("json ", "metric ", "http ", "redis ")
 
 
 def compare(found: set[str], from_a_cluster: bool) -> None:
