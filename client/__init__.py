@@ -7,6 +7,7 @@ import sys
 
 from shardkv.client.blocking import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client.entries import Entry
 from shardkv.client.errors import (
     BadRequest,
     BatchError,
@@ -50,6 +51,7 @@ __all__ = [
     "ClerkClosed",
     "CounterOverflow",
     "DeadlineExceeded",
+    "Entry",
     "ForkedClerk",
     "Holder",
     "KeyTooLarge",

@@ -18,7 +18,8 @@ from functools import partial
 from typing import Any, Literal, Self, overload
 
 from shardkv.client.blocking_transactions import Transactions
-from shardkv.client.errors import ShardKVError
+from shardkv.client.entries import Entry, EntryScan, to_entry
+from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
 from shardkv.client.locks import DEFAULT_TTL, Holder, Lock, holder_of, wish_for
 from shardkv.client.mirror import Mirror
 from shardkv.client.operations import READ_LANE, WRITE_LANE, Consistency, read_lane
@@ -46,6 +47,7 @@ from shardkv.client.requests import (
 )
 from shardkv.client.watching import Change, Reset, Saved, Watch, opened
 from shardkv.wire import frames
+from shardkv.wire.entries import FOR_READ
 from shardkv.wire.frames import (
     APPEND,
     CAS_OP,
@@ -252,6 +254,17 @@ class ShardClerk(Transactions):
         found = self._submit(TTL, check_key(key, self._limits), b"", READ_LANE, timeout)
         return seconds_left(*found)
 
+    def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry | None:
+        """The value of `key`, its TTL and whether it is a lock, read atomically. None if the key is absent."""
+        (entry,) = (self.get_entries([key], timeout=timeout)).values()
+        return entry
+
+    def get_entries(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, Entry | None]:
+        """Like `get_entry` for many keys, as a dict by key. Each read is linearizable by itself."""
+        given = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        found = self._read_entries(list(given.values()), FOR_READ, timeout)
+        return ByKey((key, to_entry(found[data])) for key, data in given.items())
+
     def multi_get(
         self, keys: Iterable[K], *, timeout: float | None = None, consistency: Consistency = "leader"
     ) -> dict[K, bytes | None]:
@@ -324,6 +337,34 @@ class ShardClerk(Transactions):
     ) -> Iterator[tuple[bytes, float]]:
         """Iterate over the keys that expire with start <= key < end, each with the seconds for which it stays at least."""
         return self._pages(Ttls(*bounds(start, end, prefix)), READ_LANE, timeout)
+
+    def scan_entries(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        limit: int | None = None,
+        *,
+        prefix: Key | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> Iterator[tuple[bytes, Entry]]:
+        """Like `scan`, but yields each key with an `Entry`: its value and TTL, read atomically."""
+        return self._entry_pages(EntryScan(*bounds(start, end, prefix), limit, reverse), timeout)
+
+    def _entry_pages(self, pages: EntryScan, timeout: float | None) -> Iterator[tuple[bytes, Entry]]:
+        while (asked := pages.ask()) is not None:
+            deadline = self._deadline(timeout)
+            try:
+                _, page = self._submit(*pages.with_entries(asked), READ_LANE, timeout)
+                entries = pages.take_entries(page)
+            except (BadRequest, PermissionDenied):
+                # Older servers reject the flag in one of these two ways. A real denial is raised again below.
+                _, page = self._submit(*asked, READ_LANE, self._left(deadline))
+                keys = [key for key, _ in pages.take(page)]
+                entries = list((self.get_entries(keys, timeout=self._left(deadline))).items())
+            for key, entry in entries:
+                if entry is not None:
+                    yield key, entry
 
     def _pages(self, pages: Scan, lane: int, timeout: float | None) -> Iterator[Any]:
         while (asked := pages.ask()) is not None:

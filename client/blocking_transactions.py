@@ -18,6 +18,7 @@ from itertools import count
 from typing import Concatenate, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client.atomic import Outcome, Steps, check_body, number_of
+from shardkv.client.entries import Entry, EntryReads, to_entry
 from shardkv.client.errors import (
     BadRequest,
     Claim,
@@ -42,6 +43,7 @@ from shardkv.client.transaction_bodies import (
     check_function,
     pause_after,
 )
+from shardkv.wire.entries import FOR_TRANSACTION, WireEntry
 from shardkv.wire.frames import Status
 from shardkv.wire.transactions import Body, fingerprint, inner, unpack_numbers
 
@@ -137,6 +139,14 @@ class Transactions(Link):
 
     @abstractmethod
     def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]: ...
+
+    def _read_entries(
+        self, keys: list[bytes], purpose: bytes, timeout: float | None
+    ) -> dict[bytes, WireEntry | None]:
+        reads, deadline = EntryReads(keys, purpose), self._deadline(timeout)
+        while asked := reads.ask():
+            reads.take(self._together(asked, READ_LANE, self._left(deadline), may_fail=True))
+        return reads.found
 
     def _transact(self, body: Body, timeout: float | None, wants_results: bool = False) -> Outcome:
         """Commit a transaction. If it only reads, reads alone may show that everything was true at one moment.
@@ -252,6 +262,26 @@ class Transaction(Writer):
             for key, value in values.items():
                 self._draft.take(key, value)
         return {key: self._draft.value(data) for key, data in given.items()}
+
+    def get_entry(self, key: Key) -> Entry | None:
+        """The value and TTL of `key` as the transaction sees them, or None if the key is absent.
+
+        The commit fails if the key's value or deadline has changed by then. Time that merely passes is no change.
+        """
+        (entry,) = (self.get_entries([key])).values()
+        return entry
+
+    def get_entries(self, keys: Iterable[K]) -> dict[K, Entry | None]:
+        """Like `get_entry` for many keys, in one round trip."""
+        self._check_open()
+        given = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        if wanted := [key for key in dict.fromkeys(given.values()) if self._draft.needs_entry(key)]:
+            if self.turn is not None:
+                self.turn.before_reading(wanted)
+            found = self._clerk._read_entries(wanted, FOR_TRANSACTION, self._timeout)
+            for key, entry in found.items():
+                self._draft.take_entry(key, entry)
+        return {key: to_entry(self._draft.entry(data)) for key, data in given.items()}
 
     def scan(
         self,

@@ -15,7 +15,8 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import Any, Literal, Self, overload
 
-from shardkv.client.errors import ShardKVError
+from shardkv.client.entries import Entry, EntryScan, to_entry
+from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
 from shardkv.client.locks import DEFAULT_TTL, AsyncLock, Holder, holder_of, wish_for
 from shardkv.client.mirror import Mirror
 from shardkv.client.operations import READ_LANE, WRITE_LANE, Consistency, read_lane
@@ -44,6 +45,7 @@ from shardkv.client.requests import (
 from shardkv.client.transactions import AsyncTransactions
 from shardkv.client.watching import Change, Reset, Saved, Watch, opened
 from shardkv.wire import frames
+from shardkv.wire.entries import FOR_READ
 from shardkv.wire.frames import (
     APPEND,
     CAS_OP,
@@ -256,6 +258,17 @@ class AsyncShardClerk(AsyncTransactions):
         found = await self._submit(TTL, check_key(key, self._limits), b"", READ_LANE, timeout)
         return seconds_left(*found)
 
+    async def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry | None:
+        """The value of `key`, its TTL and whether it is a lock, read atomically. None if the key is absent."""
+        (entry,) = (await self.get_entries([key], timeout=timeout)).values()
+        return entry
+
+    async def get_entries(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, Entry | None]:
+        """Like `get_entry` for many keys, as a dict by key. Each read is linearizable by itself."""
+        given = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        found = await self._read_entries(list(given.values()), FOR_READ, timeout)
+        return ByKey((key, to_entry(found[data])) for key, data in given.items())
+
     async def multi_get(
         self, keys: Iterable[K], *, timeout: float | None = None, consistency: Consistency = "leader"
     ) -> dict[K, bytes | None]:
@@ -328,6 +341,34 @@ class AsyncShardClerk(AsyncTransactions):
     ) -> AsyncIterator[tuple[bytes, float]]:
         """Iterate over the keys that expire with start <= key < end, each with the seconds for which it stays at least."""
         return self._pages(Ttls(*bounds(start, end, prefix)), READ_LANE, timeout)
+
+    def scan_entries(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        limit: int | None = None,
+        *,
+        prefix: Key | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[tuple[bytes, Entry]]:
+        """Like `scan`, but yields each key with an `Entry`: its value and TTL, read atomically."""
+        return self._entry_pages(EntryScan(*bounds(start, end, prefix), limit, reverse), timeout)
+
+    async def _entry_pages(self, pages: EntryScan, timeout: float | None) -> AsyncIterator[tuple[bytes, Entry]]:
+        while (asked := pages.ask()) is not None:
+            deadline = self._deadline(timeout)
+            try:
+                _, page = await self._submit(*pages.with_entries(asked), READ_LANE, timeout)
+                entries = pages.take_entries(page)
+            except (BadRequest, PermissionDenied):
+                # Older servers reject the flag in one of these two ways. A real denial is raised again below.
+                _, page = await self._submit(*asked, READ_LANE, self._left(deadline))
+                keys = [key for key, _ in pages.take(page)]
+                entries = list((await self.get_entries(keys, timeout=self._left(deadline))).items())
+            for key, entry in entries:
+                if entry is not None:
+                    yield key, entry
 
     async def _pages(self, pages: Scan, lane: int, timeout: float | None) -> AsyncIterator[Any]:
         while (asked := pages.ask()) is not None:

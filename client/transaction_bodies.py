@@ -47,6 +47,7 @@ from shardkv.client.requests import (
 from shardkv.client.transaction_parts import pieces_of
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire import backoff, frames
+from shardkv.wire.entries import WireEntry
 from shardkv.wire.frames import (
     APPEND,
     COMPARE,
@@ -55,6 +56,7 @@ from shardkv.wire.frames import (
     INCR,
     PUT,
     SCAN_OP,
+    WITH_TTL,
     Limits,
     Status,
     appended,
@@ -66,17 +68,19 @@ from shardkv.wire.transactions import (
     NOWHERE,
     PART_BYTES,
     PART_KEYS,
+    PUT_KEEP_TTL,
     RANGES_BYTES,
     Body,
     Point,
     fingerprint,
+    fingerprint_of_entry,
     fingerprint_of_pairs,
     inner,
     pack,
     pack_comparison,
     unpack_as_expected,
 )
-from shardkv.wire.ttl import pack_ttl
+from shardkv.wire.ttl import FOR_EVER, LEAST_MS, pack_ttl, pack_with_ttl, unpack_ttl, unpack_with_ttl
 
 _owners: set[object] = set()  # tasks and threads that have a transaction open
 # They stay with the parent after a fork, and new threads of the child may get the same numbers.
@@ -207,6 +211,12 @@ def add_write(tx: AsyncWriter, kind: int, argument: bytes, key: bytes) -> None:
     tx._write(kind, argument, key)
 
 
+def put_keeping_ttl(tx: AsyncWriter, key: bytes, value: bytes) -> None:
+    """Set `key` to `value` and leave its deadline unchanged. The transaction must have read the key's entry."""
+    tx._check_open()
+    tx._write(*tx._draft.keeping_ttl(key, check_value(value, tx._limits)), key)
+
+
 class Writer(AsyncWriter):
     """… and the reads in brackets, which nobody could await."""
 
@@ -245,6 +255,8 @@ class Draft:
             tuple[bytes, bytes, list[Pair]]
         ] = []  # ranges that were read, each with all its pairs
         self._scanned_bytes = 0
+        self._entries: dict[bytes, WireEntry | None] = {}  # Keys in `_read` whose TTL was read too.
+        self._second_reads = 0  # Entries that were read after their values.
         self._writes: dict[bytes, list[tuple[int, bytes]]] = {}  # from the key's last put or delete on
 
     def needs(self, key: bytes) -> bool:
@@ -256,13 +268,55 @@ class Draft:
         """Note that `key` has `value` on the servers."""
         self._read[key] = value
 
+    def needs_entry(self, key: bytes) -> bool:
+        """Whether `entry(key)` needs the servers' entry, which was not read yet."""
+        writes = self._writes.get(key)
+        return key not in self._entries and not (writes and _replaces(*writes[0]))
+
+    def take_entry(self, key: bytes, entry: WireEntry | None) -> None:
+        """Note that `key` has `entry` on the servers. If its value was read before, that value is expected."""
+        self._second_reads += key in self._read
+        self._read.setdefault(key, self._scanned.get(key, entry.value if entry else None))
+        self._entries[key] = entry
+
+    def entry(self, key: bytes) -> WireEntry | None:
+        """The entry as the transaction sees it. Raises the same errors as `value`."""
+        value = self.value(key)
+        if value is None:
+            return None
+        exists = self._read.get(key) is not None
+        _, ttl_ms, is_lock, _ = (self._entries.get(key) if exists else None) or WireEntry(b"", None)
+        for kind, argument in self._writes.get(key, ()):
+            new_ttl_ms = FOR_EVER
+            if kind == WITH_TTL:
+                new_ttl_ms, kind, _ = unpack_with_ttl(argument)
+            if kind == EXPIRE:
+                ttl_ms = unpack_ttl(argument) or None
+                is_lock = is_lock and ttl_ms is not None
+                continue
+            if kind in (PUT, DELETE) or not exists:
+                ttl_ms = new_ttl_ms or None
+            exists, is_lock = kind != DELETE, False
+        return WireEntry(value, ttl_ms, is_lock)
+
+    def keeping_ttl(self, key: bytes, value: bytes) -> tuple[int, bytes]:
+        """The kind and argument of a put that leaves the key's deadline unchanged."""
+        assert not self.needs_entry(key), "the caller has read the entry"
+        entry, read = self.entry(key), self._entries.get(key)
+        if entry is None or entry.ttl_ms is None:
+            return PUT, value
+        if read is not None and read.stamp is not None:
+            return PUT_KEEP_TTL, value
+        # The TTL is the transaction's own, or the group is too old for PUT_KEEP_TTL.
+        return WITH_TTL, pack_with_ttl(max(entry.ttl_ms, LEAST_MS), PUT, value)
+
     def value(self, key: bytes) -> bytes | None:
         """The value as the transaction sees it. Raises the error with which the servers would refuse its writes."""
         return self._after_writes(key, self._read.get(key, self._scanned.get(key)))
 
     def _after_writes(self, key: bytes, value: bytes | None) -> bytes | None:
         for kind, argument in starmap(inner, self._writes.get(key, ())):
-            if kind == PUT:
+            if kind in (PUT, PUT_KEEP_TTL):
                 value = argument
             elif kind == DELETE:
                 value = None
@@ -311,6 +365,9 @@ class Draft:
 
     def body(self) -> Body:
         expected = {key: None if value is None else fingerprint(value) for key, value in self._read.items()}
+        for key, entry in self._entries.items():
+            if entry is not None and entry.stamp is not None and (value := self._read[key]) is not None:
+                expected[key] = fingerprint_of_entry(value, entry.stamp)
         writes = [(kind, key, value) for key, each in self._writes.items() for kind, value in each]
         return Body(tuple(expected.items()), tuple(self._ranges()), tuple(writes))
 
@@ -338,7 +395,7 @@ class Draft:
     @property
     def is_one_look(self) -> bool:
         """Whether it has read at most once, so that all it saw comes from one moment."""
-        return len(self._read) + len(self._pages) <= 1
+        return len(self._read) + len(self._pages) + self._second_reads <= 1
 
 
 def _replaces(kind: int, argument: bytes) -> bool:

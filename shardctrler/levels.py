@@ -15,6 +15,7 @@ A group's levels. It needs none until somebody uses what is new, so that it can 
 
     level 1    keys may expire
     level 2    a copy of a shard is packed, and its journal has an entry for each frame
+    level 3    TTLs are exact to the millisecond, and transactions can validate deadlines
 
 A level never falls. A replica that meets a level above its own stops, and says so. Versions from before level 1 do not: their state
 is different from then on. All controllers of a new cluster must know its first level, because nobody is asked about that one.
@@ -55,6 +56,7 @@ class Levels:
         self._replica, self._dialer, self._call = replica, dialer, call
         self._level, self._newest, self._entry = level, newest, entry
         self.is_needed = True
+        self._is_blocked = False  # The last poll found a replica that is old or unreachable.
         self._raising: asyncio.Task[None] | None = None
 
     @property
@@ -71,6 +73,11 @@ class Levels:
         self.is_needed = True
         self.turned()
 
+    def rises_soon(self) -> bool:
+        """Request the newest level, and return whether it is worth waiting for: no poll has ruled it out yet."""
+        self.need()
+        return self.is_due and not self._is_blocked
+
     async def stop(self) -> None:
         if self._raising is not None:
             self._raising.cancel()
@@ -81,6 +88,7 @@ class Levels:
         while self.is_due:
             asked = all_addresses(self._replica)
             said = await asyncio.gather(*(self._level_of(address) for address in asked))
+            self._is_blocked = min(said) < self._newest
             if self.is_due and min(said) >= self._newest and asked == all_addresses(self._replica):
                 try:
                     await self._replica.propose(self._entry)

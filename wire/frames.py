@@ -344,7 +344,8 @@ BY = struct.Struct("<q")
 LOOK = struct.Struct("<IB")  # limit, flags; followed by the other end of the range
 KEYS_ONLY, COUNT = 1, 2  # flags: return empty values; return only the number of keys
 TTLS = 4  # a flag of `range`: return only the keys that expire, each with its ttl (`ttl.py`)
-FLAGS = KEYS_ONLY | COUNT | TTLS
+ENTRIES = 8  # A flag of both range reads: return each value as an entry (`entries.py`).
+FLAGS = KEYS_ONLY | COUNT | TTLS | ENTRIES
 
 LEAST, MOST = -(1 << 63), (1 << 63) - 1  # the limits of a counter and of its increments
 DIGITS = 20  # of the longest counter, including its sign

@@ -14,6 +14,9 @@ The expectation of a range holds as long as the range has the same pairs: no key
 A transaction on one group is sent as the value of one operation (`frames.TRANSACT`) under its home key. One over several
 groups has a *part* for each shard, which is prepared, and then told the decision. One that only reads is a *comparison*.
 
+An expectation can cover a key's deadline as well as its value (`fingerprint_of_entry`). Such a fingerprint has a
+length of its own, so a group that cannot validate deadlines finds that it matches no value.
+
 A *full* body may also have writes of keys that expire (`ttl.py`). The servers know it by the kind of the operation.
 """
 
@@ -49,9 +52,11 @@ from shardkv.wire.ttl import unpack_ttl, unpack_with_ttl
 
 HEADER = struct.Struct("<HHH")
 WRITES = frozenset((PUT, APPEND, DELETE, INCR))
-OF_TIMES = frozenset((WITH_TTL, EXPIRE))  # only in a full body
+PUT_KEEP_TTL = 128  # A put that leaves the key's deadline unchanged. It exists only in bodies, from level 3 on.
+OF_TIMES = frozenset((WITH_TTL, EXPIRE, PUT_KEEP_TTL))  # only in a full body
 FULL = frozenset((TRANSACT_FULL, PREPARE_FULL))  # operations with a full body
 SHORT_BYTES = 256  # for longer values, comparing digests costs less
+ENTRY_FINGERPRINT_BYTES = SHORT_BYTES + 2
 
 PART_KEYS = 256  # expectations, ranges and writes in one operation. Part of the format
 PART_BYTES = Limits().value_bytes  # of one operation, unless the servers have another limit
@@ -81,6 +86,15 @@ class Body:
     @property
     def is_full(self) -> bool:
         return not OF_TIMES.isdisjoint([kind for kind, _, _ in self.writes])
+
+    @property
+    def keeps_ttls(self) -> bool:
+        return any(kind == PUT_KEEP_TTL for kind, _, _ in self.writes)
+
+    @property
+    def deadline_keys(self) -> list[bytes]:
+        """The keys whose expectations cover their deadlines."""
+        return [key for key, seen in self.expected if covers_deadline(seen)]
 
     @property
     def count(self) -> int:
@@ -113,6 +127,15 @@ class Body:
 def fingerprint(value: bytes) -> bytes:  # hot: runs per expectation
     """The value itself, or the padded digest of a long value. The digest is longer than any short value, so they differ."""
     return value if len(value) <= SHORT_BYTES else blake2b(value).digest().ljust(SHORT_BYTES + 1, b"#")
+
+
+def fingerprint_of_entry(value: bytes, stamp: bytes) -> bytes:
+    """The fingerprint of a value together with the stamp of its deadline (`entries.py`)."""
+    return blake2b(value, key=stamp).digest().ljust(ENTRY_FINGERPRINT_BYTES, b"#")
+
+
+def covers_deadline(expected: bytes | None) -> bool:
+    return expected is not None and len(expected) == ENTRY_FINGERPRINT_BYTES
 
 
 def fingerprint_of_pairs(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
@@ -191,6 +214,8 @@ def _check_write(kind: int, argument: bytes, is_full: bool) -> None:
             return
     elif kind == EXPIRE and is_full:
         unpack_ttl(argument)
+        return
+    elif kind == PUT_KEEP_TTL and is_full:
         return
     if kind not in WRITES:
         raise MalformedFrame(f"a transaction with a write of kind {kind}")

@@ -95,7 +95,6 @@ class GroupServer:
         self.secret_step: Callable[[bytes], Awaitable[bytes]] = takes_no_secret  # `wire/secret_renewal.py`
         self._pace, self._loans = pace, hand_over.Closing(pace)
         self._rng = rng
-        self._reader = Reader(self.machine, replica.looking, replica.wall_ms, self._log_after)
         self._reads = Lines(MAX_READS)
         self._backlog = Backlog()
         self._checks = Checks(self.machine)
@@ -112,6 +111,9 @@ class GroupServer:
             commands.rise(LEVEL),
         )
         self._levels.is_needed = False
+        self._reader = Reader(
+            self.machine, replica.looking, replica.wall_ms, self._log_after, self._levels.rises_soon
+        )
         self.errands = Errands(replica, self.machine, controller, dialer, rng, self._levels.need)
         self.reporter = Reporter(replica, self.machine, controller)
         self.resolver = Resolver(replica, self.machine, controller, dialer, rng)

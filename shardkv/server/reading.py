@@ -24,6 +24,7 @@ from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.messages import Entry, Index, Kind
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import commands, layout
+from shardkv.state.expiry import DEADLINE_LEVEL, TIME
 from shardkv.state.machine import ShardMachine
 from shardkv.state.marks import Marks
 from shardkv.state.ownership import Row
@@ -31,12 +32,14 @@ from shardkv.state.transactions import judge
 from shardkv.storage.deleted import Crowded
 from shardkv.wire import frames
 from shardkv.wire.calls import busy_text
+from shardkv.wire.entries import FOR_TRANSACTION, WireEntry, pack_entry
 from shardkv.wire.fairness import OWNER, Turns
 from shardkv.wire.frames import (
     ABANDON,
     COMPARE,
     COUNT,
     DELETE_RANGE,
+    ENTRIES,
     FIRST_KEY,
     GET,
     KEYS_ONLY,
@@ -92,6 +95,7 @@ class _Budget:
     until: float = inf  # when the callers give up, by the loop's clock
     began: float = 0.0  # when it began with its turn; 0: it has not
     log_after: LogAfter = lambda index: None
+    level_rises_soon: Callable[[], bool] = lambda: False  # See `Levels.rises_soon`.
     unseen: int = 0  # bytes that the operation has read, but that are not in its answer
 
     @property
@@ -144,17 +148,20 @@ class Reader:
         looking: Callable[[], AbstractContextManager[None]],
         now_ms: Callable[[], int] = lambda: 0,
         log_after: LogAfter = lambda index: None,
+        level_rises_soon: Callable[[], bool] = lambda: False,
     ) -> None:
         """`looking` is the context for every read of the engine (`Replica.looking`); `now_ms` is this machine's clock."""
         self._machine, self._looking, self._now_ms = machine, looking, now_ms
-        self._log_after = log_after
+        self._log_after, self._level_rises_soon = log_after, level_rises_soon
         self._turn = Turns()  # only one long frame has its turn at a time
         self._took = 0.0  # how long the last turn was
         self._has_worked = False  # for a whole slice in this turn of the loop
 
     async def read(self, frame: bytes, is_stale: bool = False, until: float = inf) -> bytes:
         """The reply to a plain read frame (`check_frame`), including refusals. Raises Busy if it would come after `until`."""
-        budget = _Budget(is_stale=is_stale, log_after=self._log_after, until=until)
+        budget = _Budget(
+            is_stale=is_stale, log_after=self._log_after, level_rises_soon=self._level_rises_soon, until=until
+        )
         try:
             replies = [await self._read_section(section, budget) for section in frames.unpack_sections(frame)]
         finally:
@@ -272,11 +279,18 @@ def _read_one(
         found = machine.engine.get(layout.data_key(key))
         return (Status.NOT_FOUND, b"") if found is None else (Status.OK, found)
     if kind == TTL:
-        if machine.engine.get(layout.data_key(key)) is None:
+        if value == FOR_TRANSACTION and machine.level < DEADLINE_LEVEL and budget.level_rises_soon():
+            return Status.NOT_YET, b""
+        found = machine.engine.get(layout.data_key(key))
+        if found is None:
             return Status.NOT_FOUND, b""
+        if value:
+            (entry,) = _entries(machine, [(key, found)])
+            stamp = machine.expiry.stamp(key) if value == FOR_TRANSACTION else None
+            return Status.OK, pack_entry(entry._replace(stamp=stamp))
         left = machine.expiry.ttl_ms(key)
         return Status.OK, b"" if left is None else pack_ttl(left)
-    time = PageTime(now_ms)
+    time, flags = PageTime(now_ms), 0
     try:
         if kind == COMPARE:
             status, answer, budget.unseen = compare(machine, value, budget.log_after)
@@ -300,7 +314,25 @@ def _read_one(
     except MalformedFrame:
         return Status.BAD_OPERATION, b""
     budget.look_at(budget.slice_pairs if time.is_over else looked)
-    return Status.OK, page
+    return Status.OK, _page_of_entries(machine, page) if flags == ENTRIES else page
+
+
+def _entries(machine: ShardMachine, pairs: Sequence[tuple[bytes, bytes]]) -> list[WireEntry]:
+    """Add each key's TTL and lock flag to its value."""
+    expiry = machine.expiry
+    times = expiry.times([key for key, _ in pairs])
+    return [
+        WireEntry(value, None)
+        if time is None
+        else WireEntry(value, expiry.ttl_of(time), bool(TIME.unpack(time)[2]))
+        for (_, value), time in zip(pairs, times, strict=True)
+    ]
+
+
+def _page_of_entries(machine: ShardMachine, page: bytes) -> bytes:
+    finished, cursor, pairs = frames.unpack_page(page)
+    entries = zip(pairs, _entries(machine, pairs), strict=True)
+    return frames.pack_page(finished, cursor, [(key, pack_entry(entry)) for (key, _), entry in entries])
 
 
 def _free_part(row: Row, marks: Marks, kind: int, key: bytes) -> Row | None:
@@ -486,7 +518,7 @@ def compare(machine: ShardMachine, question: bytes, log_after: LogAfter) -> tupl
     for at, one in served:
         if looked >= LOOK_BYTES:
             elsewhere.append(at)
-        elif (verdict := judge(one, get, walk, 0)).status:
+        elif (verdict := judge(one, get, walk, 0, stamp_of=machine.expiry.stamp)).status:
             return Status.OK, bytes([NOT]) + verdict.key, looked
     return Status.OK, pack_as_expected(now, elsewhere), looked
 

@@ -31,6 +31,7 @@ from shardkv.wire.ttl import FOR_EVER
 TIME = struct.Struct(">QQQ")  # when the key is due, when its reminder is, and its fence; 0: nobody holds it
 NOTHING = bytes(TIME.size)
 MOST_TICK_MS = 1000  # that one tick counts
+DEADLINE_LEVEL = 3  # From this level on, deadlines are exact and transactions can validate them.
 MANY_KEYS = 100  # neighbours that are deleted as a range
 REST_MS = 5000  # after a shard was closed to clients, so that they can renew their keys
 
@@ -38,6 +39,7 @@ REST_MS = 5000  # after a shard was closed to clients, so that they can renew th
 class Expiry:
     def __init__(self, ownership: Ownership, batch: WriteBatch) -> None:
         self._ownership, self._batch = ownership, batch
+        self.level = 0  # The state machine keeps this equal to the group's level.
         self.counted_ms = int.from_bytes(batch.get(layout.COUNTED) or b"", "big")
         # By whether they are of held keys: where the first reminders may lie. A tick has looked at those before, and new ones
         # lie behind what it has counted. It would take long to step over the deleted ones again.
@@ -131,6 +133,23 @@ class Expiry:
         """The fence of each key; 0: nobody holds it."""
         held = self._batch.get_many([layout.time_key(key) for key in keys])
         return [TIME.unpack(time or NOTHING)[2] for time in held]
+
+    def times(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """The stored time (`TIME`) of each key, or None for a key without a TTL."""
+        return self._batch.get_many([layout.time_key(key) for key in keys])
+
+    def stamp(self, key: bytes) -> bytes | None:
+        """An opaque value that changes with a key's deadline or holder. None below `DEADLINE_LEVEL`.
+
+        It includes the group, because each group counts deadlines on its own clock.
+        """
+        if self.level < DEADLINE_LEVEL:
+            return None
+        (time,) = self.times([key])
+        if time is None:
+            return b""
+        due, _, fence = TIME.unpack(time)
+        return TIME.pack(due, self._ownership.gid, fence)
 
     def within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
         """The keys in [start, end) that expire, each with the time that is left to it, and its fence."""

@@ -26,12 +26,12 @@ from shardkv.state.transaction_parts import (
     lies_in,
     prepare,
 )
-from shardkv.state.transactions import BAD_OPERATION, RANGE_COST, RESTORING
+from shardkv.state.transactions import BAD_OPERATION, RANGE_COST, RESTORING, unpack_at_level
 from shardkv.state.usual_parts import apply_usual
 from shardkv.state.writes import FRAME_BYTES, NOT_ANSWERED, WRONG_SHARD, Writing
 from shardkv.storage.engine import WriteBatch
 from shardkv.wire.frames import NO_SESSION, PREPARE_FULL, SETTLE, MalformedFrame, Section
-from shardkv.wire.transactions import Fact, unpack, unpack_prepare, unpack_settle
+from shardkv.wire.transactions import Fact, unpack_prepare, unpack_settle
 from shardkv.wire.ttl import FOR_EVER
 
 
@@ -88,6 +88,9 @@ class GroupShelf:
 
     def expires(self, key: bytes) -> bool:
         return self._expiry.has(self._row) and self._expiry.ttl_ms(key) is not None
+
+    def stamp(self, key: bytes) -> bytes | None:
+        return self._expiry.stamp(key)
 
     def keep(self, part: Part) -> None:
         self._change(layout.part_key(self._row.shard, part.session, part.number), part.encode())
@@ -251,7 +254,7 @@ class GroupParts:
             raise MalformedFrame("a part without a session")
         if number not in asked.whole.numbers:
             raise MalformedFrame("a part whose number is not one of its transaction's")
-        body, others = unpack(asked.share, is_full), list[Row]()
+        body, others = unpack_at_level(asked.share, is_full, self._expiry.level), list[Row]()
         lies_here = lies_in(body, row)
         if not lies_here and is_full:
             rows = writing.shards_of(body) or []

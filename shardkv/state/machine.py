@@ -68,8 +68,8 @@ from shardkv.wire.transactions import PARTS
 SESSION_EXPIRED = bytes([Status.SESSION_EXPIRED])
 SWEEP_MS = 100  # of replicated time between two steps of the search for expired records
 JOINS = struct.Struct(">QQQ")  # `Ownership.joins` and `Ownership.others`
-LEVEL = 2  # of the state, the newest that this version knows (`shardctrler/levels.py`)
-FRAME_VERSIONS = (3, 4, 4)  # by level: the newest frames that all replicas know
+LEVEL = 3  # of the state, the newest that this version knows (`shardctrler/levels.py`)
+FRAME_VERSIONS = (3, 4, 4, 4)  # by level: the newest frames that all replicas know
 
 
 class ShardMachine:
@@ -109,12 +109,12 @@ class ShardMachine:
         )
         self.incarnation = int.from_bytes(self.engine.get(layout.INCARNATION) or b"", "big")  # 0: none yet
         self.level = 0
-        self._rise(int.from_bytes(self.engine.get(layout.LEVEL) or b"", "big"))
         self._membership = self.engine.get(layout.MEMBERSHIP) or b""
         self.clock.restore(self.engine.get(layout.CLOCK) or b"")
         self._batch = WriteBatch(self.engine)
         self._records = Records(self._batch)
         self.expiry = Expiry(self.ownership, self._batch)
+        self._rise(int.from_bytes(self.engine.get(layout.LEVEL) or b"", "big"))
         self.locks = Locks(self._batch, self.expiry, self.clock)
         self.parts = GroupParts(self.ownership, self._batch, self._records, self.clock, self.expiry)
         self._restoring = Restoring(self.ownership, self._batch, self.expiry, self.locks)
@@ -438,7 +438,7 @@ class ShardMachine:
     def _rise(self, level: int) -> None:
         """Raises StorageError."""
         check_level(level, LEVEL, "the group's")
-        self.level = max(self.level, level)
+        self.level = self.expiry.level = max(self.level, level)
 
     def _begin(self, incarnation: int) -> bool:
         """Set the group's incarnation, unless an earlier entry has set it."""

@@ -16,6 +16,14 @@ from collections.abc import Collection, Iterable
 Range = tuple[bytes, bytes]
 
 
+def deadline_range(key: bytes) -> Range:
+    """The read lock that protects a key's deadline: the range that contains only this key.
+
+    An ordinary read lock does not, or `tx.require(lock)` would keep the holder from renewing its lock.
+    """
+    return key, key + b"\0"
+
+
 class Keys(dict[bytes, int]):
     """Held keys, each with the number of transactions that hold it."""
 
@@ -92,6 +100,10 @@ class Marks:
     def let_read(self, keys: Collection[bytes]) -> bool:
         """Whether all of these keys may be read."""
         return self._exclusive.keys().isdisjoint(keys)
+
+    def locks_deadline(self, key: bytes) -> bool:
+        """Whether a prepared transaction has read the deadline of this key."""
+        return deadline_range(key) in self._ranges
 
     def take(self, writes: Collection[bytes], reads: Collection[bytes]) -> bool:  # hot: runs for each part
         """Hold these few keys for a transaction that reads no range, unless another one is in the way. Returns whether it did."""

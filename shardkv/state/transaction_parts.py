@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, Protocol
 
 from shardkv.raft.sessions import MOST_ABOVE_MARK, SessionRecord
 from shardkv.shardctrler.shard_map import KeyRange, inside, overlap
-from shardkv.state.marks import Marks, Range
+from shardkv.state.marks import Marks, Range, deadline_range
 from shardkv.state.transactions import judge, ttls_of
 from shardkv.wire.frames import FIRST_KEY, Status
 from shardkv.wire.transactions import (
@@ -206,6 +206,9 @@ class Shelf(Protocol):
         """`ttl_ms`: or FOR_EVER, or KEPT."""
 
     def expires(self, key: bytes) -> bool: ...
+
+    def stamp(self, key: bytes) -> bytes | None:
+        """See `Expiry.stamp`."""
 
     def keep(self, part: Part) -> None: ...
 
@@ -462,9 +465,10 @@ def prepare(
     for parts, _, _ in places:
         if not parts.has_space() or not parts.marks.let_pass(written, read, ranges):
             return _note(records[0], number, bytes([Fact.NO, Status.LOCKED]))
-    verdict = judge(body, home.get, home.walk, home.max_value, is_full)
+    verdict = judge(body, home.get, home.walk, home.max_value, is_full, home.stamp)
     if verdict.status != Status.OK:
         return _note(records[0], number, bytes([Fact.NO, verdict.status]) + verdict.key)
+    ranges += tuple(dict.fromkeys([deadline_range(key) for key in body.deadline_keys if key not in written]))
     new_ttls = ttls_of(body, verdict, is_full)
     ttls_ms = {key: ttl_ms for key, ttl_ms in new_ttls.items() if ttl_ms != FOR_EVER}
     for _, shelf, shard in places:

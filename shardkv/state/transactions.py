@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv.state import journal, layout
-from shardkv.state.expiry import Expiry
+from shardkv.state.expiry import DEADLINE_LEVEL, Expiry
 from shardkv.state.marks import Marks
 from shardkv.state.ownership import Ownership, Row, State
 from shardkv.storage.engine import WriteBatch
@@ -37,10 +37,13 @@ from shardkv.wire.frames import (
 )
 from shardkv.wire.transactions import (
     MAX_PAIRS,
+    PUT_KEEP_TTL,
     RANGES_BYTES,
     Body,
     count_of,
+    covers_deadline,
     fingerprint,
+    fingerprint_of_entry,
     fingerprint_of_pairs,
     pack_numbers,
     unpack,
@@ -51,6 +54,7 @@ from shardkv.wire.ttl import FOR_EVER, unpack_ttl, unpack_with_ttl
 Pairs = Iterable[tuple[bytes, bytes]]
 
 BUILD_ON = frozenset((APPEND, INCR))  # writes whose result depends on the previous value
+KEEP_TTL = BUILD_ON | {PUT_KEEP_TTL}  # These writes leave the deadline of an existing key unchanged.
 RANGE_COST = 64 << 10  # bytes that reading a range counts as, in addition to its contents
 RANGE_BYTES = 2 << 20  # of a range that a transaction has read; pages are smaller. Part of the format
 TOGETHER = 4  # transactions that may share one read of the engine …
@@ -82,15 +86,18 @@ def judge(
     walk: Callable[[bytes, bytes], Pairs],
     max_value: int,
     is_full: bool = False,
+    stamp_of: Callable[[bytes], bytes | None] = lambda key: None,
 ) -> Verdict:
     """Compute the result of a transaction. `get` returns a key's value, `walk` the pairs of a range in order.
 
-    `is_full`: the body is a full one, and its caller wants results.
+    `is_full`: the body is a full one, and its caller wants results. `stamp_of`: see `Expiry.stamp`.
     """
     for key, expected in body.expected:
         value = get(key)
         if (None if value is None else fingerprint(value)) != expected:
-            return Verdict(Status.CAS_FAILED, key)
+            stamp = stamp_of(key) if covers_deadline(expected) else None
+            if value is None or stamp is None or fingerprint_of_entry(value, stamp) != expected:
+                return Verdict(Status.CAS_FAILED, key)
     total = 0
     for start, end, expected in body.ranges:
         most, size, pairs = min(count_of(expected), MAX_PAIRS), 0, list[tuple[bytes, bytes]]()
@@ -129,7 +136,7 @@ def _write_all(body: Body, get: Callable[[bytes], bytes | None], max_value: int)
             ttl_ms, kind, value = unpack_with_ttl(value)
         before = changes[key] if key in changes else get(key)
         after: bytes | Status | None = before
-        if kind == PUT:
+        if kind in (PUT, PUT_KEEP_TTL):
             after = value
         elif kind == DELETE:
             after, number = None, before is not None
@@ -144,11 +151,19 @@ def _write_all(body: Body, get: Callable[[bytes], bytes | None], max_value: int)
         if kind in BUILD_ON:
             assert after is not None, "it was written"
             number = int(after) if kind == INCR else len(after)
-        if kind not in BUILD_ON or before is None:
+        if kind not in KEEP_TTL or before is None:
             ttls_ms[key] = ttl_ms if after is not None else FOR_EVER
         changes[key] = after
         verdict.numbers.append(number)
     return verdict
+
+
+def unpack_at_level(packed: bytes, is_full: bool, level: int) -> Body:
+    """Unpack a body as the oldest version that a group of this level may run does. Raises MalformedFrame."""
+    body = unpack(packed, is_full)
+    if is_full and level < DEADLINE_LEVEL and body.keeps_ttls:
+        raise MalformedFrame(f"a put that keeps the TTL needs level {DEADLINE_LEVEL}")
+    return body
 
 
 def ttls_of(body: Body, verdict: Verdict, is_full: bool) -> dict[bytes, int]:
@@ -209,7 +224,7 @@ class Transactions:
         """Apply a transaction, completely or not at all. Returns the reply, and how many bytes it read."""
         is_full = kind == TRANSACT_FULL
         try:
-            body = unpack(packed, is_full)
+            body = unpack_at_level(packed, is_full, self._expiry.level)
         except MalformedFrame:
             return BAD_OPERATION, 0
         read = [key for key, _ in body.expected]
@@ -230,7 +245,7 @@ class Transactions:
         read += [key for kind, key, _ in body.writes if is_full or kind in BUILD_ON]
         held = dict(zip(read, batch.get_many([b"d" + key for key in read]), strict=True))
         self._looked = len(packed) + sum(map(len, filter(None, held.values()))) + RANGE_COST * len(body.ranges)
-        verdict = judge(body, held.__getitem__, self._walk, max_value, is_full)
+        verdict = judge(body, held.__getitem__, self._walk, max_value, is_full, self._expiry.stamp)
         self._outcomes[verdict.status] += 1
         if verdict.status:
             return bytes([verdict.status]) + verdict.key, self._looked

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from shardkv.raft.sessions import MOST_ABOVE_MARK, SessionRecord
 from shardkv.state import layout
-from shardkv.state.expiry import Expiry
+from shardkv.state.expiry import DEADLINE_LEVEL, Expiry
 from shardkv.state.locks import Locks
 from shardkv.state.marks import Marks
 from shardkv.state.ownership import Row
@@ -28,6 +28,7 @@ from shardkv.wire.frames import (
     CAS_OP,
     DELETE,
     DELETE_RANGE,
+    ENTRIES,
     EXPIRE,
     HOLD,
     INCR,
@@ -112,11 +113,14 @@ class Writing:
         """See `Transactions.shards_of`."""
         return self._transactions.shards_of(body)
 
-    @staticmethod
-    def free_part(row: Row, marks: Marks, kind: int, key: bytes) -> Row | None:
+    def free_part(self, row: Row, marks: Marks, kind: int, key: bytes) -> Row | None:
         """The part of the shard in which a write that begins at `key` may work; None if a transaction holds `key`."""
-        if kind in (EXPIRE, RENEW):  # a transaction does not read times
-            return row if marks.let_read([key]) else None
+        if kind in (
+            EXPIRE,
+            RENEW,
+        ):  # These change only the deadline, so a read of the value does not block them.
+            is_locked = self._expiry.level >= DEADLINE_LEVEL and marks.locks_deadline(key)
+            return row if marks.let_read([key]) and not is_locked else None
         if kind != DELETE_RANGE:
             return row if kind in LOOKED_AT_LATER or marks.let_write([key]) else None
         held = marks.first_held(key, row.end)
@@ -287,7 +291,7 @@ class Writing:
             end, limit, flags = unpack_look(value)
         except MalformedFrame:
             return BAD_OPERATION
-        if flags & TTLS:  # version 3 does not have it
+        if flags & (TTLS | ENTRIES):  # These flags are for reads, and older versions reject them.
             return BAD_OPERATION
         stop = min(filter(None, (end, row.end)), default=b"")
         most = min(limit or PAGE_KEYS, PAGE_KEYS)

@@ -78,6 +78,7 @@ PURE = {
     "wire/backoff.py",
     "wire/bounded_json.py",
     "wire/calls.py",
+    "wire/entries.py",
     "wire/frames.py",
     "wire/secrets.py",
     "wire/transactions.py",

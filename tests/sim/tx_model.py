@@ -65,6 +65,9 @@ class Shard(KeyRange):
     def walk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.world.pairs(start, end)
 
+    def stamp(self, key: bytes) -> bytes | None:
+        return None
+
     def expires(self, key: bytes) -> bool:
         return False
 

@@ -1,0 +1,102 @@
+"""Atomic reads of a key's value together with its TTL. Both clerks use this file.
+
+The servers reply with both in one step (`wire/entries.py`). During a rolling upgrade, a replica of an older
+version may reply instead. The clerk then reads the TTL before and after the value, and accepts the value only
+if both reads agree on whether the key expires, so an expiring key never looks permanent. Those versions do not
+say whether a key is a lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from shardkv.client.errors import BadRequest, ShardKVError
+from shardkv.client.requests import Ask, Scan, in_windows
+from shardkv.wire import frames
+from shardkv.wire.entries import WireEntry, is_entry, unpack_entry
+from shardkv.wire.frames import ENTRIES, GET, RANGE, RANGE_BACK, TTL, Status
+from shardkv.wire.ttl import unpack_left
+
+Reply = tuple[int, bytes] | ShardKVError
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """The value of a key and its TTL, as they were at one instant."""
+
+    value: bytes
+    ttl: float | None
+    """The remaining TTL in seconds. None means that the key does not expire, and 0.0 that under 1 ms is left."""
+    is_lock: bool = False
+    """Whether the key is a lock, a slot of a semaphore or a registration that has a holder."""
+
+
+def to_entry(found: WireEntry | None) -> Entry | None:
+    if found is None:
+        return None
+    return Entry(found.value, None if found.ttl_ms is None else found.ttl_ms / 1000, found.is_lock)
+
+
+class EntryReads:
+    """Reads the entries of some keys: send the operations from `ask`, and pass their replies to `take`."""
+
+    def __init__(self, keys: Sequence[bytes], purpose: bytes) -> None:
+        self._purpose = purpose
+        self.found: dict[bytes, WireEntry | None] = {}
+        self._windows = in_windows(list(dict.fromkeys(keys)))
+        self._pending: Sequence[bytes] = next(self._windows, ())
+        self._reads_values = False
+        # These two serve the fallback for older servers.
+        self._had_ttl: dict[bytes, bool] = {}  # Whether the key had a TTL before its value was read.
+        self._values: dict[bytes, bytes] = {}
+
+    def ask(self) -> list[Ask]:
+        """The next operations, or an empty list when `found` is complete."""
+        kind, argument = (GET, b"") if self._reads_values else (TTL, self._purpose)
+        return [(kind, key, argument) for key in self._pending]
+
+    def take(self, replies: Sequence[Reply]) -> None:
+        """Raises the first error among the replies."""
+        for key, reply in zip(self._pending, replies, strict=True):
+            if isinstance(reply, BadRequest) and not self._reads_values:
+                reply = Status.OK, b""  # A server of 0.2 rejects the request, and has no keys that expire.
+            if isinstance(reply, BaseException):
+                raise reply
+            status, data = reply
+            if status == Status.NOT_FOUND:
+                self.found[key] = None
+            elif self._reads_values:
+                self._values[key] = data
+            elif is_entry(data):
+                self.found[key] = unpack_entry(data)
+            else:
+                self._take_bare_ttl(key, unpack_left(data))
+        self._pending = [key for key in self._pending if key not in self.found]
+        self._reads_values = bool(self._pending) and not self._reads_values
+        self._pending = self._pending or next(self._windows, ())
+
+    def _take_bare_ttl(self, key: bytes, ttl_ms: int | None) -> None:
+        expires = ttl_ms is not None
+        if self._had_ttl.get(key) is expires:
+            self.found[key] = WireEntry(self._values.pop(key), ttl_ms)
+        self._had_ttl[key] = expires
+
+
+class EntryScan(Scan):
+    """The pages of a range, with an `Entry` for each key."""
+
+    def __init__(self, start: bytes, end: bytes, limit: int | None, reverse: bool) -> None:
+        super().__init__(start, end, limit, reverse, keys_only=False)
+
+    @staticmethod
+    def with_entries(asked: Ask) -> Ask:
+        """Turn the request for a plain page, from `ask`, into one for a page of entries."""
+        kind, key, argument = asked
+        if kind == RANGE_BACK:
+            start, limit, _ = frames.unpack_look(argument)
+            return kind, key, frames.pack_look(start, limit, ENTRIES)
+        return RANGE, key, frames.pack_look(*frames.unpack_scan(argument), ENTRIES)
+
+    def take_entries(self, page: bytes) -> list[tuple[bytes, Entry | None]]:
+        return [(key, to_entry(unpack_entry(data))) for key, data in self.take(page)]

@@ -1,0 +1,235 @@
+"""A key's value and TTL are read atomically, and transactions validate the deadline at commit."""
+
+import asyncio
+import contextlib
+from random import Random
+from unittest import mock
+
+import pytest
+
+from shardkv import Entry, TransactionConflict
+from shardkv.client.entries import EntryReads
+from shardkv.client.errors import BadRequest
+from shardkv.client.transaction_bodies import put_keeping_ttl
+from shardkv.server import reading
+from shardkv.server.group import GroupServer
+from shardkv.state import commands
+from shardkv.state.machine import LEVEL
+from shardkv.storage.memory import MemoryEngine
+from shardkv.wire import frames
+from shardkv.wire.entries import FOR_READ, WireEntry, pack_entry, unpack_entry
+from shardkv.wire.frames import EXPIRE, HOLD, PREPARE, PUT, RENEW, SETTLE, MalformedFrame, Status
+from shardkv.wire.transactions import (
+    PUT_KEEP_TTL,
+    Body,
+    Prepare,
+    Verb,
+    Whole,
+    fingerprint,
+    fingerprint_of_entry,
+    pack,
+    pack_prepare,
+    pack_settle,
+)
+from shardkv.wire.ttl import pack_hold, pack_renew, pack_ttl
+from tests.sim.disk import SimDisk
+from tests.sim.world import in_world
+from tests.state.one_machine import CREATED, learn, member
+from tests.state.test_expiry import Group
+
+pytestmark = pytest.mark.quick
+
+LOW, HIGH = b"\x01low", b"\xfehigh"  # With two shards, these keys lie in different groups.
+
+
+def test_entries_survive_packing_and_truncated_ones_are_rejected():
+    rng = Random(1)
+    for _ in range(300):
+        ttl_ms, stamp = rng.choice([None, 0, rng.getrandbits(40)]), rng.choice([None, b"", rng.randbytes(24)])
+        entry = WireEntry(rng.randbytes(rng.randrange(3)), ttl_ms, rng.random() < 0.5, stamp)
+        packed = pack_entry(entry)
+        assert unpack_entry(packed) == entry
+        with pytest.raises(MalformedFrame):
+            unpack_entry(packed[: rng.randrange(len(packed) - len(entry.value))])
+
+
+@in_world(shards=2, controllers=1)
+async def test_entries_tell_permanent_expiring_absent_and_locked_keys_apart(world):
+    clerk = world.clerk()
+    await clerk.put(LOW, "")
+    await clerk.put(HIGH, "session", ttl=100)
+    await clerk.put("street", "12 Main Street", ttl=100)
+    async with clerk.lock("lock"), clerk.register("service", "10.0.0.7:80"):
+        found = await clerk.get_entries([LOW, HIGH, "absent", "lock", "service", "street"])
+        assert found[LOW] == Entry(b"", None) and found["absent"] is None
+        assert found[HIGH].value == b"session" and 95 < found[HIGH].ttl <= 100
+        assert [key for key, entry in found.items() if entry and entry.is_lock] == ["lock", "service"]
+        scanned = [(key, entry.is_lock, entry.ttl is None) async for key, entry in clerk.scan_entries()]
+        assert scanned == [
+            (LOW, False, True),
+            (b"lock", True, False),
+            (b"service", True, False),
+            (b"street", False, False),
+            (HIGH, False, False),
+        ]
+    backwards = [(key, entry.value) async for key, entry in clerk.scan_entries(limit=2, reverse=True)]
+    assert backwards == [(HIGH, b"session"), (b"street", b"12 Main Street")]
+
+
+def like_version_03():
+    """Servers reply to entry reads as 0.3 does."""
+    read_one = reading._read_one
+
+    def old(machine, row, kind, key, value, *rest):
+        if kind == frames.RANGE and frames.unpack_look(value)[2] & frames.ENTRIES:
+            return Status.BAD_OPERATION, b""
+        return read_one(machine, row, kind, key, b"" if kind == frames.TTL else value, *rest)
+
+    return mock.patch.object(reading, "_read_one", old)
+
+
+@pytest.mark.parametrize("servers", [contextlib.nullcontext, like_version_03])
+def test_a_value_is_never_read_with_the_ttl_of_another_write(servers):
+    @in_world(groups=(1,), shards=1, controllers=1)
+    async def scenario(world):
+        writer, reader, seen = world.clerk(), world.clerk(), set()
+
+        async def write():
+            while True:
+                await writer.put("k", "expiring", ttl=50)
+                await asyncio.sleep(world.rng.uniform(0.05, 0.1))
+                await writer.delete("k")
+                await writer.put("k", "permanent")
+                await asyncio.sleep(world.rng.uniform(0.05, 0.1))
+
+        writing = asyncio.ensure_future(write())
+        for _ in range(150):
+            entries = [await reader.get_entry("k"), *[entry async for _, entry in reader.scan_entries()]]
+            seen.update((entry.value, entry.ttl is None) for entry in entries if entry)
+        writing.cancel()
+        assert seen == {(b"expiring", False), (b"permanent", True)}
+
+    with servers():
+        scenario()
+
+
+def test_a_server_of_02_has_only_permanent_keys():
+    reads, rejected = EntryReads([b"k"], FOR_READ), BadRequest("the frame has version 4")
+    for reply in (rejected, (Status.OK, b"v"), rejected):
+        assert len(reads.ask()) == 1
+        reads.take([reply])
+    assert not reads.ask() and reads.found == {b"k": WireEntry(b"v", None)}
+
+
+@pytest.mark.parametrize("written", [None, LOW, HIGH], ids=["read-only", "one group", "two groups"])
+@pytest.mark.parametrize(("before", "after"), [(100, 200), (100, None), (None, 100), (100, "unchanged")])
+def test_a_commit_fails_if_and_only_if_the_deadline_has_changed(written, before, after):
+    @in_world(shards=2, controllers=1)
+    async def scenario(world):
+        clerk, other = world.clerk(), world.clerk()
+        await clerk.put(LOW, "v", ttl=before)
+        with contextlib.nullcontext() if after == "unchanged" else pytest.raises(TransactionConflict):
+            async with clerk.transaction() as tx:
+                assert (await tx.get_entry(LOW)).value == b"v"
+                await tx.get("another")
+                await asyncio.sleep(3)
+                if after != "unchanged":
+                    await other.expire(LOW, after)
+                if written:
+                    tx.put(written, "new")
+        assert not written or (await clerk.get(written) == b"new") == (after == "unchanged")
+
+    scenario()
+
+
+@in_world(shards=2, controllers=1)
+async def test_a_transaction_sees_the_ttls_of_its_own_writes(world):
+    clerk = world.clerk()
+    await clerk.put("a", "1", ttl=100)
+    async with clerk.transaction() as tx:
+        tx.add("a", ttl=7)
+        tx.add("new", ttl=7)
+        tx.put("b", "1", ttl=8)
+        tx.append("b", "2")
+        assert (await tx.get_entry("a")).ttl > 90
+        assert await tx.get_entries(["new", "b"]) == {"new": Entry(b"1", 7), "b": Entry(b"12", 8)}
+        tx.expire("a", None)
+        tx.delete("b")
+        assert await tx.get_entries(["a", "b"]) == {"a": Entry(b"2", None), "b": None}
+
+
+@pytest.mark.parametrize("keys", [[LOW], [LOW, HIGH]], ids=["one group", "two groups"])
+def test_puts_that_keep_the_ttl_do_not_move_the_deadline(keys):
+    @in_world(shards=2, controllers=1)
+    async def scenario(world):
+        clerk, clock = world.clerk(), asyncio.get_running_loop().time
+        for key in keys:
+            await clerk.put(key, "v", ttl=10)
+        began = clock()
+
+        async def rewrite(tx):
+            entries = await tx.get_entries(keys)
+            await asyncio.sleep(0.5)
+            for key in keys if all(entries.values()) else ():
+                put_keeping_ttl(tx, key, b"new")
+            return entries[LOW]
+
+        values = set()
+        while (entry := await clerk.transact(rewrite)) and clock() < began + 60:
+            values.add(entry.value)
+        assert values == {b"v", b"new"} and 9 < clock() - began < 20
+
+    scenario()
+
+
+@pytest.mark.parametrize("reads_deadline", [False, True])
+def test_only_a_prepared_read_of_the_deadline_blocks_expire_and_renew(reads_deadline):
+    group = Group()
+    assert group.write(HOLD, b"lock", pack_hold(10_000, 0, b"me")) is Status.OK
+    renewal = pack_renew(group.machine.locks.last, 10_000)
+    stamp = group.machine.expiry.stamp(b"lock")
+    expected = fingerprint_of_entry(b"me", stamp) if reads_deadline else fingerprint(b"me")
+    share = pack(Body(((b"lock", expected),), (), ((PUT, b"other", b"1"),)))
+    group.part(PREPARE, b"lock", pack_prepare(Prepare(1000, Whole(1, ((b"l", b"p"), (b"x", b"y"))), share)))
+    status = Status.LOCKED if reads_deadline else Status.OK
+    assert group.write(RENEW, b"lock", renewal) is group.write(EXPIRE, b"lock", pack_ttl(9000)) is status
+    group.part(SETTLE, b"lock", pack_settle(Verb.COMMIT, 1000))
+    assert group.write(RENEW, b"lock", renewal) is Status.OK
+    assert group.keys() == [b"lock", b"other"]
+
+
+def test_below_level_3_a_group_applies_new_transactions_as_03_does():
+    group = Group()
+    group.machine = member(MemoryEngine(SimDisk(Random(1)).open()))
+    group.do(learn(CREATED))
+    group.do(commands.rise(2))
+    group.write(PUT, b"k", b"v")
+    reading_deadline = pack(Body(((b"k", fingerprint_of_entry(b"v", b"")),), (), ((PUT, b"j", b"1"),)))
+    keeping_ttl = pack(Body(writes=((PUT_KEEP_TTL, b"k", b"v"),)))
+    for statuses in ([Status.CAS_FAILED, Status.BAD_OPERATION], [Status.OK, Status.OK]):
+        assert [
+            group.write(frames.TRANSACT_FULL, b"k", each) for each in (reading_deadline, keeping_ttl)
+        ] == statuses
+        group.do(commands.rise(LEVEL))
+
+
+def test_entries_work_in_transactions_during_an_upgrade_and_are_validated_right_after_it():
+    known, status = [0], GroupServer.status
+
+    @in_world(groups=(1,), shards=1, controllers=1)
+    async def scenario(world):
+        clerk = world.clerk(5.0)
+        await clerk.put("k", "v")
+        async with clerk.transaction() as tx:
+            put_keeping_ttl(tx, b"k", (await tx.get_entry("k")).value + b"!")
+        assert await clerk.get_entry("k") == Entry(b"v!", None)
+        known[0] = LEVEL
+        await asyncio.sleep(10)
+        with pytest.raises(TransactionConflict):
+            async with clerk.transaction() as tx:
+                await tx.get_entry("k")
+                await clerk.expire("k", 100)
+                tx.put("j", "1")
+
+    with mock.patch.object(GroupServer, "status", lambda *all: status(*all) | {"knows_level": known[0]}):
+        scenario()
