@@ -19,7 +19,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import count, islice, starmap
+from itertools import count, islice
 from math import inf
 from operator import attrgetter
 from random import Random
@@ -228,6 +228,8 @@ class Lane:
         self._owner, self._gid, self._kind = owner, gid, kind
         self._ask, self._rng, self._replicas = ask, rng, replicas
         self._clock = asyncio.get_running_loop().time
+        # Reads send this ID in place of a session, so that a server recognizes the retry of a blocked read.
+        self._reader_id = rng.randbytes(len(frames.NO_SESSION))
         self._processors = processors
         self._addresses: tuple[str, ...] = ()  # of the group at the last frame
         self._shared: Processors | None = None  # if the group runs on this machine
@@ -457,7 +459,7 @@ class Lane:
             self._kind,
             self._owner.config_num(),
             least_ms,
-            list(starmap(pack, sections.items())),
+            [pack(key, members, self._reader_id) for key, members in sections.items()],
             self._owner.heard.highest_ms,
             frames.version_for(bytes(map(_kind_of, operations))),
             left_ms,
@@ -771,9 +773,9 @@ def sections_of(operations: tuple[Operation, ...]) -> Sections:
     return sections
 
 
-def pack(key: SectionKey, members: list[Operation]) -> bytes:  # hot: runs per operation
+def pack(key: SectionKey, members: list[Operation], reader_id: bytes) -> bytes:  # hot: runs per operation
     shard, session = key
-    id, acked_below = (session.id, session.acked_below) if session else (frames.NO_SESSION, 0)
+    id, acked_below = (session.id, session.acked_below) if session else (reader_id, 0)
     return frames.pack_section(
         shard,
         id,

@@ -9,6 +9,7 @@ write stores the record. docs/grpc.md is for callers.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,7 +26,7 @@ from shardkv.raft.errors import NotLeader, OutcomeUnknown, RaftError, Stopped
 from shardkv.raft.sessions import MOST_ABOVE_MARK
 from shardkv.server.access import NOT_KNOWN_YET, SESSION_BYTES, Access, login_in, owned
 from shardkv.server.group import GroupServer
-from shardkv.wire import frames, transactions
+from shardkv.wire import backoff, frames, transactions
 from shardkv.wire.acceptor import OVER_QUOTA
 from shardkv.wire.auth import Caller, Login
 from shardkv.wire.calls import UNARY, Right, busy_text
@@ -48,6 +49,7 @@ from shardkv.wire.frames import (
     TTL,
     WITH_TTL,
     MalformedFrame,
+    SectionReply,
     SectionStatus,
     Status,
 )
@@ -206,6 +208,10 @@ WHY = {  # for transactions in one group
 }
 SECONDS = 10.0  # for a transaction over several groups whose call has no deadline
 ANSWER_SECONDS = 0.2  # the caller gets an answer this long before its deadline
+LOCKED_BACKOFF_SECONDS = (0.002, 0.05)
+MAX_LOCKED_SECONDS = 2.0  # An operation whose key stays locked is retried for this long, and then rejected.
+
+Serve = Callable[[bytes], Awaitable[bytes]]  # Returns the reply to a frame.
 
 
 class KVService(pb_grpc.KVServicer):
@@ -296,7 +302,7 @@ class KVService(pb_grpc.KVServicer):
             return Status.SCATTERED, b""
         frame = await self._frame(context, row.shard, TRANSACT, body.home, transactions.pack(body), identity)
         try:
-            _, (reply,) = frames.unpack_reply(await self._server.write(frame))
+            reply = await _retry_while_locked(context, self._server.write, frame)
         except (OutcomeUnknown, Stopped) as error:
             raise NotDone(Why.UNKNOWN, f"{error}: the transaction may have been done") from error
         except MalformedFrame as error:
@@ -366,7 +372,7 @@ class KVService(pb_grpc.KVServicer):
         identity: pb.Identity,
     ) -> tuple[int, bytes]:
         frame = await self._frame(context, await self._shard(context, key), kind, key, value, identity)
-        return await self._result(context, self._server.write(frame))
+        return await self._result(context, self._server.write, frame)
 
     async def _frame(
         self, context: Any, shard: int, kind: int, key: bytes, value: bytes, identity: pb.Identity
@@ -393,7 +399,7 @@ class KVService(pb_grpc.KVServicer):
         frame = frames.pack_frame(frames.READ, 0, 0, [section], version=version)
 
         read = self._server.read_stale if stale else self._server.read
-        return await self._result(context, read(frame))
+        return await self._result(context, read, frame)
 
     async def _shard(self, context: Any, key: bytes, is_end: bool = False) -> int:
         try:
@@ -408,9 +414,9 @@ class KVService(pb_grpc.KVServicer):
         assert row is not None
         return row.shard
 
-    async def _result(self, context: Any, work: Any) -> tuple[int, bytes]:
+    async def _result(self, context: Any, serve: Serve, frame: bytes) -> tuple[int, bytes]:
         try:
-            _, replies = frames.unpack_reply(await work)
+            reply = await _retry_while_locked(context, serve, frame)
         except MalformedFrame as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except NotLeader:
@@ -420,7 +426,6 @@ class KVService(pb_grpc.KVServicer):
             )
         except RaftError as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
-        reply = replies[0]
         if reply.status is not SectionStatus.OK:
             where = ",".join(reply.addresses)
             await context.abort(
@@ -430,6 +435,18 @@ class KVService(pb_grpc.KVServicer):
         if status > Status.CAS_FAILED:
             await context.abort(*_refusal(status))
         return status, reply.values[0]
+
+
+async def _retry_while_locked(context: Any, serve: Serve, frame: bytes) -> SectionReply:
+    """Serve a frame with one operation. If it is blocked, retry as a clerk does, so that it gets its turn."""
+    loop, pause = asyncio.get_running_loop(), LOCKED_BACKOFF_SECONDS[0]
+    deadline = loop.time() + min(MAX_LOCKED_SECONDS, (context.time_remaining() or SECONDS) / 2)
+    while True:
+        _, (reply,) = frames.unpack_reply(await serve(frame))
+        if Status.LOCKED not in reply.statuses or loop.time() + pause > deadline:
+            return reply
+        await asyncio.sleep(pause)
+        pause = backoff.longer(pause, LOCKED_BACKOFF_SECONDS)
 
 
 def _timed(kind: int, request: Any, value: bytes) -> tuple[int, bytes, bytes]:
