@@ -44,6 +44,7 @@ from shardkv.wire.frames import (
     busy_seconds,
 )
 
+NO_SHARD = 0
 FRAME_OPERATIONS = 1024
 # A longer queue is spread over all frames that may be sent. Times the number of lanes with frames out: while several groups
 # work for the clerk, nobody idles if each has one frame, and fuller frames cost everybody less.
@@ -228,8 +229,8 @@ class Lane:
         self._owner, self._gid, self._kind = owner, gid, kind
         self._ask, self._rng, self._replicas = ask, rng, replicas
         self._clock = asyncio.get_running_loop().time
-        # Reads send this ID in place of a session, so that a server recognizes the retry of a blocked read.
-        self._reader_id = rng.randbytes(len(frames.NO_SESSION))
+        # Reads are not numbered, but they name a session, so that a server recognizes a blocked read's retry.
+        self._reader_id = owner.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
         self._processors = processors
         self._addresses: tuple[str, ...] = ()  # of the group at the last frame
         self._shared: Processors | None = None  # if the group runs on this machine
