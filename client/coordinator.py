@@ -185,7 +185,8 @@ class Coordinator:
 
     def _begin_at_once(self, transaction: Transact, vote: Vote) -> bool:
         """Send the parts, unless there is something to wait for or to refuse. Returns whether they are sent."""
-        if self._owner.heard.silent or self._loop.time() >= vote.deadline:
+        heard = self._owner.heard
+        if heard.silent or heard.lags() or self._loop.time() >= vote.deadline:
             return False
         try:
             shares = self._divide(transaction.body, transaction.most_bytes, transaction.is_small)
@@ -236,13 +237,14 @@ class Coordinator:
     async def _wait_for_silent_groups(self, vote: Vote, shares: list[Share], deadline: float) -> None:
         """Before any key is held, wait for an answer from each group that did not answer last. Raises ShardKVError.
 
-        Otherwise the keys in the other groups would stay held while such a group is dead.
+        Otherwise the keys in the other groups would stay held while such a group is dead. The reply also brings the
+        clerk's time up to date, so a group whose time it does not know is probed in the same way.
         """
         silent, heard = dict[Gid, bytes](), self._owner.heard
-        for share in shares if heard.silent else ():
+        for share in shares if heard.silent or heard.lags() else ():
             key = share.whole[0]
             gid = self._router.lookup(key)[1]
-            if gid in heard.silent:
+            if heard.needs_probe(gid):
                 silent.setdefault(gid, key)
         for gid, key in silent.items():
             vote.why = f"group {gid} does not answer"

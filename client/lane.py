@@ -535,7 +535,7 @@ class Lane:
         if not self._pace.is_quick(self._heard_at - began):
             self._pace.answered(self._share(len(operations), size))
         self._replicas.answered(address)
-        self._owner.heard.hear(self._gid, clock_ms)
+        self._owner.heard.hear(self._gid, clock_ms, self._kind == frames.WRITE)
         return partial(self._answered, sections, len(body), replies)
 
     def _answered(self, sections: Sections, size: int, replies: list[SectionReply]) -> None:
@@ -640,7 +640,7 @@ class Lane:
                 moved.append(operation)
             elif status == Status.NOT_ANSWERED:
                 rest.append(operation)
-            elif status == Status.SESSION_EXPIRED and not operation.doubt:
+            elif status == Status.SESSION_EXPIRED and not (operation.doubt and operation.issued_ms):
                 late.append(operation)
             elif status in DELAYED:
                 delayed.setdefault(status, []).append(operation)
@@ -672,8 +672,8 @@ class Lane:
             wait = busy_seconds(status)
             self._come_back(tuple(refused), busy_text("the quota of its key prefix is used up", wait), wait)
         if late:
-            # They were sent once and not done: the clerk's time was behind the group's, and the
-            # reply has corrected it. Only operations that were sent before may have been done.
+            # No attempt of these was applied: they were sent only once, or never with a time of issue. The reply
+            # has corrected the clerk's time.
             self._again(tuple(late), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():
             self._again(tuple(waiting), DELAYED[status])

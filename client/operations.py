@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, MutableMapping, Sequence
 from hashlib import blake2b
+from math import inf
 from typing import Literal, Protocol
 
 from shardkv.client.errors import Claim, ShardKVError
@@ -434,9 +435,15 @@ def read_lane(consistency: str) -> int:  # hot: runs per operation
 # A write's time of issue is fixed when the write is first sent (`raft/sessions.py` says why). It should be no later than the
 # group's own time when the write arrives, and not much earlier. So the clerk uses the group's time as of its last reply, or
 # the controllers' time if the group has not replied yet.
+#
+# Both can be far behind: replicated time advances only with log entries, so an idle group or a restarted controller
+# reports the time of its last entry. A write with such a time is rejected as too old, and if an earlier attempt went
+# unanswered, the clerk cannot know that this one was rejected too. So when its time looks outdated, the clerk first
+# sends the write without a time of issue. No group applies such an attempt, and the reply has the group's time.
 
 
 CONTROLLER = 0
+MAX_LAG_SECONDS = 600.0  # A time that lags by less is safe to use: sessions are remembered for an hour.
 
 
 class HeardClocks:
@@ -445,10 +452,15 @@ class HeardClocks:
         self._monotonic = monotonic
         self._clocks: dict[int, HeardClock] = {}
         self._highest_ms = 0
+        self._confirmed_at: dict[int, float] = {}  # When each group last replied to a write.
+        self.wall_clock: Callable[[], float] = lambda: 0.0
+        """Seconds since the epoch. It is only a hint: if it is wrong, a write takes one more round trip."""
         self.silent = set[int]()  # groups whose last attempt found no replica that answers and knows a leader
 
-    def hear(self, gid: int, clock_ms: int) -> None:
+    def hear(self, gid: int, clock_ms: int, is_write: bool = False) -> None:
         """Note that group `gid` (0: the controllers) has replied with its time, `clock_ms`."""
+        if is_write:
+            self._confirmed_at[gid] = self._monotonic()
         clock = self._clocks.get(gid)
         if clock is None:
             clock = self._clocks[gid] = HeardClock(self._monotonic)
@@ -461,13 +473,29 @@ class HeardClocks:
     def issue_ms(self, gid: int) -> int:
         """The time of issue for a write that is sent to group `gid` now, for the first time.
 
-        0 if the clerk knows no time yet: the group refuses such a write as too old, and replies with its time.
+        0 if the clerk knows no recent time: the group refuses such a write as too old, and replies with its time.
         """
         clock = self._clocks.get(gid) or self._clocks.get(CONTROLLER)
         issued_ms = 0 if clock is None else clock.now_ms()
+        if self._is_outdated(gid, issued_ms):
+            return 0
         if issued_ms > self._highest_ms:
             self._highest_ms = issued_ms
         return issued_ms
+
+    def _is_outdated(self, gid: int, time_ms: int) -> bool:
+        """Whether group `gid` may reject a write with this time of issue as too old."""
+        if time_ms / 1000 + MAX_LAG_SECONDS >= self.wall_clock():
+            return False
+        return self._monotonic() - self._confirmed_at.get(gid, -inf) > MAX_LAG_SECONDS
+
+    def lags(self) -> bool:
+        """Whether `highest_ms`, which transactions use as their time of issue, may be outdated."""
+        return self._highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
+
+    def needs_probe(self, gid: int) -> bool:
+        """Whether a transaction should hear from this group before it prepares anything."""
+        return gid in self.silent or self._is_outdated(gid, self._highest_ms)
 
     @property
     def highest_ms(self) -> int:

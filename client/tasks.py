@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from random import Random
@@ -48,8 +49,10 @@ class AsyncLink(Clerk):
         self._loop = asyncio.get_running_loop()
         self._rng = rng or Random(random.SystemRandom().getrandbits(128))
         self._turns = Turns(asyncio.Lock)
-        self._core = ClerkCore(controllers, dialer or TcpDialer(tls=tls, login=login), self._rng)
-        self._has_sockets = dialer is None
+        self._has_sockets, dialer = dialer is None, dialer or TcpDialer(tls=tls, login=login)
+        self._core = ClerkCore(controllers, dialer, self._rng)
+        if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
+            self._core.heard.wall_clock = time.time
 
     async def __aenter__(self) -> Self:
         return self

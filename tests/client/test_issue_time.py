@@ -1,0 +1,73 @@
+"""A clerk whose time is far behind the group's never fails a write for that reason, even if a reply is lost."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from shardkv.wire.calls import Code, Unreachable
+from tests.sim.world import START_MS, in_world
+
+pytestmark = pytest.mark.quick
+
+LOW, HIGH = b"\x01", b"\xfe"  # With two shards, these keys lie in different groups.
+DAY_MS = 86_400_000
+
+
+def lose_replies(world, which):
+    """The clerk does not get the replies to these write frames, counted from 0 for each group."""
+    call, counts = world.network.call, {}
+
+    async def lossy(source, target, method, *rest):
+        reply = await call(source, target, method, *rest)
+        if method == "kv.write" and reply[0] == Code.OK:
+            group = target.partition("-")[0]
+            counts[group] = counts.get(group, -1) + 1
+            if counts[group] in which:
+                raise Unreachable(f"{target}: the connection broke")
+        return reply
+
+    return mock.patch.object(world.network, "call", lossy)
+
+
+async def add_once(clerk):
+    await clerk.incr(LOW)
+    await clerk.incr(HIGH)
+
+
+async def add_in_a_transaction(clerk):
+    assert await clerk.atomic().add(LOW).add(HIGH).commit()
+
+
+@pytest.mark.parametrize("lost", [{0}, {1}, {0, 1}, {0, 2}], ids=str)
+@pytest.mark.parametrize("add", [add_once, add_in_a_transaction])
+@pytest.mark.parametrize("controllers_ms", [0, START_MS - DAY_MS], ids=["no time", "yesterday"])
+def test_a_first_write_is_done_once_after_the_controllers_have_restarted(controllers_ms, add, lost):
+    """A restarted controller reports no time until it has applied its log, and then that of its last entry."""
+
+    @in_world(shards=2, controllers=1)
+    async def scenario(world):
+        await add_once(world.clerk())
+        clerk = world.clerk()
+        clerk._core.heard.wall_clock = lambda: START_MS / 1000 + asyncio.get_running_loop().time()
+        controller = world.of(0)[0].raft
+        with mock.patch.object(controller, "now_ms", return_value=controllers_ms), lose_replies(world, lost):
+            await add(clerk)
+        assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"2", HIGH: b"2"}
+
+    scenario()
+
+
+@in_world(shards=2, controllers=1)
+async def test_a_wall_clock_that_is_far_ahead_costs_one_more_entry_per_group(world):
+    clerk = world.clerk()
+    await world.clerk().put(LOW, "0")
+    clerk._core.heard.wall_clock = lambda: (START_MS + 365 * DAY_MS) / 1000
+    assert await clerk.get(LOW) == b"0"
+    machine = (await world.leader(clerk._core._router.lookup(LOW)[1])).group.machine
+    before = machine.operations
+    for _ in range(5):
+        await clerk.incr(LOW)
+    assert machine.operations - before == 6 and await clerk.get(LOW) == b"5"
+    await add_in_a_transaction(clerk)
+    assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"6", HIGH: b"1"}
