@@ -20,7 +20,6 @@ import signal
 import socket
 import subprocess
 import sys
-import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -52,7 +51,6 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
             usual(self, *given)
             return
         self._line = line
-        weakref.finalize(self, line.close)
         arguments, network = _split(asked["args"])
         request = json.dumps(
             {
@@ -72,6 +70,13 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
         self._child_created = True
         pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
         self._close_pipe_fds(*(asked[end] for end in pipes))  # type: ignore[attr-defined]
+
+    def __del__(self) -> None:
+        # The nursery reaps the child, so `subprocess` must not keep this object to poll it later.
+        if self._line is None:
+            super().__del__()
+        else:
+            self._line.close()
 
     def _internal_poll(self, *given: Any, **named: Any) -> int | None:
         if self._line is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -44,3 +45,16 @@ def test_a_server_is_known_by_its_arguments_and_waited_for(tmp_path: Path) -> No
     finally:
         server.kill()
     assert server.wait(30) == -signal.SIGKILL == server.poll()
+
+
+def test_a_process_that_nobody_waits_for_is_collected_silently(monkeypatch: pytest.MonkeyPatch) -> None:
+    unraisable = []
+    process = subprocess.Popen([*SHARDKV, "put", "key", "-"], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    gc.collect()
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
+    process.kill()
+    process.stdin.close()
+    process.cycle = process
+    del process
+    gc.collect()
+    assert not unraisable
