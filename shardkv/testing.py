@@ -13,6 +13,7 @@ about a second. Use `replicas=3, ephemeral=False` for tests about failures.
 
 from __future__ import annotations
 
+import importlib
 import os
 import shutil
 import subprocess
@@ -23,11 +24,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from shardkv.process.local_cluster import Cluster
-from shardkv.process.secret_file import MANIFEST, read_secrets
-
+# pytest loads this module in every run, even where only the client is installed. So it imports the rest of
+# shardkv only when a cluster is used.
 if TYPE_CHECKING:
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
+    from shardkv.process.local_cluster import Cluster
 
 SHARDKV = [sys.executable, "-P", "-m", "shardkv.cli.main"]
 COMMAND_SECONDS = 700.0
@@ -53,6 +54,12 @@ class ThrowawayCluster:
         ephemeral: bool = True,
         **options: object,
     ) -> None:
+        try:
+            importlib.import_module("shardkv.process.local_cluster")
+        except ModuleNotFoundError as error:
+            raise ClusterFailed(
+                f"a test cluster needs the package {error.name}: install shardkv with the extra [server]"
+            ) from error
         self.directory = Path(tempfile.mkdtemp(prefix="shardkv-"))
         self._process = os.getpid()
         given: dict[str, object] = {"groups": groups, "replicas": replicas, "controllers": controllers}
@@ -70,9 +77,7 @@ class ThrowawayCluster:
         try:
             self.up()
         except BaseException:  # `with` does not call __exit__ if __enter__ fails
-            if (
-                self.directory / MANIFEST
-            ).exists():  # Ctrl-C or a timeout kills `up`, but not the processes that it has started
+            if self._exists():  # Ctrl-C or a timeout kills `up`, but not the processes that it has started
                 self.cluster().stop_all()
             self.remove()
             raise
@@ -90,17 +95,24 @@ class ThrowawayCluster:
         self.cluster().stop_all()
         self.remove()
 
+    def _exists(self) -> bool:
+        from shardkv.process.secret_file import MANIFEST
+
+        return (self.directory / MANIFEST).exists()
+
     def remove(self) -> None:
         shutil.rmtree(self.directory)
 
     def up(self) -> str:
         """Start all processes that are down, and wait until every shard serves. Raises ClusterFailed."""
         # Restart an existing cluster without options, because groups may have joined since.
-        is_new = not (self.directory / MANIFEST).exists()
+        is_new = not self._exists()
         return self.run("up", "--data", str(self.directory), "--detach", *(self._options if is_new else ()))
 
     def cluster(self) -> Cluster:
         """The cluster's current processes. Each can be killed and started again."""
+        from shardkv.process.local_cluster import Cluster
+
         return Cluster.load(self.directory)
 
     @property
@@ -123,6 +135,7 @@ class ThrowawayCluster:
     def operator(self) -> Operator:
         """A login with the rights of an admin."""
         from shardkv.client import Operator
+        from shardkv.process.secret_file import read_secrets
 
         return Operator(read_secrets(self.secret_file)[0])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -99,3 +100,34 @@ def test_a_start_that_is_interrupted_leaves_no_process() -> None:
         cluster.__enter__()
     assert started and not any(process.running for process in started)
     assert not cluster.directory.exists()
+
+
+BARE_CLIENT = """
+import sys
+for name in "click rich cryptography google_crc32c grpc prometheus_client rocksdict uvloop obstore aiohttp".split():
+    sys.modules[name] = None
+import pytest
+sys.exit(pytest.main(["-q", "-p", "shardkv.testing", "-p", "no:cacheprovider"]))
+"""
+TESTS_WITH_THE_BARE_CLIENT = """
+import sys
+
+def test_the_plugin_has_imported_nothing_else():
+    assert {name for name in sys.modules if name.startswith("shardkv")} == {"shardkv", "shardkv.testing"}
+
+def test_with_a_fixture(shardkv_clerk):
+    pass
+"""
+
+
+def test_with_only_the_client_pytest_runs_and_the_fixtures_name_the_missing_extra(tmp_path: Path) -> None:
+    (tmp_path / "test_theirs.py").write_text(TESTS_WITH_THE_BARE_CLIENT)
+    run = subprocess.run(
+        [sys.executable, "-c", BARE_CLIENT],
+        cwd=tmp_path,
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert "1 passed, 1 error" in run.stdout and "with the extra [server]" in run.stdout, run.stdout
