@@ -105,6 +105,8 @@ class InMemoryMachine(ABC):
         self._applied = SnapshotMeta(0, 0)
         self._durable: Index = 0
         self._writing = asyncio.Lock()
+        # Called with a copy that has loaded a received snapshot, before that snapshot is stored.
+        self.on_checked: Callable[[InMemoryMachine], None] = lambda received: None
 
     @abstractmethod
     def dump(self) -> bytes:
@@ -121,7 +123,9 @@ class InMemoryMachine(ABC):
 
     def check(self, data: bytes) -> None:
         """Verify that `load` accepts `data`, without changing anything. Raises ValueError."""
-        copy(self)._load(data)
+        received = copy(self)
+        received._load(data)
+        self.on_checked(received)
 
     @property
     def applied(self) -> SnapshotMeta:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -27,6 +27,7 @@ from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
     NOBODY,
+    Entry,
     Envelope,
     Index,
     InstallSnapshot,
@@ -152,6 +153,7 @@ class Node:
         self.stopped = False
         self.fault: BaseException | None = None  # why it has stopped for good
         self._on_fault: Callable[[BaseException], None] = lambda error: None
+        self.before_append: Callable[[Sequence[Entry]], None] = lambda entries: None  # May raise OSError.
         self.turns = 0  # how often `_pump` has carried out work
         self.receiving_from: NodeId = 0  # the sender of the newest chunk of a snapshot
         self.space = Space.ENOUGH
@@ -482,6 +484,8 @@ class Node:
             self._base_is_durable.set()
 
     async def _append(self, writes: list[Write]) -> None:
+        for write in writes:
+            self.before_append(write.entries)
         await self._wal.append(*joined(writes))
         promises: list[Envelope] = []
         for write in writes:

@@ -7,7 +7,9 @@ engine is refused. The identity also has:
   - the directory's incarnation, 64 random bits. The group's log has it too, so a replica with an old
     number and an empty directory is recognized (`raft/incarnations.py`);
   - the group's members when this replica was first started. A later start with other replica numbers in
-    --peers is refused, because a shorter list would make a smaller quorum. Their addresses may change.
+    --peers is refused, because a shorter list would make a smaller quorum. Their addresses may change;
+  - the level of the state, once it has risen (`level_guard.py`). The file then has a format that 0.2 and
+    0.3 refuse.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
@@ -39,6 +41,7 @@ from shardkv.wire.secrets import Secrets
 log = logging.getLogger(__name__)
 
 FORMAT = 5  # 3: groups have incarnations; 4: disks too; 5: restores fence shards, shards inherit records
+FORMAT_WITH_LEVEL = 6
 OF_0_1 = 2
 MAX_BYTES = 1 << 20  # of the file
 LEARN_SECONDS = 30.0  # for the controllers to name the cluster
@@ -76,6 +79,7 @@ class Identity:
     engine: str
     incarnation: int
     first: Mapping[int, str]  # the group's first members; none for a replica that joined later
+    level: int = field(default=0, compare=False)  # 0 until a rise of the level is recorded.
 
     @classmethod
     def new(cls, options: ProcessOptions, rng: Random) -> Identity:
@@ -90,7 +94,7 @@ class Identity:
         return KnownDisks(self.replica, self.incarnation, Membership.of(self.first), moved)
 
     def encode(self) -> bytes:
-        fields = {
+        fields: dict[str, object] = {
             "format": FORMAT,
             "cluster": self.cluster,
             "gid": self.gid,
@@ -99,6 +103,8 @@ class Identity:
             "incarnation": in_hex(self.incarnation),
             "first_members": {str(node): address for node, address in sorted(self.first.items())},
         }
+        if self.level:
+            fields |= {"format": FORMAT_WITH_LEVEL, "level": self.level}
         return json.dumps({**fields, "crc32c": _checksum(fields)}, indent=1).encode() + b"\n"
 
     @classmethod
@@ -115,9 +121,11 @@ class Identity:
             raise ValueError("the file has no identity")
         if fields.get("format") == OF_0_1:
             raise OtherFormat("this is data of shardkv 0.1: `shardkv upgrade DIR` brings it into a new cluster")
-        if fields.get("format") != FORMAT:  # check this first, because formats before 4 have no checksum
+        # Check the format first, because formats before 4 have no checksum.
+        if fields.get("format") not in (FORMAT, FORMAT_WITH_LEVEL):
             raise OtherFormat(
-                f"format {fields.get('format')}, this program reads {FORMAT}: start the version that wrote it"
+                f"format {fields.get('format')}, this program reads {FORMAT} and {FORMAT_WITH_LEVEL}: "
+                "start the version that wrote it"
             )
         if fields.pop("crc32c", None) != _checksum(fields):
             raise ValueError(f"damaged: the file does not match its checksum. {AS_LOST}")
@@ -128,6 +136,7 @@ class Identity:
             fields["engine"],
             int(fields["incarnation"], 16),
             {int(node): address for node, address in fields["first_members"].items()},
+            fields.get("level", 0),
         )
 
 

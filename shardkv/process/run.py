@@ -39,6 +39,7 @@ from shardkv.observe.overview import look
 from shardkv.process.grpc_server import GrpcServer
 from shardkv.process.guards import Guards
 from shardkv.process.identity import CannotStart, Identity, claim, learn_cluster, open_data
+from shardkv.process.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.listeners import ACCOUNTS, Listeners, authorizer_of, check_certificate, greeter_of, renew
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, STDERR, ProcessOptions
 from shardkv.process.secret_file import BadSecretFile, SecretFile, read_secrets
@@ -120,6 +121,7 @@ async def serve(options: ProcessOptions) -> None:
         check_certificate(options)
         who = NodeLogin(options.member, secrets)
         identity = await claim(directory, Identity.new(options, rng), str(options.data))
+        check_recorded_level(identity)
         tighten(options.data)  # after the check that the directory is ours
         disks = identity.disks(options.addresses or {options.replica: options.address})
         peers = {node: at for node, at in disks.addresses(disks.first).items() if node != options.replica}
@@ -156,6 +158,7 @@ async def serve(options: ProcessOptions) -> None:
         server, space = await open_server(identity, disks, world, settings)
         watching.append(space)
         replica = server.replica
+        LevelGuard(options.data, identity, replica)  # No `await` may come between `open_server` and this.
         if options.preferred_leader:
             watching.append(asyncio.create_task(prefer(replica, options.preferred_leader)))
         transport.on_refused = replica.node.mail_refused

@@ -1,0 +1,91 @@
+"""Records a replica's level in identity.json, so that older versions refuse the directory before they serve.
+
+An older version cannot be relied on to notice a level itself: 0.2 does not know that groups have levels, and
+a level that is only in the log is found after the replica has begun to serve. But every version reads
+identity.json first. So the level is written there *before* the log entry or the snapshot that brings it is
+stored, and no crash can leave the level without the record.
+
+A level that the directory already had when this version opened it is not recorded. So a replica can return
+to the version that it came from until its level rises again.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.process.identity import Identity
+from shardkv.process.options import CONTROLLER_GROUP, IDENTITY
+from shardkv.raft.machine import STAMP, InMemoryMachine, check_level
+from shardkv.raft.private import replace_file
+from shardkv.raft.protocol.messages import Entry, Kind
+from shardkv.raft.replica import Replica
+from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.state import commands, layout
+from shardkv.state import machine as group_state
+from shardkv.state.machine import ShardMachine
+from shardkv.storage.engine import View
+
+RISE = bytes([commands.RISE])
+
+
+def check_recorded_level(identity: Identity) -> None:
+    """Raises StorageError if a newer version has raised the directory's level above what this one knows."""
+    if identity.gid == CONTROLLER_GROUP:
+        check_level(identity.level, controller_state.LEVEL, "the controllers'")
+    else:
+        check_level(identity.level, group_state.LEVEL, "the group's")
+
+
+class LevelGuard:
+    """Watches what one replica is about to store. Its writes block, which happens once per level."""
+
+    def __init__(self, data: Path, identity: Identity, replica: Replica) -> None:
+        machine = replica.machine
+        assert isinstance(machine, ShardMachine | ControllerMachine)
+        self._path, self._identity, self._machine = data / IDENTITY, identity, machine
+        self._lock = threading.Lock()  # RocksDB snapshots are examined on another thread.
+        if isinstance(machine, ShardMachine):
+            self._newest = group_state.LEVEL
+            self._examine, machine.engine.examine = machine.engine.examine, self._before_group_snapshot
+            replica.node.before_append = self._before_group_entries
+        else:
+            self._newest = controller_state.LEVEL
+            machine.on_checked = self._before_controller_snapshot
+            replica.node.before_append = self._before_controller_entries
+
+    def _before_group_entries(self, entries: Iterable[Entry]) -> None:
+        if self._machine.level < self._newest:
+            for entry in entries:
+                if entry.kind is Kind.COMMAND and entry.data.startswith(RISE, STAMP.size):
+                    self._record(entry.data[STAMP.size + len(RISE)])
+
+    def _before_controller_entries(self, entries: Iterable[Entry]) -> None:
+        if self._machine.level < self._newest:
+            for entry in entries:
+                if entry.kind is Kind.COMMAND:
+                    request = pb.AdminRequest.FromString(entry.data[STAMP.size :])
+                    self._record(max(request.level, request.initialize.level))
+
+    def _before_group_snapshot(self, received: View) -> None:
+        self._examine(received)
+        key, value = next(received.scan(layout.LEVEL), (b"", b""))
+        if key == layout.LEVEL:
+            self._record(value[0])
+
+    def _before_controller_snapshot(self, received: InMemoryMachine) -> None:
+        assert isinstance(received, ControllerMachine)
+        self._record(received.level)
+
+    def _record(self, level: int) -> None:
+        """Raises OSError, which stops the replica like any other failed write."""
+        level = min(level, self._newest)  # The state machine rejects a higher level when it gets there.
+        with self._lock:
+            if level > max(self._identity.level, self._machine.level):
+                raised = replace(self._identity, level=level)
+                replace_file(self._path, raised.encode())
+                self._identity = raised
