@@ -37,7 +37,10 @@ def make_directory(path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, mode: int = FILE) -> None:
-    """Replace a file atomically: after a crash or on a full disk, the old file is still there. Raises OSError with the path."""
+    """Replace a file atomically and durably. Raises OSError with the path.
+
+    After a crash during the call, or on a full disk, the old file is still there.
+    """
     # Several processes may write the same file at the same time.
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
     try:
@@ -49,10 +52,24 @@ def replace_file(path: Path, data: bytes, mode: int = FILE) -> None:
             file.flush()
             os.fsync(descriptor)
         temporary.rename(path)
+        sync_parent(path)
     except OSError as error:
         with suppress(OSError):  # on a disk that is read-only, this fails too
             temporary.unlink(missing_ok=True)
         raise OSError(error.errno, error.strerror, str(path)) from None  # the error of a full disk has no path
+
+
+def sync_parent(path: Path) -> None:
+    """Make the name of a new or renamed file durable. Raises OSError."""
+    try:
+        descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except PermissionError:  # A directory can be writable without being readable.
+        os.sync()
+        return
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def tighten(top: Path, deep: bool = True) -> int:

@@ -270,6 +270,13 @@ class Dialling:
 # ---- the end that was dialled
 
 
+RELAYED_WITHOUT_TLS = (
+    "the connection came through a forwarded port, a proxy or NAT, and without TLS a login is valid only for "
+    "the address that was dialled. Connect to the process's address in --peers, or use TLS"
+)
+RELAYED_WITH_TLS = "the caller saw another certificate. A proxy must pass TLS through, and not terminate it"
+
+
 class NotKnownYet(Exception):
     """This server does not know the users yet."""
 
@@ -355,9 +362,8 @@ class Greeter:
 
     def _challenged(self, hello: Hello, welcome: Welcome, channel: Channel) -> Greeting:
         if not self._is_us(hello, channel):
-            return _refused(
-                f"the process at {hello.dialled} is {self.member}, not the one that the caller expects", DENIED
-            )
+            problem = f"the process at {hello.dialled} is {self.member}, not the one that the caller expects"
+            return _refused(f"{problem}: {RELAYED_WITH_TLS if channel.tls else RELAYED_WITHOUT_TLS}", DENIED)
         try:
             verifier, caller = self._claimed(hello, channel.peer)
         except NotKnownYet as error:

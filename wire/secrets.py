@@ -1,19 +1,20 @@
 """Secrets: both ends of a stream prove that they know one, without sending it.
 
-The scheme is SCRAM-SHA-256 (RFC 5802, RFC 7677) with the server's proof first:
+This is a challenge-response protocol of our own. It borrows the stored key and the client proof from SCRAM
+(RFC 5802), but is not SCRAM: there is no salt, no key stretching and no SASL, and the server proves itself first.
 
     client key = HMAC(secret, "shardkv client key")    stored key = SHA-256(client key)
     server key = HMAC(secret, "shardkv server key")
     the end that was dialled:  HMAC(server key, transcript)
     the end that dialled:      client key XOR HMAC(stored key, transcript)
 
-A server that checks a login needs only the `Verifier`: the stored key and the server key. Nobody can log in with
-a verifier. But an attacker with the verifier *and* a recorded login of that user can compute the client key. And
-with the server key, an attacker can pose as a server to that user. So only processes of the cluster may read
-verifiers, and a network where others can listen needs TLS.
+A server that checks a login needs only the `Verifier`: the stored key and the server key. A verifier alone
+does not log anybody in. But a verifier *and* one login of that user give the client key, which does. Every
+process has all verifiers and receives logins, so a compromised process can pose as any user who logs in to it.
+With the server key, it can also pose as a server to that user.
 
-SCRAM derives its keys from a password with a slow function. The secrets here have 256 random bits. Nobody can
-guess them, however fast the function is, so one HMAC is enough.
+Anyone who can connect gets a server proof, and can test guesses against it offline, at the speed of HMAC. So
+secrets must be random. Tokens and generated secrets have 256 random bits.
 
 The transcript (`handshake.py`) has both nonces, the identities of both ends, and what the dialling end sees at
 the other end. So a proof is useless on another stream, and a relay would change the transcript.
@@ -26,6 +27,8 @@ import hmac
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+
+from shardkv.wire.secret_strength import estimated_bits, is_guessable
 
 PROOF_BYTES = KEY_BYTES = 32
 KEY_ID_BYTES = 8
@@ -99,24 +102,51 @@ def _xor(left: bytes, right: bytes) -> bytes:
 # ---- the secrets of the cluster
 
 MAX_SECRETS = 4
-# 32 random bytes have 43 characters in base64, and 64 as hex. Whatever is shorter, has a space, or draws a line was typed by a
-# person.
-_SECRET = re.compile(r"(?!.*[+/_-]{8})[A-Za-z0-9+/_-]{32,512}={0,2}", re.ASCII)
+# Base64 or hex of 32 characters or more, unless it is a horizontal rule. This counts even if it is guessable.
+_ENCODED = re.compile(r"(?!.*[+/_-]{8})[A-Za-z0-9+/_-]{32,512}={0,2}", re.ASCII)
+_PADDED = re.compile(r"[A-Za-z0-9+/]{22,}={1,2}")  # Base64 of 16 bytes or more.
+RANDOM_BITS = 112  # Any other string must be this strong, so that a stray word never opens the cluster.
+# `base64` wraps its output after 76 characters, and `openssl` after 64.
+_WRAPPED = re.compile(r"(?:[A-Za-z0-9+/]{64}|[A-Za-z0-9+/]{76})\n[A-Za-z0-9+/]+={0,2}")
+
+
+def _is_plain_secret(line: str) -> bool:
+    """Whether this line cannot be mistaken for a comment or a note."""
+    if _ENCODED.fullmatch(line) or (_PADDED.fullmatch(line) and not is_guessable(line)):
+        return True
+    is_one_word = line.isprintable() and " " not in line and not line.startswith("#")
+    return is_one_word and estimated_bits(line) >= RANDOM_BITS
+
+
+def _is_sole_secret(line: str) -> bool:
+    """Whether a file's only line is a secret. It may be a passphrase, or happen to begin with #."""
+    if line.startswith("#") and (" " in line or _ENCODED.fullmatch(line.lstrip("#"))):
+        return False
+    return line.isprintable() and " #" not in line and not is_guessable(line)
+
+
+def as_line(secret: str) -> str:
+    """The line for `secret` in a file that has other lines too."""
+    return secret if _is_plain_secret(secret) else f'"{secret}"'
 
 
 def secrets_in(text: str) -> list[str]:
     """The secrets in the text of a secret file. Raises ValueError, which names the line and does not repeat it."""
-    found = []
-    for number, line in enumerate(text.splitlines(), 1):
-        word = line.strip()
-        if not word or word.startswith("#"):
-            continue
-        if not _SECRET.fullmatch(word):
+    lines = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1) if line.strip()]
+    found, previous = [], ""
+    for number, line in lines:
+        if line == as_line(line[1:-1]) and _is_sole_secret(line[1:-1]):
+            found.append(line[1:-1])
+        elif _is_plain_secret(line) or (len(lines) == 1 and _is_sole_secret(line)):
+            found.append(line)
+        # The short end of wrapped base64 is ignored. The line before it is the secret, as it was in 0.2.
+        elif not line.startswith("#") and not _WRAPPED.fullmatch(f"{previous}\n{line}"):
             raise ValueError(
-                f"line {number} is not a secret: a secret is 32 random bytes, as `head -c 32 /dev/urandom | base64` "
-                f"prints them. Begin a comment with #"
+                f"line {number} is not a secret: a secret is a long random string, such as the output of "
+                "`head -c 32 /dev/urandom | base64`. Begin a comment with #"
+                + (", and put a passphrase in double quotes" if _is_sole_secret(line) else "")
             )
-        found.append(word)
+        previous = line
     if not found:
         raise ValueError("it contains no secret")
     if len(found) > MAX_SECRETS:
@@ -140,6 +170,7 @@ class Secrets:
     def _set(self, secrets: Sequence[str]) -> None:
         assert len(secrets) <= MAX_SECRETS and "" not in secrets, "the code that reads the file checks this"
         self._secrets = tuple(secrets)
+        self.any_guessable = any(map(is_guessable, secrets))
         self._verifiers = {key_id(secret): Verifier.of(secret) for secret in secrets}
 
     def replace(self, secrets: Sequence[str]) -> None:

@@ -20,11 +20,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shardkv.wire.auth import Audit, NoAudit
 from shardkv.wire.handshake import certificate_hash
 from shardkv.wire.text_files import read_text
+
+if TYPE_CHECKING:
+    from cryptography.x509 import CertificateRevocationList
 
 log = logging.getLogger(__name__)
 
@@ -274,6 +277,7 @@ class TlsFiles:
         """Load the files. Raises BadCertificate, also if no peer would accept the certificate."""
         self.tls.check_signed()
         loaded = _load(self.tls)
+        _check_lists_differ(self.tls)
         if loaded.revoked_until is not None and loaded.revoked_until <= time.time():
             # With an expired list, no handshake succeeds.
             raise BadCertificate(
@@ -349,6 +353,43 @@ def _load(tls: Tls) -> _Loaded:
     return _Loaded(tls.server(), tls.browsers(), client, tls.certificate_hash(), min(ends), _revoked_until(tls))
 
 
+def _revocation_lists(path: Path) -> list[CertificateRevocationList]:
+    """Raises BadCertificate, ValueError."""
+    from cryptography import x509
+
+    return [x509.load_pem_x509_crl(_CRL_BEGIN + part) for part in _content(path).split(_CRL_BEGIN)[1:]]
+
+
+def _check_lists_differ(tls: Tls) -> None:
+    """Raises BadCertificate if OpenSSL could take one CA's revocation list for another's.
+
+    It picks a list by the issuer's name and, if the list has one, by the authority key identifier. With the
+    wrong list it rejects every certificate. All CAs that 0.2 and 0.3 created have the same name.
+    """
+    if tls.crl is None:
+        return
+    try:
+        from cryptography import x509
+    except ImportError:
+        return
+    try:
+        lists = _revocation_lists(tls.crl)
+        authorities = x509.load_pem_x509_certificates(tls.ca.read_bytes())
+    except (OSError, ValueError) as error:
+        raise BadCertificate(f"revocation list {tls.crl}: {error}") from None
+    for each in lists:
+        if any(isinstance(extension.value, x509.AuthorityKeyIdentifier) for extension in each.extensions):
+            continue
+        keys: list[Any] = [ca.public_key() for ca in authorities if ca.subject == each.issuer]
+        others = [key for key in keys if not each.is_signature_valid(key)]
+        if any(other.is_signature_valid(key) for key in others for other in lists):
+            raise BadCertificate(
+                f"revocation list {tls.crl}: two CAs are named {each.issuer.rfc4514_string()!r}, so their lists "
+                "cannot be told apart. Create the new CA again with this version of `shardkv certs`, or give "
+                "both lists the extension authorityKeyIdentifier"
+            )
+
+
 def _revoked_until(tls: Tls) -> float | None:
     """When the first revocation list expires. Raises BadCertificate if none is from our CA.
 
@@ -361,7 +402,7 @@ def _revoked_until(tls: Tls) -> float | None:
     except ImportError:  # a client: the standard library cannot read revocation lists
         return None
     try:
-        lists = [x509.load_pem_x509_crl(_CRL_BEGIN + part) for part in _content(tls.crl).split(_CRL_BEGIN)[1:]]
+        lists = _revocation_lists(tls.crl)
         authorities = x509.load_pem_x509_certificates(tls.ca.read_bytes())
         own = x509.load_pem_x509_certificate(tls.cert.read_bytes())
     except (OSError, ValueError) as error:

@@ -20,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shardkv.raft.private import replace_file
 from shardkv.wire.auth import NodeName
+from shardkv.wire.tls import BadCertificate
 
 DAYS = 365
 AUTHORITY = "shardkv test CA"
@@ -46,7 +47,10 @@ class Authority:
         self.directory.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
         constraints = x509.BasicConstraints(ca=True, path_length=0)
-        builder = _builder(AUTHORITY, key, key).add_extension(constraints, critical=True)
+        # OpenSSL finds a revocation list by its issuer's name, so no two CAs may have the same name.
+        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
+        name = _name(f"{AUTHORITY} {key_id[:8].hex()}")
+        builder = _builder(name, key, name, key).add_extension(constraints, critical=True)
         builder = builder.add_extension(_signs_certificates(), critical=True)
         signed = builder.sign(key, hashes.SHA256())
         _write_key(self._key, key)
@@ -64,10 +68,18 @@ class Authority:
         """Create TO.pem and TO.key for a user."""
         self._sign(to, user, [ExtendedKeyUsageOID.CLIENT_AUTH], [])
 
+    def _name_of(self, key: Any) -> x509.Name:
+        """The subject of the CA with this key. While a CA is being changed, ca.pem may hold both."""
+        for certificate in x509.load_pem_x509_certificates(self.certificate.read_bytes()):
+            if certificate.public_key() == key.public_key():
+                return certificate.subject
+        raise BadCertificate(f"{self._key} is not the key of any certificate in {self.certificate}")
+
     def _sign(self, to: Path, subject: str, usages: Sequence[Any], names: Sequence[Any]) -> None:
         authority = self.ensure()
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _builder(subject, key, authority).add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        builder = _builder(_name(subject), key, self._name_of(authority), authority)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         signed = builder.sign(authority, hashes.SHA256())
@@ -75,14 +87,18 @@ class Authority:
         replace_file(to.with_name(to.name + ".pem"), signed.public_bytes(serialization.Encoding.PEM), 0o644)
 
 
-def _builder(subject: str, key: Any, authority: Any) -> Any:
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: Any) -> Any:
     """With the identifiers of both keys, which Python requires since 3.13."""
     now = datetime.datetime.now(datetime.UTC)
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
     return (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)]))
-        .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, AUTHORITY)]))
+        .subject_name(subject)
+        .issuer_name(issuer_name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(minutes=5))

@@ -304,7 +304,7 @@ async def _listen(
     def tell() -> dict[str, object]:
         told = about | {"secrets": secrets.ids, "connections": listener.acceptor.status()}
         told |= {"latency": metrics.latency(), "knows_users": authorizer.knows_users}
-        told["lacks"] = listeners.lacks(authorizer)
+        told["lacks"] = listeners.lacks(authorizer) + (["strong secret"] if secrets.any_guessable else [])
         return told if certificates is None else told | {"certificates": certificates.status()}
 
     server.process_facts = tell

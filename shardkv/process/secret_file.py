@@ -11,16 +11,17 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from shardkv.raft.private import replace_file
 from shardkv.wire.pulse import rest
-from shardkv.wire.secrets import Secrets, secrets_in
+from shardkv.wire.secrets import Secrets, as_line, secrets_in
 from shardkv.wire.text_files import UnreadableText, read_text
 
 log = logging.getLogger(__name__)
 
-WATCH_SECONDS = 10.0
+WATCH_SECONDS = 4.0  # `rest` adds at most a second, and the docs promise five.
 MAX_BYTES = 16 << 10
 MANIFEST, SECRET = "cluster.json", "secret"  # files of `shardkv up` in its directory
 
@@ -42,11 +43,14 @@ def read_secrets(path: Path) -> list[str]:
 def write_secrets(path: Path, lines: Sequence[str]) -> None:
     """Replace the file atomically, readable only by its owner. Its comments stay, above the secrets. Raises OSError."""
     try:
-        before = read_text(path, MAX_BYTES).split("\n")
+        before = read_text(path, MAX_BYTES)
     except UnreadableText:  # missing, or damaged
-        before = []
-    comments = [line for line in before if line.lstrip().startswith("#")]
-    replace_file(path, "".join(f"{line}\n" for line in (*comments, *lines)).encode())
+        before = ""
+    comments = [line for line in before.split("\n") if line.lstrip().startswith("#")]
+    with suppress(ValueError):
+        if secrets_in(before) == [before.strip()]:
+            comments = []  # The only line was a secret, even if it began with #.
+    replace_file(path, "".join(f"{line}\n" for line in (*comments, *map(as_line, lines))).encode())
 
 
 def beside(data: Path) -> Path | None:

@@ -1,0 +1,121 @@
+"""Which lines of a secret file are secrets, which of them are guessable, and how the file is kept."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import string
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from shardkv.backup.encryption import make_key_file
+from shardkv.process.secret_file import WATCH_SECONDS, fresh_secret, read_secrets, write_secrets
+from shardkv.wire import pulse
+from shardkv.wire.secret_renewal import Step, after
+from shardkv.wire.secrets import Secrets, secrets_in
+
+pytestmark = pytest.mark.quick
+
+PASSPHRASE = "gravel unicorn pastry lantern oblige thunder mosaic"
+STARTS_LIKE_A_COMMENT = "#q7Lw!9z$Tn4&Vb2^Xe8*Rk5"
+NOTES = (
+    "production-cluster-secret",
+    "https://wiki.example/secrets",
+    "/etc/shardkv/secret.old",
+    "rotated_2026-12-25T18:54:19Z",
+    "ops@example.com,2026-01-05",
+    "-----BEGIN SECRET-----",
+    "this is the secret of our production cluster",
+)
+
+
+def strong_files(rng: Random) -> Iterator[str]:
+    """What common tools write into a file."""
+    for size in (16, 24, 32, 60, 64, 128):
+        yield base64.encodebytes(rng.randbytes(size)).decode()
+    yield rng.randbytes(16).hex()
+    yield str(uuid.UUID(bytes=rng.randbytes(16)))
+    for length in (24, 40, 600):
+        yield "".join(rng.choices(string.ascii_letters + string.digits + string.punctuation, k=length))
+
+
+def test_a_strong_secret_of_0_2_is_accepted_without_a_warning() -> None:
+    """0.2 logged in with the first line, whatever it held."""
+    rng = Random(1)
+    files = [text for _ in range(100) for text in strong_files(rng)]
+    for text in (*files, PASSPHRASE, STARTS_LIKE_A_COMMENT, "пароль-7Qж2Ыx9щK4фZ8юT3"):
+        found = secrets_in(text)
+        assert found[0] == text.splitlines()[0]
+        assert not Secrets(found).any_guessable, text
+
+
+def test_the_short_end_of_wrapped_base64_is_no_secret() -> None:
+    first, end = base64.encodebytes(Random(1).randbytes(60)).decode().split()
+    assert secrets_in(f"{first}\n{end}\n") == [first]
+
+
+@pytest.mark.parametrize("note", NOTES)
+def test_a_note_beside_a_secret_does_not_open_the_cluster(note: str) -> None:
+    for lines in ([note, fresh_secret()], [fresh_secret(), note]):
+        with pytest.raises(ValueError, match=f"line {lines.index(note) + 1} is not a secret"):
+            secrets_in("\n".join(lines))
+
+
+@pytest.mark.parametrize("text", ["x", "hunter2", "a" * 20, "# put the secret here", f"#{'Zx81kQ' * 7}="])
+def test_a_weak_line_or_a_comment_is_no_secret_even_alone(text: str) -> None:
+    with pytest.raises(ValueError, match=r"not a secret|no secret"):
+        secrets_in(text)
+
+
+@pytest.mark.parametrize(
+    "secret", ["a" * 32, "0f" * 32, "changeme" * 4, "0123456789" * 4, string.ascii_letters]
+)
+def test_a_guessable_secret_of_0_3_still_works_and_is_reported(secret: str) -> None:
+    secrets = Secrets(secrets_in(f"{fresh_secret()}\n{secret}\n"))
+    assert secret in secrets and secrets.any_guessable
+    secrets.replace([fresh_secret()])
+    assert not secrets.any_guessable
+
+
+@pytest.mark.parametrize("old", [PASSPHRASE, STARTS_LIKE_A_COMMENT, "k3Jd8sLq0Zm4Xv7B"])
+def test_the_file_is_readable_at_each_step_of_a_renewal(old: str, tmp_path: Path) -> None:
+    file, fresh = tmp_path / "secret", fresh_secret()
+    file.write_text(old)
+    for step in Step:
+        wanted = after(step, read_secrets(file), fresh)
+        write_secrets(file, wanted)
+        assert read_secrets(file) == wanted
+    assert file.read_text() == f"{fresh}\n"
+
+
+@pytest.mark.parametrize("write", [lambda path: write_secrets(path, [fresh_secret()]), make_key_file])
+def test_the_name_of_a_new_secret_is_synced(
+    write: Callable[[Path], object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, synced = tmp_path / "secret", []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, file.exists())))
+    write(file)
+    assert synced[0][0] == file.stat().st_ino
+    assert synced[-1] == (tmp_path.stat().st_ino, True)
+
+
+def test_the_file_is_read_within_the_documented_five_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept = []
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds)
+
+    async def rest_at_every_phase() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio, "sleep", sleep)
+            for tenth in range(40):
+                patch.setattr(asyncio.get_running_loop(), "time", lambda now=tenth / 10: now)
+                await pulse.rest(WATCH_SECONDS)
+
+    asyncio.run(rest_at_every_phase())
+    assert len(slept) == 40 and max(slept) <= 5
