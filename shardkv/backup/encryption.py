@@ -19,6 +19,7 @@ from typing import Any
 
 from shardkv.backup.manifest import BackupError, Damaged, Missing, hexadecimal
 from shardkv.backup.store import Found, Store
+from shardkv.raft.private import sync_parent
 from shardkv.wire.bounded_json import parse_json
 from shardkv.wire.text_files import UnreadableText, read_entries
 
@@ -213,6 +214,7 @@ def make_key_file(path: Path) -> BackupKey:
             file.write(f"{PREFIX}{secret.hex()}\n")
             file.flush()
             os.fsync(file.fileno())
+        sync_parent(path)
     except OSError as error:  # a full disk, for example: delete the incomplete file
         path.unlink(missing_ok=True)
         raise BackupError(f"cannot write {path}: {error.strerror}") from None
