@@ -78,6 +78,10 @@ class Moments:
         """The first entry with a stamp after `index`; 0 if there is none."""
         return next((found for found in self._index if found > index), 0)
 
+    def last_ms(self) -> int:
+        """When the newest entry was written; 0 if there is none."""
+        return max((at_ms for index, at_ms in zip(self._index, self._all(), strict=True) if index), default=0)
+
     def moment_of(self, index: Index) -> int:
         return self._all()[self._index.index(index)]
 

@@ -2,6 +2,9 @@
 
 Each key is written only if it is absent at that instant, so clients may go on. A key that was deleted on purpose comes back
 too, if it has the prefix. A key that would have expired since does not.
+
+Locks, registrations and semaphore slots never come back. `tx.require` compares a lock's value, so a copy of an old
+value would let a former holder write again.
 """
 
 from __future__ import annotations
@@ -10,7 +13,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
+from shardkv.backup.manifest import Manifest
 from shardkv.client import AsyncShardClerk
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.ttl import LEAST_MS, MOST_MS
 
 KEYS_AT_ONCE = 500
@@ -25,23 +31,29 @@ class Compared:
     missing: int = 0  # are absent now; these are put back
     other: int = 0  # have another value now, and keep it
     put_back: int = 0
+    locks: int = 0  # Locks and registrations, which are skipped. They are not counted in `keys`.
 
 
 async def put_back(
     clerk: AsyncShardClerk,
     earlier: Iterator[tuple[bytes, bytes]],
-    times_in: Callable[[bytes, bytes], Iterator[tuple[bytes, int]]],
+    times_in: Callable[[bytes, bytes], Iterator[tuple[bytes, int, int]]],
     is_dry: bool,
     done: Callable[[int], None] = lambda size: None,
 ) -> Compared:
     """Compare all pairs of the earlier moment with the cluster, and write those that are absent. `is_dry`: write nothing.
 
-    `times_in`: the keys of a range that were to expire, each with the milliseconds that are left to it by now.
+    `times_in`: the keys of a range that were to expire, each with its remaining TTL in ms by now, and its
+    fencing token (0 unless the key was a lock).
     """
     found = Compared()
     while window := _window(earlier):
-        now = await clerk.multi_get(window)
-        left = dict(times_in(min(window), max(window) + b"\0"))
+        size, left = sum(len(key) + len(value) for key, value in window.items()), dict[bytes, int]()
+        for key, left_ms, fence in times_in(min(window), max(window) + b"\0"):
+            left[key] = left_ms
+            if fence and window.pop(key, None) is not None:
+                found.locks += 1
+        now = await clerk.multi_get(window) if window else {}
         missing = [key for key, value in now.items() if value is None and left.get(key, LEAST_MS) >= LEAST_MS]
         found.keys += len(window)
         found.missing += len(missing)
@@ -53,8 +65,24 @@ async def put_back(
                         key, window[key], ttl=min(left[key], MOST_MS) / 1000 if key in left else None
                     )
             found.put_back += sum(result is True for result in batch.results)
-        done(sum(len(key) + len(value) for key, value in window.items()))
+        done(size)
     return found
+
+
+async def lost_groups(controller: ControllerClient, manifest: Manifest, timeout: float) -> list[Gid]:
+    """The groups that have lost all of their data since the backup was made. Raises ControllerUnavailable."""
+    config = await controller.query(None, timeout)
+    backed_up = {gid: int(part.incarnation, 16) for gid, part in manifest.groups.items()}
+    known = await controller.incarnations(timeout)
+    if known.isdisjoint(backed_up.items()):
+        return []  # None of the backed up groups is here, so no transaction can have survived in part.
+    # `admin rebuild-map --data-is-lost` forgets a lost group, and `admin leave --data-is-lost` flags its join.
+    lost = {gid for gid, incarnation in backed_up.items() if (gid, incarnation) not in known}
+    for gid, joined in await controller.lost_joins(timeout):
+        was_replaced_before = gid in backed_up and config.claims.get(gid) == backed_up[gid]
+        if joined > manifest.config_num or (gid in backed_up and not was_replaced_before):
+            lost.add(gid)
+    return sorted(lost)
 
 
 def _window(pairs: Iterator[tuple[bytes, bytes]]) -> dict[bytes, bytes]:

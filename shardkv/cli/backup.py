@@ -34,9 +34,10 @@ from shardkv.backup.archive import Archiver
 from shardkv.backup.create import Backup, BackupProgress
 from shardkv.backup.encryption import SealedStore, make_key_file, read_key_file
 from shardkv.backup.first_release import accounts_of
-from shardkv.backup.manifest import BackupError, Manifest, moment
+from shardkv.backup.manifest import BackupError, Damaged, Manifest, moment
 from shardkv.backup.open import open_store
-from shardkv.backup.put_back import Compared, put_back
+from shardkv.backup.put_back import Compared, lost_groups, put_back
+from shardkv.backup.reach import Reach
 from shardkv.backup.restore import Restore
 from shardkv.backup.store import Store
 from shardkv.cli.common import Finite, Place, Seconds, handled, output_of
@@ -166,7 +167,7 @@ def _facts(manifest: Manifest, store: Store) -> dict[str, object]:
         "config_num": manifest.config_num,
         "shards": manifest.shards,
         "groups": len(manifest.groups),
-        "pairs": sum(part.pairs for part in manifest.groups.values()),
+        "pairs": manifest.key_count,
         "bytes": manifest.size,
         "chunks": len(manifest.digests()),
         "key": store.key_id or None,
@@ -269,20 +270,31 @@ def key(file: Path, output: str) -> None:
 @url_argument
 @_store_options
 @output_of(
-    "a list of bytes, chunks, cluster, config_num, groups, id, key, moment, pairs, shards (key: the id of the encryption key, or null)"
+    "a list of archived_until, bytes, chunks, cluster, config_num, groups, id, key, moment, pairs, shards "
+    "(pairs: the number of keys; archived_until: a time, or null; key: the id of the encryption key, or null)"
 )
 @handled
 def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, output: str) -> None:
-    """List the backups at URL, the oldest first."""
+    """List the backups at URL, the oldest first.
+
+    "archived until" is the latest time that `restore --at` can reach from that backup.
+    """
     store = _store(url, endpoint, region, key_file)
-    found, damaged = run_async(partial(catalog.look, store))
+
+    async def run() -> tuple[list[tuple[Manifest, str | None]], list[Damaged]]:
+        manifests, damaged = await catalog.look(store)
+        reach = Reach(store)
+        found = [(manifest, await reach.of(manifest)) for manifest in manifests]
+        return [(manifest, moment(ms) if ms else None) for manifest, ms in found], damaged + reach.damaged
+
+    found, damaged = run_async(run)
     for error in damaged:
         say(f"! {error}", err=True)
     if output == "json":
-        print_json([_facts(manifest, store) for manifest in found])
+        print_json([_facts(manifest, store) | {"archived_until": until} for manifest, until in found])
         return
     print_table(
-        ("backup", "moment", "groups", "pairs", "size"),
+        ("backup", "moment", "groups", "keys", "size", "archived until"),
         [
             (
                 facts["id"],
@@ -290,8 +302,9 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
                 facts["groups"],
                 f"{facts['pairs']:,}",
                 decimal(manifest.size),
+                until or "-",
             )
-            for manifest in found
+            for manifest, until in found
             if (facts := _facts(manifest, store))
         ],
     )
@@ -322,7 +335,7 @@ def verify(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
         facts = _facts(manifest, store)
         say(
             f"backup {manifest.id} is complete: {len(manifest.digests())} chunks match their checksums, "
-            f"and {facts['pairs']:,} pairs match the counts and digests of their shards"
+            f"and {facts['pairs']:,} keys match the counts and digests of their shards"
         )
 
 
@@ -410,6 +423,21 @@ def _moment(context: click.Context, parameter: click.Parameter, value: str | Non
         raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z") from None
 
 
+def _warn(warnings: list[str], line: str) -> None:
+    """Print a warning at once, so that the user can still interrupt the command, and keep it for the JSON output."""
+    warnings.append(line)
+    say(f"! {line}", err=True)
+
+
+async def _warn_of_newer_archive(warnings: list[str], store: Store, manifest: Manifest) -> None:
+    if until_ms := await Reach(store).of(manifest):
+        _warn(
+            warnings,
+            f"the archive is newer than backup {manifest.id}, which shows {moment(manifest.time_ms)}. "
+            f"To include the later writes, use `--at {moment(until_ms)}`",
+        )
+
+
 @click.command()
 @url_argument
 @click.argument("id", required=False, default="")
@@ -447,7 +475,7 @@ def restore(
     Example:
       shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
     """
-    store = _store(url, endpoint, region, key_file)
+    store, warnings = _store(url, endpoint, region, key_file), list[str]()
 
     async def run(session: Session, directory: Path) -> tuple[Manifest, int, int, str, str]:
         users, left_out = "", ""
@@ -467,6 +495,8 @@ def restore(
             )
             try:
                 manifest = await work.choose(id, at)
+                if at is None:
+                    await _warn_of_newer_archive(warnings, store, manifest)
                 pieces = await work.revive(manifest, at)
                 name = manifest.id if at is None else f"{manifest.id} at {moment(at)}"
                 keys, size = await work.write(session.controller, session.dialer, pieces, name, finish)
@@ -481,7 +511,14 @@ def restore(
     shown = moment(manifest.time_ms if at is None else at)
     if output == "json":
         facts = {"id": manifest.id, "moment": shown, "keys": keys, "bytes": size}
-        print_json({"ok": True, **facts, "users": users or None, "warnings": [left_out] if left_out else []})
+        print_json(
+            {
+                "ok": True,
+                **facts,
+                "users": users or None,
+                "warnings": warnings + ([left_out] if left_out else []),
+            }
+        )
         return
     say(f"restored {keys:,} keys ({decimal(size)}) as they were at {shown}, from backup {manifest.id}")
     if users:
@@ -594,7 +631,8 @@ async def _take_over(session: Session, user: ctl.User) -> str:
 @_store_options
 @controllers_option
 @output_of(
-    "keys, missing, moment, ok, other, put_back (of the keys at that moment, missing are absent now, and other have another value)"
+    "keys, locks, missing, moment, ok, other, put_back, warnings (of the keys at that moment, missing are "
+    "absent now, and other have another value; locks were skipped)"
 )
 @handled
 def put_back_command(
@@ -613,14 +651,14 @@ def put_back_command(
 ) -> None:
     """Put deleted keys back into the running cluster.
 
-    All keys of an earlier moment come back, or those with START <= key < END. Keys that exist now keep their values. Clients may go on meanwhile. For a moment between two backups, the archive must reach it.
+    All keys of an earlier moment come back, or those with START <= key < END. Keys that exist now keep their values. Locks and registrations never come back. Clients may go on meanwhile. For a moment between two backups, the archive must reach it.
 
     \b
     Example:
       shardkv backup put-back s3://bucket/prefix --at 2026-11-25T12:34:56Z --prefix orders/ --dry-run
     """
     store = _store(url, endpoint, region, key_file)
-    among = range_of(start, end, prefix or None)
+    among, warnings = range_of(start, end, prefix or None), list[str]()
 
     async def run(session: Session, directory: Path) -> tuple[int, Compared]:
         work = Restore(store, directory)
@@ -629,13 +667,18 @@ def put_back_command(
             clerk = AsyncShardClerk(session.addresses, PUT_BACK_SECONDS, dialer=session.dialer)
             try:
                 manifest = await work.choose("", at)
+                if at is None:
+                    await _warn_of_newer_archive(warnings, store, manifest)
+                await _warn_of_lost_writes(warnings, session, manifest)
                 pieces = await work.revive(manifest, at)
                 pairs = work.pairs(pieces, *among)
                 shown = manifest.time_ms if at is None else at
 
-                def times_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
+                def times_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
                     passed_ms = int(time.time() * 1000) - shown
-                    return ((key, left - passed_ms) for key, left, _ in work.times(pieces, start, end))
+                    return (
+                        (key, left - passed_ms, fence) for key, left, fence in work.times(pieces, start, end)
+                    )
 
                 return shown, await put_back(
                     clerk, pairs, times_in, dry_run, lambda size: bar.advance(comparing, size)
@@ -647,12 +690,25 @@ def put_back_command(
     with _scratch(scratch) as directory:
         shown, found = with_session(controllers, lambda session: run(session, directory))
     if output == "json":
-        print_json({"ok": True, "moment": moment(shown), **asdict(found)})
+        print_json({"ok": True, "moment": moment(shown), **asdict(found), "warnings": warnings})
         return
     said = f"{found.missing:,} would come back" if dry_run else f"{found.put_back:,} are back"
     say(
         f"of {found.keys:,} keys at {moment(shown)}, {said}; {found.other:,} have other values now, and keep them"
     )
+    if found.locks:
+        say(f"{found.locks:,} locks and registrations were skipped: their holders must acquire them again")
+
+
+async def _warn_of_lost_writes(warnings: list[str], session: Session, manifest: Manifest) -> None:
+    """Warn if some groups have lost writes that the others have kept, because `put-back` cannot repair that."""
+    if lost := await lost_groups(session.controller, manifest, ANSWER_SECONDS):
+        _warn(
+            warnings,
+            f"the data of group {', '.join(map(str, lost))} was lost after this backup. Its keys come back as they "
+            "were then, while other groups keep their newer values, so transactions across groups may be left "
+            "half applied. For a consistent state, use `shardkv restore` with an empty cluster",
+        )
 
 
 @contextmanager

@@ -1,0 +1,90 @@
+"""Computes how far the archive reaches from a backup: the latest time that `restore --at` accepts.
+
+This reads the watermarks and the names of the segments, and single segments only at a gap or after
+`shardkv recover`. So it is cheap enough for `backup list`, but only a restore proves that every segment is intact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardkv.backup.archive import ArchivedGroup, History, Segment, Watermark, segments, wall_ms_of, watermark
+from shardkv.backup.manifest import LAST_MS, Damaged, GroupPart, Manifest
+from shardkv.backup.store import Store
+
+Series = tuple[ArchivedGroup, Sequence[Segment], Watermark | None]
+
+
+class Reach:
+    """Lists the archive of each cluster once, for any number of backups."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._clusters: dict[str, dict[ArchivedGroup, list[Series]]] = {}
+        self.damaged: list[Damaged] = []
+
+    async def of(self, manifest: Manifest) -> int | None:
+        """The time in ms; None if the archive does not reach beyond the backup. Raises BackupError."""
+        archived = await self._archive(manifest.cluster)
+        parts = {ArchivedGroup(gid, part.incarnation): part for gid, part in manifest.groups.items()}
+        if not parts.keys() <= archived.keys():
+            return None
+        ends, ends_of_departed = list[int](), list[int]()
+        for group, all_series in archived.items():
+            mark = all_series[-1][2]
+            if group not in parts and mark is not None and mark.time_ms < manifest.time_ms:
+                continue  # The group had left before the backup, or is of another cluster with this name.
+            try:
+                end_ms = await self._end_ms(all_series, parts.get(group))
+            except Damaged as error:
+                self._note(error)
+                end_ms = 0
+            (ends_of_departed if mark is not None and mark.has_left else ends).append(end_ms)
+        until_ms = min(ends or ends_of_departed, default=0)
+        return until_ms if manifest.time_ms < until_ms <= LAST_MS else None
+
+    async def _archive(self, cluster: str) -> dict[ArchivedGroup, list[Series]]:
+        """The series of each group, oldest first."""
+        if cluster not in self._clusters:
+            found = self._clusters[cluster] = {}
+            for group, of_series in sorted((await segments(self._store, cluster)).items()):
+                mark = None
+                try:
+                    mark = await watermark(self._store, cluster, group)
+                except Damaged as error:
+                    self._note(error)
+                found.setdefault(group.first_series, []).append((group, of_series, mark))
+        return self._clusters[cluster]
+
+    async def _end_ms(self, all_series: Sequence[Series], part: GroupPart | None) -> int:
+        """How far one group's log continues without a gap after the backup; 0 if it does not. Raises Damaged."""
+        after = part.last if part is not None else 0
+        older = [segment for _, of_series, _ in all_series for segment in of_series]
+        for group, of_series, mark in reversed(all_series):
+            del older[len(older) - len(of_series) :]
+            # A series shares the entries before its first segment with the previous series.
+            shared = [segment for segment in older if of_series and segment.last < of_series[0].first]
+            log = sorted([*shared, *of_series], key=lambda segment: segment.first)
+            if mark is None or (group.series and part is not None and not await self._continues(log, part)):
+                continue
+            history = History(group, after, log, mark)
+            if history.missing_end is not None:
+                return 0
+            if not history.holes:
+                return mark.time_ms
+            before_gap = [segment for segment in history.segments if segment.last < history.holes[0][0]]
+            entries = await before_gap[-1].entries(self._store) if before_gap else ()
+            # A restore needs an entry that is later than its time, to know that the gap is later too.
+            return next(filter(None, map(wall_ms_of, reversed(entries))), 1) - 1
+        return 0
+
+    async def _continues(self, log: Sequence[Segment], part: GroupPart) -> bool:
+        """Whether the backup is of this log, and not of one that `shardkv recover` has replaced."""
+        for segment in log:
+            if segment.first <= part.index <= segment.last:
+                return (await segment.entries(self._store))[part.index - segment.first].term == part.term
+        return False
+
+    def _note(self, error: Damaged) -> None:
+        if str(error) not in map(str, self.damaged):
+            self.damaged.append(error)
