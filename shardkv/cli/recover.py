@@ -23,7 +23,7 @@ from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.recover import make_alone
-from shardkv.raft.replica import membership_of
+from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import in_doubt as map_in_doubt
 from shardkv.state.machine import ShardMachine, in_doubt
@@ -133,7 +133,7 @@ async def _make_alone(data: Path, address: str, force: bool) -> str:
             def command(entries: Sequence[Entry]) -> bytes:
                 if isinstance(machine, ControllerMachine):
                     return map_in_doubt(machine)
-                return in_doubt(machine, entries) if isinstance(machine, ShardMachine) else b""
+                return in_doubt(machine, entries, wall_ms()) if isinstance(machine, ShardMachine) else b""
 
             index, before = await make_alone(
                 directory,

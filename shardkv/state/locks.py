@@ -4,8 +4,12 @@ A *hold* creates a key that expires, and gives it the group's next *fence*. Whoe
 key. Any other write takes the key away from its holder. So a holder needs no session, and a late message does no harm.
 
 Fences only grow, for each key. They follow the group's time in microseconds, so that they are above those of a group that has
-lost its disks or its newest entries. The next owner of a shard takes over the last fence. Where fences are lost, the next ones begin
-a month later, because clocks may be wrong.
+lost its disks or its newest entries. The next owner of a shard takes over the last fence.
+
+After a restore, `shardkv recover` or the loss of a group, the newest tokens are unknown. Then the next ones begin at the
+*ceiling*, twice the wall time in microseconds plus a month. It depends on nothing but the time, and it grows faster than
+a group can issue tokens. So it is above the tokens of every earlier restore and recovery, also of those that
+a backup does not know. The first ceiling is decades ahead of any clock, and it stays below 2^53 until the year 2112.
 """
 
 from __future__ import annotations
@@ -20,6 +24,10 @@ from shardkv.wire.ttl import NUMBERED, TAKES_OVER, unpack_hold, unpack_release, 
 
 HOUR = 3_600_000_000  # in microseconds
 MONTH = 30 * 24 * HOUR
+CEILING_LEVEL = 3  # Below this level, a group skips a month ahead of its clock instead of going to the ceiling.
+MIN_SKIP = (
+    100_000  # Covers lost tokens if a clock that is slightly behind gives a ceiling that is already used.
+)
 
 MOST_COUNTED = 10_000  # held keys; of more, nobody needs the number
 
@@ -88,11 +96,22 @@ class Locks:
             self.last = fence
             self._batch.put(layout.FENCE, fence.to_bytes(8, "big"))
 
-    def leap(self) -> None:
-        """Some fences that were given here are lost, or were never known."""
-        self.go_on_above(max(self.last, self._clock.now_ms * 1000 + MONTH) + HOUR)
+    def leap(self, level: int, wall_ms: int) -> None:
+        """Skip the tokens that may have been issued but are unknown here. `wall_ms`: from the log entry."""
+        if level >= CEILING_LEVEL:
+            self.go_on_above(above(self.newest, 0, max(wall_ms, self._clock.now_ms)))
+        elif level:
+            self.go_on_above(max(self.last, self._clock.now_ms * 1000 + MONTH) + HOUR)
 
 
-def above(newest: int, passed_ms: int) -> int:
-    """A fence above all that a cluster has given until now. `newest`: of a backup of it, so many ms ago."""
-    return newest + max(0, passed_ms) * 1000 + MONTH
+def ceiling(wall_ms: int) -> int:
+    """An upper bound for all tokens that any cluster has issued before this time, if its clocks were right."""
+    return min(2000 * wall_ms + MONTH, 1 << 62)
+
+
+def above(newest: int, passed_ms: int, wall_ms: int) -> int:
+    """A token above all that a cluster has issued by `wall_ms`. `newest`: its newest one `passed_ms` earlier."""
+    if newest < ceiling(wall_ms) + HOUR:
+        return max(ceiling(wall_ms), newest + MIN_SKIP)
+    # This clock is far behind, or an earlier one was far ahead, so the ceiling is no bound.
+    return newest + 2000 * max(0, passed_ms) + MONTH

@@ -34,7 +34,7 @@ from shardkv.state import commands, journal, layout, writes
 from shardkv.state.change_notes import Came, Left, Notes, Restored
 from shardkv.state.expiry import Expiry
 from shardkv.state.group_parts import GroupParts
-from shardkv.state.locks import Locks
+from shardkv.state.locks import CEILING_LEVEL, Locks, ceiling
 from shardkv.state.marks import Marks
 from shardkv.state.ownership import (
     Divide,
@@ -124,6 +124,7 @@ class ShardMachine:
         )
         self.served_row = self._transactions.row_of  # the shard that holds a key, if it is served here
         self._before = self.applied  # the last entry whose effects are completely in the batch or the engine
+        self._wall_ms = 0  # The wall time in the stamp of the step that is being applied.
         self._batch_growth = 0  # bytes by which this batch's entries have grown
         self._appended = 0  # … and by which the values of the last entry may be larger than the entry
 
@@ -196,6 +197,7 @@ class ShardMachine:
             return self._restoring.chunk(chunk).SerializeToString(deterministic=True)
         self._commit(self._before)
         self._advance_clock(stamp.clock_ms)
+        self._wall_ms = stamp.wall_ms
         if command[0] == commands.TICK:
             tick = pb.Tick.FromString(command[1:])
             began_ms = self.now_ms()
@@ -384,8 +386,8 @@ class ShardMachine:
             step = pb.Step.FromString(body)
             effects = ownership.emptied(step.shard, step.epoch)
             done = bool(effects)
-            if done and self.level:
-                self.locks.leap()
+            if done:
+                self.locks.leap(self.level, self._wall_ms)
         elif kind == commands.RELEASE:
             step = pb.Step.FromString(body)
             taker = ownership.rows[step.shard].peer if step.shard in ownership.rows else None
@@ -404,13 +406,16 @@ class ShardMachine:
             filled = Restored(row.start, row.end) if row is not None and row.fence is not None else None
             told, effects = self._restoring.step(restore)
             reply = told.SerializeToString(deterministic=True)
+            if restore.kind == restore.SEAL and told.outcome == told.DONE and self.level >= CEILING_LEVEL:
+                # The backed up cluster may have begun to use locks only after the backup.
+                self.locks.go_on_above(ceiling(max(self._wall_ms, self.clock.now_ms)))
             if filled is not None and row is not None and row.fence is None:
                 self.notes.note(meta.index, self.clock.now_ms, filled)
         elif kind == commands.RISE:
             self._rise(body[0])
             self._batch.put(layout.LEVEL, bytes([self.level]))
         elif kind == commands.LEAP:
-            self.locks.leap()
+            self.locks.leap(max(self.level, 1), self._wall_ms)
         elif kind == commands.CHECK:
             pass  # a check needs only the commit below
         else:
@@ -469,6 +474,8 @@ class ShardMachine:
             if change.num == self.ownership.config_num + 1:
                 effects += self.ownership.learn(change)
                 learnt = True
+                if change.initial and self.level >= CEILING_LEVEL and any(not m.source for m in change.moves):
+                    self.locks.leap(self.level, self._wall_ms)  # `rebuild-map` replaces lost shards.
         if learnt:
             self._batch.put(layout.CONFIG_NUM, self.ownership.config_num.to_bytes(8, "big"))
             self._batch.put(layout.ADDRESSES, ",".join(self.ownership.addresses).encode())
@@ -532,16 +539,18 @@ class ShardMachine:
         self.ownership.check()
 
 
-def in_doubt(machine: ShardMachine, entries: Sequence[Entry]) -> bytes:
-    """The stamped command that `shardkv recover` logs: the newest fences may be lost. Empty before there can be any.
+def in_doubt(machine: ShardMachine, entries: Sequence[Entry], wall_ms: int = 0) -> bytes:
+    """The stamped command that `shardkv recover` logs. It skips the fencing tokens that may be lost, if any.
 
-    `entries`: what the log has after the machine's state.
+    `entries`: what the log has after the machine's state. `wall_ms`: now; it tells the archive when the recovery was.
     """
     rises = any(
         entry.kind is Kind.COMMAND and entry.data[STAMP.size : STAMP.size + 1] == bytes([commands.RISE])
         for entry in entries
     )
-    return STAMP.pack(machine.clock_ms, 0) + commands.leap() if machine.level or rises else b""
+    clock_ms = max([machine.clock_ms, *(unstamp(entry)[0].clock_ms for entry in entries)])
+    command = commands.leap() if machine.level or rises else commands.learn([])  # The latter has no effect.
+    return STAMP.pack(clock_ms, wall_ms) + command if clock_ms else b""
 
 
 def examine(received: View) -> None:

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archive import Archiver, segments
-from shardkv.backup.manifest import BackupError
+from shardkv.backup.archive import Archiver, segments, watermark_name
+from shardkv.backup.manifest import BackupError, moment
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.wire.calls import answer
 from tests.backup.test_digests import InMemory
@@ -138,3 +138,64 @@ def test_a_new_leader_is_no_fork() -> None:
         assert len(await segments(store, CLUSTER)) == 1
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(
+    "later", [1, 5, 9]
+)  # With 5, the recovered log is exactly as long as the archived one.
+def test_a_time_between_the_last_round_and_the_recovery_is_rejected(tmp_path: Path, later: int) -> None:
+    async def scenario() -> None:
+        store, cluster = InMemory(), Cluster(alone())
+        await made(store, cluster.log)
+        archived = puts(cluster.log, "a", 9)
+        await cluster.archive(store)
+        cluster.recover(7)
+        now = puts(cluster.log, "c", later, term=5)
+        await cluster.archive(store)
+        recovered = archived + HOUR + 1000
+        for at_ms in (archived + 1, recovered - 1):
+            with pytest.raises(BackupError, match=f"--at {moment(archived)}.* {moment(recovered)} or later"):
+                await restored(store, tmp_path / str(at_ms), at_ms)
+        assert "a8" in await restored(store, tmp_path / "before", archived)
+        assert (await restored(store, tmp_path / "after", recovered)).keys() == {"a0", "a1", "a2", "a3", "c0"}
+        assert len(await restored(store, tmp_path / "now", now)) == 4 + later
+
+    asyncio.run(scenario())
+
+
+def test_entries_after_the_last_watermark_of_a_replaced_log_can_be_restored(tmp_path: Path) -> None:
+    """The failure came in the middle of a round."""
+
+    async def scenario() -> None:
+        store, cluster = InMemory(), Cluster(alone())
+        await made(store, cluster.log)
+        puts(cluster.log, "a", 3)
+        await cluster.archive(store)
+        name = watermark_name(CLUSTER, cluster.log.name)
+        earlier = await store.get(name)
+        last = puts(cluster.log, "b", 6)
+        await cluster.archive(store)
+        await store.put(name, earlier)
+        cluster.recover(7)
+        puts(cluster.log, "c", 2, term=5)
+        await cluster.archive(store)
+        assert "b5" in await restored(store, tmp_path, last)
+
+    asyncio.run(scenario())
+
+
+def test_each_of_two_recoveries_has_its_own_rejected_interval(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store, cluster, ends = InMemory(), Cluster(alone()), []
+        await made(store, cluster.log)
+        for term, name in ((1, "a"), (5, "b"), (9, "c")):
+            if ends:
+                cluster.recover(len(cluster.log.entries) - 2)
+            ends.append(puts(cluster.log, name, 6, term))
+            await cluster.archive(store)
+        for end, name in zip(ends, "abc", strict=True):
+            assert f"{name}5" in await restored(store, tmp_path / name, end)
+            with pytest.raises(BackupError, match=f"ends at {moment(end)}"):
+                await restored(store, tmp_path / f"after-{name}", end + 5000)
+
+    asyncio.run(scenario())

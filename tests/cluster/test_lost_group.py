@@ -154,5 +154,6 @@ def test_the_cluster_goes_on_without_a_lost_group_whose_disks_must_not_serve_aga
                     keys = shard["start"], shard["end"]
                     back = attempt(cluster, "backup", "put-back", url, *keys, "--at", moment)
                     assert back.returncode == 0 and "are back" in back.stdout, back
+                    assert "the data of group 1 was lost" in back.stderr and "half applied" in back.stderr
             expected = {key: key.upper().encode() for key in KEYS} | {empty[0]: b"new"}
             assert {key: clerk.get(key) for key in KEYS} == expected

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -10,7 +11,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands
-from shardkv.state.locks import MONTH
+from shardkv.state.locks import MONTH, above, ceiling
 from shardkv.state.machine import ShardMachine
 from shardkv.wire import frames
 from shardkv.wire.frames import APPEND, DELETE, EXPIRE, HOLD, PUT, RELEASE, RENEW, TRANSACT, WITH_TTL, Status
@@ -148,6 +149,31 @@ def test_fences_grow_although_some_are_lost() -> None:
     group.release(b"a", second)
     group.machine = ShardMachine(1, group.machine.engine)
     assert group.hold(b"a") > second
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_tokens_grow_over_any_sequence_of_recoveries_and_restores(seed: int) -> None:
+    rng, now_ms = Random(seed), 1_800_000_000_000
+    newest = now_ms * 1000 + rng.randrange(4) * MONTH  # Version 0.3 added a month for each restore.
+    backups = [(now_ms * 1000, now_ms)]
+    for _ in range(50):
+        known, passed_ms = newest, rng.choice((1000, 60_000, 86_400_000))
+        now_ms += passed_ms
+        newest += rng.randrange(100 * passed_ms)
+        if rng.random() < 0.5:
+            backups.append((newest, now_ms))
+        now_ms += 1000
+        backed_up, made_ms = rng.choice(backups)
+        following = rng.choice((above(known, 0, now_ms), above(backed_up, now_ms - made_ms, now_ms)))
+        assert newest < following < 1 << 53
+        newest = following
+
+
+@pytest.mark.parametrize("behind_ms", [1, 60_000, 86_400_000, 1_800_000_000_000])
+def test_a_clock_that_is_behind_repeats_no_known_token(behind_ms: int) -> None:
+    now_ms = 1_800_000_000_000
+    newest = ceiling(now_ms) + 5
+    assert above(newest, -behind_ms, now_ms - behind_ms) > newest + 1000
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

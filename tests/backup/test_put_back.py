@@ -1,0 +1,55 @@
+"""`backup put-back`, `backup list` and `restore` as an operator runs them, against real processes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from bench.live import LiveCluster
+from shardkv.client import LockLost
+from tests.cluster.test_disasters import attempt
+
+
+def test_locks_stay_released_and_a_newer_archive_is_mentioned(tmp_path: Path) -> None:
+    url = str(tmp_path)
+    with LiveCluster(groups=1, replicas=1, controllers=1) as live, live.clerk() as old, live.clerk() as clerk:
+        clerk.put("app/data", "1")
+        clerk.put("app/session", "2", ttl=600)
+        with pytest.raises(LockLost), old.lock("app/released", ttl=600) as lock:
+            assert attempt(live, "backup", "create", url).returncode == 0
+            clerk.delete_prefix("app/")
+            with clerk.lock("app/session", ttl=600) as current:
+                (listed,) = live.json("backup", "list", url)
+                assert (listed["pairs"], listed["archived_until"]) == (3, None)
+                done = live.json("backup", "put-back", url)
+                assert (done["keys"], done["put_back"], done["locks"], done["warnings"]) == (2, 1, 1, [])
+                assert clerk.get("app/released") is None
+                with clerk.transaction() as tx:
+                    tx.require(current)
+                    tx["report"] = "by the holder"
+            with old.transaction() as tx:
+                tx.require(lock)
+                tx["report"] = "by a former holder"
+        assert clerk.get("report") == b"by the holder"
+
+        assert attempt(live, "backup", "archive", url, "--once").returncode == 0
+        until = live.json("backup", "list", url)[0]["archived_until"]
+        assert f"`--at {until}`" in attempt(live, "backup", "put-back", url, "--dry-run").stderr
+        clerk.delete_range("", "")
+        restored = attempt(live, "restore", url, "-o", "json")
+        assert (
+            f"`--at {until}`" in restored.stderr
+            and f"`--at {until}`" in json.loads(restored.stdout)["warnings"][0]
+        )
+        assert clerk.get("app/released") is not None, "a restore keeps locks"
+
+        # Restore the same backup again, after another holder: the backup knows neither token.
+        with clerk.lock("nightly") as first:
+            token = first.fence
+        clerk.delete_range("", "")
+        exact = attempt(live, "restore", url, "--at", until)
+        assert exact.returncode == 0 and "archive is newer" not in exact.stderr, exact
+        with clerk.lock("nightly") as second:
+            assert second.fence > token

@@ -1,0 +1,93 @@
+"""The reach of an archive is the latest time that a restore accepts, and the archiver recognizes its cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from shardkv.backup.archive import watermark_name
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.reach import Reach
+from tests.backup.test_archive_forks import Cluster, alone, puts
+from tests.backup.test_digests import InMemory
+from tests.backup.test_moment_restored import CLUSTER, Log, made, restored
+
+pytestmark = pytest.mark.quick
+
+
+def test_the_slowest_group_limits_the_reach(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store, one, two = InMemory(), Log(1), Log(2)
+        manifest = await made(store, one, two)
+        end = puts(one, "a", 3)
+        puts(two, "x", 9)
+        await two.archive(store)
+        assert await Reach(store).of(manifest) is None
+        await one.archive(store)
+        assert await Reach(store).of(manifest) == end
+        assert len(await restored(store, tmp_path, end)) == 6
+        assert await Reach(store).of(await made(store, one, two)) is None
+
+    asyncio.run(scenario())
+
+
+def test_the_reach_ends_before_a_gap(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        store, log = InMemory(), alone()
+        manifest = await made(store, log)
+        puts(log, "a", 20)
+        await store.delete((await log.archive(store))[2])
+        until = await Reach(store).of(manifest)
+        assert until is not None and len(await restored(store, tmp_path / "reach", until)) == 6
+        with pytest.raises(BackupError, match="has a gap"):
+            await restored(store, tmp_path / "later", until + 1)
+
+    asyncio.run(scenario())
+
+
+def test_a_backup_with_lost_writes_reaches_only_to_the_failure() -> None:
+    async def scenario() -> None:
+        store, cluster = InMemory(), Cluster(alone())
+        kept = await made(store, cluster.log)
+        puts(cluster.log, "a", 9)
+        lost = await made(store, cluster.log)
+        before = puts(cluster.log, "b", 3)
+        await cluster.archive(store)
+        cluster.recover(10)
+        now = puts(cluster.log, "c", 9, term=5)
+        await cluster.archive(store)
+        reach = Reach(store)
+        assert (await reach.of(kept), await reach.of(lost)) == (now, before)
+
+    asyncio.run(scenario())
+
+
+def test_a_damaged_watermark_is_reported_once() -> None:
+    async def scenario() -> None:
+        store, log = InMemory(), alone()
+        manifest = await made(store, log)
+        puts(log, "a", 3)
+        await log.archive(store)
+        await store.put(watermark_name(CLUSTER, log.name), b"{")
+        reach = Reach(store)
+        assert await reach.of(manifest) is await reach.of(manifest) is None
+        assert len(reach.damaged) == 1
+
+    asyncio.run(scenario())
+
+
+def test_a_group_that_the_map_has_forgotten_stops_neither_the_archiver_nor_the_reach() -> None:
+    async def scenario() -> None:
+        store, cluster, forgotten = InMemory(), Cluster(Log(1)), Log(2)
+        manifest = await made(store, cluster.log, forgotten)
+        await forgotten.archive(store)
+        with pytest.raises(BackupError, match="belongs to another cluster"):
+            await cluster.archive(store)
+        await cluster.log.archive(store)
+        now = puts(cluster.log, "a", 3)
+        await cluster.archive(store)
+        assert await Reach(store).of(manifest) == now
+
+    asyncio.run(scenario())
