@@ -276,9 +276,10 @@ class AsyncShardClerk(AsyncTransactions):
         given = check_keys(keys)
         wanted = [check_key(key, self._limits) for key in given]
         lane = read_lane(consistency)
-        found = list[tuple[int, bytes]]()
+        found, deadline = list[tuple[int, bytes]](), self._deadline(timeout)
         for window in in_windows(wanted):
-            found += await self._together([(GET, key, b"") for key in window], lane, timeout)
+            left = None if timeout is None else self._left(deadline)
+            found += await self._together([(GET, key, b"") for key in window], lane, left)
         values = (None if status == Status.NOT_FOUND else value for status, value in found)
         return ByKey(zip(given, values, strict=True))
 
@@ -429,12 +430,12 @@ class AsyncShardClerk(AsyncTransactions):
 
         `timeout` is for each page of the pairs that are there now. Close the mirror when you no longer need it.
         """
-        watch = await self._begin_watch(watched(prefix, start, end), None)
+        watch = await self._begin_watch(watched(prefix, start, end), None, timeout)
         patience = self._left(self._deadline(timeout))
         return await self._on_loop(partial(Mirror(watch).begin, patience))
 
     async def _events(self, span: Span, saved: Saved | None) -> AsyncIterator[Change | Reset]:
-        watch = await self._begin_watch(span, saved)
+        watch = await self._begin_watch(span, saved, None)
         try:
             while True:
                 for event in await self._on_loop(watch.next):
@@ -442,9 +443,9 @@ class AsyncShardClerk(AsyncTransactions):
         finally:
             watch.close()
 
-    async def _begin_watch(self, span: Span, saved: Saved | None) -> Watch:
+    async def _begin_watch(self, span: Span, saved: Saved | None, timeout: float | None) -> Watch:
         """The first read shows whether the cluster answers, and whether this user may read the range."""
-        await self._submit(RANGE, span[0], pack_look(span[1], 1, KEYS_ONLY), READ_LANE, None)
+        await self._submit(RANGE, span[0], pack_look(span[1], 1, KEYS_ONLY), READ_LANE, timeout)
         return await self._on_loop(partial(self._core.watch, span, saved))
 
     def batch(self) -> AsyncBatch:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial, wraps
 from itertools import count
+from math import inf
 from typing import Concatenate, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client.atomic import Outcome, Steps, check_body, number_of
@@ -20,6 +21,7 @@ from shardkv.client.errors import (
     BadRequest,
     Claim,
     CounterOverflow,
+    DeadlineExceeded,
     NotANumber,
     OutcomeUnknown,
     ShardKVError,
@@ -88,37 +90,22 @@ class AsyncTransactions(AsyncLink):
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> T:
-                conflict_at: bytes | None = None
-                for attempt in count(1):
-                    tx = self.transaction(timeout=timeout)
-                    try:
-                        async with self._turn_at(conflict_at) as tx.turn, tx:
-                            return await function(tx, *args, **kwargs)
-                    except TransactionConflict as conflict:
-                        if attempt >= attempts:
-                            raise
-                        conflict_at = conflict.key or None
-                    except ShardKVError:
-                        raise
-                    except Exception:
-                        if attempt >= attempts or await tx.saw_one_moment():
-                            raise
-                    await asyncio.sleep(pause_after(attempt, self._rng))
-                raise AssertionError("it is counted without end")
+                return await self._retry(lambda tx: function(tx, *args, **kwargs), attempts, timeout)
 
             return run
 
         return decorate
 
     async def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
-        """The values of many keys at one moment. Raises TransactionConflict if they change all the time."""
-        wanted = check_keys(keys)
+        """The values of many keys at one moment. Raises TransactionConflict if they change all the time.
 
-        @self.transactional(timeout=timeout)
-        async def read(tx: AsyncTransaction) -> dict[K, bytes | None]:
-            return await tx.get_many(wanted)
-
-        return await read()
+        `timeout` covers all attempts.
+        """
+        wanted, deadline = check_keys(keys), self._deadline(timeout)
+        try:
+            return await self._retry(lambda tx: tx.get_many(wanted), RUNS, timeout, deadline)
+        except OutcomeUnknown as error:  # It commits if the keys change often, but it writes nothing.
+            raise DeadlineExceeded("the keys were not read at one moment before the timeout") from error
 
     async def settle(self, unknown: Claim | OutcomeUnknown, *, timeout: float | None = None) -> bool:
         """Whether a transaction that raised OutcomeUnknown was done. If False, it never will be.
@@ -136,6 +123,37 @@ class AsyncTransactions(AsyncLink):
 
     @abstractmethod
     async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]: ...
+
+    async def _retry(
+        self,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        attempts: int,
+        timeout: float | None,
+        deadline: float = inf,
+    ) -> T:
+        """Run `function` as a transaction until it has no conflict. `timeout` is for each call, `deadline` for all."""
+        conflict_at: bytes | None = None
+        for attempt in count(1):
+            tx = self.transaction(timeout=timeout)
+            tx._final_deadline = deadline
+            try:
+                async with self._turn_at(conflict_at, self._left(deadline)) as tx.turn, tx:
+                    return await function(tx)
+            except TransactionConflict as conflict:
+                if attempt >= attempts:
+                    raise
+                conflict_at = conflict.key or None
+            except ShardKVError:
+                raise
+            except Exception:
+                if attempt >= attempts or await tx.saw_one_moment():
+                    raise
+            await asyncio.sleep(max(0.0, min(pause_after(attempt, self._rng), self._left(deadline))))
+            if self._left(deadline) <= 0:
+                raise DeadlineExceeded(
+                    f"the transaction was not done before the timeout: it had {attempt} conflicts with other writes"
+                )
+        raise AssertionError("it is counted without end")
 
     async def _read_entries(
         self, keys: list[bytes], purpose: bytes, timeout: float | None
@@ -161,13 +179,12 @@ class AsyncTransactions(AsyncLink):
         make = partial(Transact, body, most_bytes=self._limits.value_bytes, wants_results=wants_results)
         return await self._send(make, timeout)
 
-    async def _execute(self, body: Body, timeout: float | None) -> tuple[list[int], bytes | None]:
+    async def _execute(self, body: Body, deadline: float) -> tuple[list[int], bytes | None]:
         """Commit a transaction over several groups by reading its keys first, because only one group returns results.
 
         Returns the result of each write, and the key that was not as expected, if there is one.
         """
 
-        @self.transactional(timeout=timeout)
         async def execute(tx: AsyncTransaction) -> tuple[list[int], bytes | None]:
             values, numbers = await tx.get_many(body.keys), list[int]()
             for key, expected in body.expected:
@@ -180,15 +197,15 @@ class AsyncTransactions(AsyncLink):
                 numbers.append(number_of(inner(kind, argument)[0], before, await tx.get(key)))
             return numbers, None
 
-        return await execute()
+        return await self._retry(execute, RUNS, self._left(deadline), deadline)
 
     @asynccontextmanager
-    async def _turn_at(self, key: bytes | None) -> AsyncIterator[AsyncTurn]:
+    async def _turn_at(self, key: bytes | None, timeout: float) -> AsyncIterator[AsyncTurn]:
         """Run the block when the caller has its turn at `key`; without a key, at once."""
         turn = AsyncTurn(self._turns)
         try:
             if key is not None:
-                await turn.take(key)
+                await turn.take(key, timeout)
             yield turn
         finally:
             turn.leave()
@@ -211,11 +228,11 @@ class AsyncAtomic(Steps):
         The result of an `add` is the new number, and that of an `append` the new length. That of a `delete` or an `expire` is
         1 if the key existed, else 0, and that of a `put` is 0.
         """
-        body = self._finish()
+        body, deadline = self._finish(), self._clerk._deadline(timeout)
         try:
             outcome = await self._clerk._transact(body, timeout, wants_results=True)
         except InSeveralGroups:
-            numbers, self.unexpected = await self._clerk._execute(body, timeout)
+            numbers, self.unexpected = await self._clerk._execute(body, deadline)
             return numbers if self.unexpected is None else None
         return unpack_numbers(outcome[1]) if self._judge(outcome) else None
 
@@ -227,6 +244,7 @@ class AsyncTransaction(AsyncWriter):
         super().__init__(clerk._limits)
         self._clerk, self._timeout = clerk, timeout
         self.turn: AsyncTurn | None = None  # of a function that runs again on a conflict
+        self._final_deadline = inf  # No call of the transaction lasts beyond this.
 
     async def __aenter__(self) -> Self:
         self._begin()
@@ -253,9 +271,7 @@ class AsyncTransaction(AsyncWriter):
         self._check_open()
         given = {key: check_key(key, self._limits) for key in check_keys(keys)}
         if wanted := [key for key in dict.fromkeys(given.values()) if self._draft.needs(key)]:
-            if self.turn is not None:
-                await self.turn.before_reading(wanted)
-            values = await self._clerk.multi_get(wanted, timeout=self._timeout)
+            values = await self._clerk.multi_get(wanted, timeout=await self._wait_to_read(wanted))
             for key, value in values.items():
                 self._draft.take(key, value)
         return {key: self._draft.value(data) for key, data in given.items()}
@@ -273,9 +289,7 @@ class AsyncTransaction(AsyncWriter):
         self._check_open()
         given = {key: check_key(key, self._limits) for key in check_keys(keys)}
         if wanted := [key for key in dict.fromkeys(given.values()) if self._draft.needs_entry(key)]:
-            if self.turn is not None:
-                await self.turn.before_reading(wanted)
-            found = await self._clerk._read_entries(wanted, FOR_TRANSACTION, self._timeout)
+            found = await self._clerk._read_entries(wanted, FOR_TRANSACTION, await self._wait_to_read(wanted))
             for key, entry in found.items():
                 self._draft.take_entry(key, entry)
         return {key: to_entry(self._draft.entry(data)) for key, data in given.items()}
@@ -291,8 +305,9 @@ class AsyncTransaction(AsyncWriter):
         """Pairs with start <= key < end. The commit fails if the range has changed by then."""
         self._check_open()
         look = self._draft.look(*bounds(start, end, prefix), limit)
+        deadline = self._call_deadline()
         while (asked := look.ask()) is not None:
-            _, page = await self._clerk._submit(*asked, READ_LANE, self._timeout)
+            _, page = await self._clerk._submit(*asked, READ_LANE, self._clerk._left(deadline))
             look.take(page)
         return look.found
 
@@ -307,10 +322,24 @@ class AsyncTransaction(AsyncWriter):
         if self._draft.is_one_look:
             return True
         try:
-            status, _ = await self._clerk._transact(self._draft.reads(), self._timeout)
+            status, _ = await self._clerk._transact(self._draft.reads(), self._call_timeout())
             return status == Status.OK
         except ShardKVError:
             return True  # the servers gave no answer: the block's own error tells the caller more
+
+    def _call_deadline(self) -> float:
+        """The deadline of a call that begins now."""
+        return min(self._clerk._deadline(self._timeout), self._final_deadline)
+
+    def _call_timeout(self) -> float:
+        return self._clerk._left(self._call_deadline())
+
+    async def _wait_to_read(self, keys: list[bytes]) -> float:
+        """Wait for a turn at these keys, if necessary. Returns the time that is left for reading them."""
+        deadline = self._call_deadline()
+        if self.turn is not None:
+            await self.turn.before_reading(keys, self._clerk._left(deadline))
+        return self._clerk._left(deadline)
 
     async def _commit(self) -> None:
         if self._draft.is_one_look and not self._draft.has_writes:
@@ -318,7 +347,7 @@ class AsyncTransaction(AsyncWriter):
             return
         try:
             self._judge(
-                await self._clerk._transact(check_body(self._limits, self._draft.body()), self._timeout)
+                await self._clerk._transact(check_body(self._limits, self._draft.body()), self._call_timeout())
             )
         except OutcomeUnknown as error:
             self._claim = error.claim
@@ -338,15 +367,16 @@ class AsyncTurn:
         self._key: bytes | None = None
         self._lock: asyncio.Lock | None = None  # while it is ours
 
-    async def take(self, key: bytes) -> None:
+    async def take(self, key: bytes, timeout: float) -> None:
+        """Waits for at most half of `timeout`, so that the caller can still try without a turn."""
         self._key, lock = key, self._turns.enter(key)
-        if await acquired(lock, TURN_SECONDS):
+        if await acquired(lock, max(0.0, min(TURN_SECONDS, timeout / 2))):
             self._lock = lock
 
-    async def before_reading(self, keys: Iterable[bytes]) -> None:
+    async def before_reading(self, keys: Iterable[bytes], timeout: float) -> None:
         """If transactions take turns at one of these keys, wait for a turn there."""
         if self._key is None and (met := self._turns.first_met(keys)) is not None:
-            await self.take(met)
+            await self.take(met, timeout)
 
     def leave(self) -> None:
         if self._lock is not None:
