@@ -31,6 +31,7 @@ from shardkv.server.reports import Backlog, Reporter
 from shardkv.server.sizes import Size, Sizes
 from shardkv.server.ticks import Ticks
 from shardkv.server.views import ID_BYTES, Checks, Views, read_log
+from shardkv.server.waiters import Waiters, as_votes
 from shardkv.server.watching import Watches
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient
@@ -62,7 +63,16 @@ from shardkv.wire.frames import (
     Status,
 )
 from shardkv.wire.secret_renewal import takes_no_secret
-from shardkv.wire.transactions import NAMES_KEYS, longest_key, named, only_asks, share_in
+from shardkv.wire.transactions import (
+    NAMES_KEYS,
+    PREPARES,
+    inner,
+    longest_key,
+    named,
+    only_asks,
+    share_in,
+    unpack,
+)
 from shardkv.wire.ttl import unpack_with_ttl
 from shardkv.wire.waiting import shared
 
@@ -97,6 +107,7 @@ class GroupServer:
         self._rng = rng
         self._reads = Lines(MAX_READS)
         self._backlog = Backlog()
+        self._waiters = Waiters(lambda report: None)
         self._checks = Checks(self.machine)
         self._views = Views(self.machine, self._checks)
         self._sizes = Sizes(self.machine)
@@ -317,9 +328,11 @@ class GroupServer:
         delays.write_began(now)
         done_at = 0.0
         try:
-            reply = await self.replica.propose(frame, header.heard_ms, self._frame_head)
+            logged, aborted = self._waiters.abort_conflicts(frame, header)
+            reply = await self.replica.propose(logged, header.heard_ms, self._frame_head)
             size, done_at = len(frame), clock()
-            return reply
+            self._observe_waiters(frame, header, reply)
+            return as_votes(reply, aborted) if aborted else reply
         except asyncio.CancelledError:
             size = len(frame)  # the client has left, and the write took at least as long as the client waited
             raise
@@ -375,11 +388,21 @@ class GroupServer:
 
     async def _read(self, frame: bytes, header: FrameHeader, until: float, is_stale: bool = False) -> bytes:
         if header.plain:
-            return await self._reader.read(frame, is_stale, until)
+            return await self._read_admitted(frame, header, until, is_stale)
         admission = Admission(frame, header, self._limits, True)
         taken = admission.frame
-        answered = await self._reader.read(taken, is_stale, until) if taken is not None else None
+        answered = await self._read_admitted(taken, header, until, is_stale) if taken is not None else None
         return admission.reply(self.machine.clock_ms, answered, self._not_served)
+
+    async def _read_admitted(self, frame: bytes, header: FrameHeader, until: float, is_stale: bool) -> bytes:
+        reply = await self._reader.read(frame, is_stale, until)
+        if not is_stale:
+            self._observe_waiters(frame, header, reply)
+        return reply
+
+    def _observe_waiters(self, frame: bytes, header: FrameHeader, reply: bytes) -> None:  # hot: runs per frame
+        if self.machine.parts.by_shard or self._waiters:
+            self._waiters.observe(frame, header, reply)
 
     # ---- for other groups
 
@@ -576,7 +599,7 @@ def _judge(section: Section, frame_kind: int, limits: Limits, has_space: bool, v
             statuses.append(Status.NOT_YET)
         elif len(key) > limits.key_bytes or (frame_kind != READ and not key):
             statuses.append(Status.KEY_SIZE)
-        elif _value_bytes(kind, value) > limits.value_bytes:
+        elif len(value) > limits.value_bytes and _value_bytes(kind, value) > limits.value_bytes:
             statuses.append(Status.VALUE_SIZE)
         elif not has_space and kind not in GROWS_NOTHING:
             statuses.append(Status.OUT_OF_SPACE)
@@ -597,9 +620,12 @@ def _keys(kind: int, key: bytes, value: bytes) -> list[bytes]:
 
 def _value_bytes(kind: int, value: bytes) -> int:
     """The size of the largest value in an operation."""
-    if kind not in (CAS_OP, WITH_TTL):
+    if kind not in (CAS_OP, WITH_TTL, *PREPARES):
         return len(value)
     try:
+        if kind in PREPARES:
+            writes = unpack(share_in(kind, value)).writes
+            return max((len(inner(write, argument)[1]) for write, _, argument in writes), default=0)
         if kind == WITH_TTL:
             return _value_bytes(*unpack_with_ttl(value)[1:])
         expected, new = frames.unpack_cas(value)

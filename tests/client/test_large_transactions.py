@@ -8,13 +8,15 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.errors import TransactionConflict, TransactionTooLarge
+from shardkv.client import AsyncShardClerk
+from shardkv.client.errors import TransactionConflict, TransactionTooLarge, ValueTooLarge
 from shardkv.client.transaction_parts import pieces_of, span_of
 from shardkv.server.grpc_service import KVService
 from shardkv.shardctrler.shard_map import overlap
-from shardkv.wire.frames import APPEND, PUT
+from shardkv.wire.frames import APPEND, PUT, Limits
 from shardkv.wire.transactions import PART_KEYS, Body
-from tests.cluster.test_grpc_transactions import Context, Gateway, leader
+from tests.cluster.test_grpc_transactions import HERE, THERE, Context, Gateway, leader
+from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.quick
@@ -103,3 +105,32 @@ async def test_a_grpc_transaction_may_be_as_large(world: World) -> None:
         identity = pb.Identity(session=session, seq=2)
         assert (await service.Txn(pb.TxnRequest(write=writes, identity=identity), Context())).done
     assert await clerk.multi_get([b"0000", b"4095"]) == {b"0000": b"2", b"4095": b"2"}
+
+
+@in_world(replicas=1, controllers=1)
+async def test_every_value_that_put_accepts_fits_into_a_transaction(world: World) -> None:
+    clerk, limits = world.clerk(), Limits()
+    here, there = HERE * limits.key_bytes, THERE * limits.key_bytes
+    service = KVService(leader(world, 1), Gateway(clerk))
+    for size in (limits.value_bytes - 30, limits.value_bytes):
+        first, second = b"1" * size, b"2" * size
+        assert await clerk.atomic().put(here, first).commit()
+        assert await clerk.atomic().expect(here, first).put(here, second).put(there, first, ttl=60).commit()
+        async with clerk.transaction() as tx:
+            tx[here], tx[there] = await tx.get(there), await tx.get(here)
+        assert await clerk.read_atomic([here, there]) == {here: first, there: second}
+        assert await clerk.atomic().put(here, second).delete(there).append(there, first).execute() == [
+            0,
+            1,
+            size,
+        ]
+        writes = [pb.TxnRequest.Write(key=key, put=first) for key in (here, there)]
+        assert (await service.Txn(pb.TxnRequest(write=writes), Context())).done
+
+    lenient = Limits(value_bytes=2 * limits.value_bytes)
+    dialer = SimDialer(world.network, "lenient:1")
+    async with AsyncShardClerk(world.controllers, limits=lenient, dialer=dialer, rng=Random(1)) as other:
+        for ttl in (None, 60):
+            with pytest.raises(ValueTooLarge):
+                await other.atomic().put(here, second + b"!", ttl=ttl).put(there, second).commit()
+    assert await clerk.multi_get([here, there]) == {here: first, there: first}

@@ -1,0 +1,270 @@
+"""Prevents a loop of cross-group transactions from starving reads and single-group writes.
+
+A clerk sends the commit of one transaction and the prepare of the next in one frame, so their keys are never unlocked
+between two log entries. A blocked operation is rejected with `LOCKED` at once, so that it does not delay the rest of its
+frame, and its clerk retries. When it is rejected a second time, the leader *reserves* its keys: new prepares that conflict
+with it are aborted until a retry is served or the reservation expires. Neither prepares nor decisions ever wait.
+
+One rejection reserves nothing. Otherwise distant readers could starve a transaction in turn: each attempt would lock its
+keys in one group just long enough to cause the reservation that aborts the next attempt.
+
+Reservations are not replicated, and only affect liveness. The leader aborts a prepare by logging `Verb.DEMAND` in its
+place. That returns the participant's vote if it has voted before, and otherwise aborts it for good. Every version applies a
+demand in the same way, so this needs no cluster version. A follower reports its blocked reads to the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+from math import inf
+from typing import NamedTuple
+
+from shardkv.state.marks import Marks, Range
+from shardkv.wire import frames
+from shardkv.wire.frames import (
+    RANGE_BACK,
+    READ,
+    SETTLE,
+    FrameHeader,
+    MalformedFrame,
+    Section,
+    SectionStatus,
+    Status,
+)
+from shardkv.wire.transactions import (
+    NAMES_KEYS,
+    PARTS,
+    PREPARES,
+    Fact,
+    Verb,
+    pack_settle,
+    share_in,
+    unpack,
+    unpack_prepare,
+)
+
+MAX_RETRY_SECONDS = 2.0  # An operation that is not retried within this time is forgotten.
+MIN_RESERVATION_SECONDS = 0.1  # This is longer than a clerk's longest backoff.
+MAX_WAITERS = 4096  # Beyond this limit or the next, blocked operations only retry.
+MAX_RESERVED_BYTES = 8 << 20
+KEY_OVERHEAD_BYTES = 100
+
+ABORTED = bytes([Fact.ABORTED])
+VOTE_LOCKED = bytes([Fact.NO, Status.LOCKED])
+
+WaiterId = tuple[bytes, int, int]  # The session, the kind of the operation, and a hash of its keys.
+Position = tuple[int, int]  # The index of a section in a frame, and of an operation in the section.
+
+
+class Footprint(NamedTuple):
+    """The keys and ranges that an operation needs, in the order of the arguments of `Marks.add`."""
+
+    writes: list[bytes]
+    reads: list[bytes]
+    ranges: list[Range]
+
+    @property
+    def size(self) -> int:
+        return sum(len(key) + KEY_OVERHEAD_BYTES for key in chain(self.writes, self.reads, *self.ranges))
+
+
+def footprint(frame_kind: int, kind: int, key: bytes, value: bytes) -> Footprint:
+    """A range operation is only blocked at its first key, so that is all it needs. Raises MalformedFrame."""
+    if kind in NAMES_KEYS:
+        body = unpack(share_in(kind, value))
+        ranges = [(start, end) for start, end, _ in body.ranges]
+        return Footprint([key for _, key, _ in body.writes], [key for key, _ in body.expected], ranges)
+    if kind == RANGE_BACK:  # Its key is the exclusive end of the range: the locked key plus a zero byte.
+        return Footprint([], [key[:-1]], [])
+    if frame_kind == READ:
+        return Footprint([], [key], [])
+    return Footprint([key], [], [])
+
+
+@dataclass(slots=True)
+class Waiter:
+    rejected_at: float
+    reserved: Footprint | None = None
+    reserved_until: float = 0.0
+
+
+class Waiters:
+    """The operations that transactions have recently blocked at one replica, and their reservations."""
+
+    def __init__(self, report: Callable[[bytes], None]) -> None:
+        """`report` sends a payload for `on_report` to the leader, unless this replica is the leader."""
+        self._report = report
+        self._now = asyncio.get_running_loop().time
+        self._waiters = OrderedDict[WaiterId, Waiter]()  # The least recently rejected one is first.
+        self._reserved = Marks()
+        self._reserved_bytes = 0
+        self._next_expiry = inf
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    # ---- blocked operations
+
+    def observe(self, frame: bytes, header: FrameHeader, reply: bytes) -> None:
+        """Record which operations of a frame were blocked, and release the reservations of those that were served."""
+        self._expire()
+        statuses = list(_statuses(reply))
+        if not self._waiters and not any(Status.LOCKED in each for each in statuses):
+            return
+        blocked, served = dict[WaiterId, bytes](), dict[WaiterId, bytes]()
+        for section, results in zip(frames.unpack_sections(frame), statuses, strict=True):
+            if section.kinds[0] in PARTS or not results:
+                continue
+            for kind, key, value, status in zip(
+                section.kinds, section.keys, section.values, results, strict=True
+            ):
+                waiter_id = _waiter_id(section.session, kind, key, value)
+                if status == Status.LOCKED:
+                    # Several operations of one frame may share an ID, and count as one rejection.
+                    if waiter_id not in blocked:
+                        is_retry = waiter_id in self._waiters
+                        self._block(waiter_id, is_retry, header.kind, key, value)
+                        is_reported = is_retry and header.kind == READ
+                        blocked[waiter_id] = _pack_read(section, kind, key, value) if is_reported else b""
+                elif status != Status.NOT_ANSWERED and waiter_id in self._waiters and waiter_id not in blocked:
+                    if self._forget(waiter_id) and header.kind == READ:
+                        served[waiter_id] = _pack_read(section, kind, key, value)
+        for is_blocked, reads in ((False, served), (True, blocked)):
+            if sections := list(filter(None, reads.values()))[: frames.MAX_SECTIONS]:
+                self._report(bytes([is_blocked]) + frames.pack_frame(READ, 0, 0, sections, 0, header.version))
+
+    def on_report(self, payload: bytes, limits: frames.Limits) -> None:
+        """Handle a follower's report. Raises MalformedFrame.
+
+        The payload is 1 if the reads are blocked or 0 if they were served, followed by a frame with the reads.
+        """
+        frame = payload[1:]
+        frames.check_frame(frame, READ, limits)
+        self._expire()
+        for section in frames.unpack_sections(frame):
+            for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
+                waiter_id = _waiter_id(section.session, kind, key, value)
+                if payload[0]:
+                    self._block(waiter_id, True, READ, key, value)
+                elif waiter_id in self._waiters:
+                    self._forget(waiter_id)
+
+    def _block(self, waiter_id: WaiterId, is_retry: bool, frame_kind: int, key: bytes, value: bytes) -> None:
+        now, waiter = self._now(), self._waiters.get(waiter_id)
+        if waiter is None:
+            if len(self._waiters) >= MAX_WAITERS:
+                return
+            waiter = self._waiters[waiter_id] = Waiter(now)
+        interval, waiter.rejected_at = now - waiter.rejected_at, now
+        self._waiters.move_to_end(waiter_id)
+        if not is_retry:
+            return
+        if waiter.reserved is None and self._reserved_bytes < MAX_RESERVED_BYTES:
+            waiter.reserved = footprint(frame_kind, waiter_id[1], key, value)
+            self._reserved.add(*waiter.reserved)
+            self._reserved_bytes += waiter.reserved.size
+        # The reservation outlasts the next retry, however far away the client is, but not by much: the client
+        # may have given up.
+        waiter.reserved_until = now + MIN_RESERVATION_SECONDS + 2 * interval
+        self._next_expiry = min(self._next_expiry, waiter.reserved_until)
+
+    def _forget(self, waiter_id: WaiterId) -> bool:
+        """Returns whether the waiter had a reservation."""
+        return self._release(self._waiters.pop(waiter_id))
+
+    def _release(self, waiter: Waiter) -> bool:
+        reserved, waiter.reserved = waiter.reserved, None
+        if reserved is not None:
+            self._reserved.remove(*reserved)
+            self._reserved_bytes -= reserved.size
+        return reserved is not None
+
+    def _expire(self) -> None:
+        now = self._now()
+        while self._waiters:
+            waiter_id, oldest = next(iter(self._waiters.items()))
+            if now - oldest.rejected_at < MAX_RETRY_SECONDS:
+                break
+            self._forget(waiter_id)
+        if now >= self._next_expiry:
+            self._next_expiry = inf
+            for waiter in self._waiters.values():
+                if waiter.reserved_until <= now:
+                    self._release(waiter)
+                else:
+                    self._next_expiry = min(self._next_expiry, waiter.reserved_until)
+
+    # ---- prepares
+
+    def abort_conflicts(self, frame: bytes, header: FrameHeader) -> tuple[bytes, list[Position]]:
+        """Replace the prepares that conflict with a reservation. Returns the frame to log, and their positions."""
+        self._expire()
+        if header.plain or not self._reserved:  # A plain frame has no prepares.
+            return frame, []
+        sections, aborted = list(frames.unpack_sections(frame)), list[Position]()
+        for index, section in enumerate(sections):
+            # A session that has acknowledged nothing is not looping yet. This exempts gRPC transactions with a
+            # caller's number, each of which has its own session: an abort would be final for them.
+            if section.kinds[0] not in PARTS or section.acked_below <= 1:
+                continue
+            kinds = bytearray(section.kinds)
+            for at, (kind, value) in enumerate(zip(section.kinds, section.values, strict=True)):
+                if kind in PREPARES and (demand := self._demand_for(kind, value)) is not None:
+                    kinds[at], section.values[at] = SETTLE, demand
+                    aborted.append((index, at))
+            section.kinds = bytes(kinds)
+        if not aborted:
+            return frame, []
+        packed = [
+            frames.pack_section(s.shard, s.session, s.acked_below, s.kinds, s.seqs, s.keys, s.values)
+            for s in sections
+        ]
+        return frame[: frames.FRAME.size] + b"".join(packed), aborted
+
+    def _demand_for(self, kind: int, prepare: bytes) -> bytes | None:
+        """The demand that replaces a prepare, or None if the prepare may vote."""
+        try:
+            if self._reserved.let_pass(*footprint(frames.WRITE, kind, b"", prepare)):
+                return None
+            return pack_settle(Verb.DEMAND, unpack_prepare(prepare).issued_ms)
+        except MalformedFrame:
+            return None  # The state machine rejects it.
+
+
+def as_votes(reply: bytes, aborted: list[Position]) -> bytes:
+    """Report aborted prepares as having found their keys locked, so that clerks back off and retry."""
+    clock_ms, sections = frames.unpack_reply(reply)
+    for index, at in aborted:
+        section = sections[index]
+        if section.statuses and section.statuses[at] == Status.OK and section.values[at] == ABORTED:
+            section.values[at] = VOTE_LOCKED
+    packed = [
+        frames.pack_results(section.statuses, section.values)
+        if section.status is SectionStatus.OK
+        else frames.pack_refusal(section.status, section.gid, section.addresses)
+        for section in sections
+    ]
+    return frames.pack_reply(clock_ms, packed)
+
+
+def _waiter_id(session: bytes, kind: int, key: bytes, value: bytes) -> WaiterId:
+    """Identifies an operation across its retries. Reads of gRPC callers and of older clerks share one session."""
+    return session, kind, hash(value if kind in NAMES_KEYS else key)
+
+
+def _pack_read(section: Section, kind: int, key: bytes, value: bytes) -> bytes:
+    return frames.pack_section(section.shard, section.session, 0, bytes([kind]), (), [key], [value])
+
+
+def _statuses(reply: bytes) -> Iterator[bytes]:
+    """The statuses of each section of a reply, without copying its values. A rejected section has none."""
+    offset = frames.REPLY.size
+    while offset < len(reply):
+        _, _, address_bytes, count, blob_bytes = frames.REPLY_SECTION.unpack_from(reply, offset)
+        offset += frames.REPLY_SECTION.size + address_bytes
+        yield reply[offset : offset + count]
+        offset += 5 * count + blob_bytes

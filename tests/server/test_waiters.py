@@ -1,0 +1,194 @@
+"""Reads and single-group writes are served beside a loop of cross-group transactions, and so is the loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.client import AsyncShardClerk
+from shardkv.server import waiters
+from shardkv.server.grpc_service import KVService
+from shardkv.wire import frames
+from shardkv.wire.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limits, Status
+from shardkv.wire.transactions import Body, Prepare, Whole, pack, pack_prepare
+from tests.cluster.test_grpc_transactions import Context, Gateway, leader
+from tests.sim.loop import run
+from tests.sim.starving import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
+from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.quick
+
+
+async def warm_clerk(world: World, timeout: float = 5.0) -> AsyncShardClerk:
+    """A clerk that knows the map and the leaders of both counters, which lie in different groups."""
+    config = await world.config()
+    first, *_, last = config.shards()
+    if first.gid == last.gid:
+        await world.move(last.id, 3 - first.gid)
+        await world.settle()
+    clerk = world.clerk(timeout)
+    for key in (LOW, HIGH):
+        await clerk.put(key + b"/ttl", "x", ttl=3600)  # This also raises the group's level.
+        await clerk.get(key)
+    return clerk
+
+
+@in_world()
+async def test_every_blocked_call_is_served_within_a_few_commits(world: World) -> None:
+    looping, other = await warm_clerk(world), await warm_clerk(world)
+    async with TransactionLoop(looping) as loop:
+        for name, call in BLOCKED_CALLS.items():
+            if "any" in name:
+                continue
+            for _ in range(3):
+                await loop.wait_for_commits(2)
+                assert await loop.commits_during(call(other)) <= MAX_COMMITS, name
+        assert await loop.commits_during(looping.get(HIGH)) <= MAX_COMMITS, "the looping clerk itself"
+    await loop.check_counters(other)
+
+
+@in_world()
+async def test_a_range_with_a_locked_key_is_deleted(world: World) -> None:
+    looping, other = await warm_clerk(world), await warm_clerk(world)
+    async with TransactionLoop(looping) as loop:
+        assert await loop.commits_during(other.delete_prefix(HIGH)) <= MAX_COMMITS
+
+
+@in_world()
+async def test_a_grpc_call_is_served_without_a_retry_by_its_caller(world: World) -> None:
+    looping = await warm_clerk(world)
+    service = KVService(leader(world, (await world.config()).lookup(HIGH).gid), Gateway(looping))
+    add_nothing = pb.TxnRequest(write=[pb.TxnRequest.Write(key=HIGH, add=0)])
+    async with TransactionLoop(looping) as loop:
+        for call, request in (
+            (service.Get, pb.GetRequest(key=HIGH)),
+            (service.Scan, pb.ScanRequest(start=HIGH)),
+            (service.Cas, pb.CasRequest(key=HIGH, value=b"0")),
+            (service.Txn, add_nothing),
+        ):
+            await loop.wait_for_commits(2)
+            assert await loop.commits_during(call(request, Context())) <= MAX_COMMITS
+    await loop.check_counters(looping)
+
+
+@in_world()
+async def test_a_blocked_read_does_not_delay_its_frame(world: World) -> None:
+    looping, other = await warm_clerk(world), await warm_clerk(world)
+    async with TransactionLoop(looping):
+        blocked = asyncio.ensure_future(other.get(HIGH))
+        assert await asyncio.ensure_future(other.get(HIGH + b"/ttl")) == b"x"
+        assert not blocked.done()
+        await blocked
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.075])
+def test_busy_readers_do_not_starve_the_transactions(delay: float) -> None:
+    @in_world()
+    async def scenario(world: World) -> None:
+        looping, readers = await warm_clerk(world), [await warm_clerk(world) for _ in range(4)]
+        far = {world.host_of(reader).name for reader in readers}
+        world.network.distance = lambda source, target: delay if {source, target} & far else 0.0
+        reads = dict.fromkeys(range(8), 0)
+
+        async def read(number: int) -> None:
+            while True:
+                await readers[number // 2].get((LOW, HIGH)[number % 2])
+                reads[number] += 1
+
+        async with TransactionLoop(looping) as loop:
+            tasks = [asyncio.ensure_future(read(number)) for number in reads]
+            while min(reads.values()) < 5:
+                await loop.wait_for_commits(5, seconds=3.0)
+                assert not any(task.done() for task in tasks)
+            for task in tasks:
+                task.cancel()
+        await loop.check_counters(looping)
+
+    scenario()
+
+
+@in_world()
+async def test_transactions_stay_exactly_once_when_messages_are_lost_and_repeated(world: World) -> None:
+    looping, other = await warm_clerk(world, 60), await warm_clerk(world, 60)
+    world.network.weather.loss, world.network.weather.repeat = 0.02, 0.3
+    async with TransactionLoop(looping) as loop:
+        for turn in range(30):
+            await other.incr(HIGH, 0)
+            if turn == 15:
+                await world.restart(await world.leader(1))
+    await loop.check_counters(other)
+
+
+# ---- the reservations of one replica
+
+
+def frame_of(frame_kind: int, kind: int, key: bytes, value: bytes = b"", session: bytes = b"r", acked: int = 9):
+    seqs = [9] if frame_kind == WRITE else []
+    section = frames.pack_section(1, session * 16, acked, bytes([kind]), seqs, [key], [value])
+    frame = frames.pack_frame(frame_kind, 0, 0, [section], version=3)
+    return frame, frames.check_frame(frame, frame_kind, Limits())
+
+
+def reply_of(status: Status) -> bytes:
+    return frames.pack_reply(0, [frames.pack_results(bytes([status]), None)])
+
+
+def is_aborted(replica: waiters.Waiters, body: Body, acked: int = 9) -> bool:
+    value = pack_prepare(Prepare(1, Whole(9, ((b"k", b"l"),)), pack(body)))
+    logged, aborted = replica.abort_conflicts(*frame_of(WRITE, PREPARE, b"k", value, b"t", acked))
+    (section,) = frames.unpack_sections(logged)
+    assert section.kinds == bytes([SETTLE if aborted else PREPARE])
+    return bool(aborted)
+
+
+WRITES_K, READS_K = Body(writes=((PUT, b"k", b""),)), Body(expected=((b"k", None),))
+
+
+def test_the_second_rejection_reserves_a_key_until_that_client_is_served() -> None:
+    async def main() -> None:
+        replica, get = waiters.Waiters(lambda report: None), frame_of(READ, GET, b"k")
+        replica.observe(*get, reply_of(Status.LOCKED))
+        assert not is_aborted(replica, WRITES_K)
+        replica.observe(*get, reply_of(Status.LOCKED))
+        assert is_aborted(replica, WRITES_K)
+        assert not is_aborted(replica, READS_K)
+        assert not is_aborted(replica, Body(writes=((PUT, b"k2", b""),)))
+        assert not is_aborted(replica, WRITES_K, acked=1), "an abort is final for a gRPC caller's transaction"
+        replica.observe(*frame_of(READ, GET, b"k", session=b"o"), reply_of(Status.OK))
+        assert is_aborted(replica, WRITES_K)
+        replica.observe(*get, reply_of(Status.OK))
+        assert not is_aborted(replica, WRITES_K) and not replica
+
+    run(main())
+
+
+def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
+    async def main() -> None:
+        replica, put = waiters.Waiters(lambda report: None), frame_of(WRITE, PUT, b"k")
+        for _ in range(2):
+            replica.observe(*put, reply_of(Status.LOCKED))
+        assert is_aborted(replica, READS_K)
+        await asyncio.sleep(2 * waiters.MIN_RESERVATION_SECONDS)
+        assert not is_aborted(replica, WRITES_K)
+        await asyncio.sleep(waiters.MAX_RETRY_SECONDS)
+        assert not is_aborted(replica, WRITES_K) and not replica
+
+    run(main())
+
+
+def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
+    async def main() -> None:
+        reports = list[bytes]()
+        follower, leader = waiters.Waiters(reports.append), waiters.Waiters(lambda report: None)
+        for number in [0, *range(waiters.MAX_WAITERS + 10)]:
+            follower.observe(*frame_of(READ, GET, b"%d" % number), reply_of(Status.LOCKED))
+        assert len(follower) == waiters.MAX_WAITERS
+        (report,) = reports
+        for length in range(len(report)):
+            with pytest.raises(frames.MalformedFrame):
+                leader.on_report(report[:length], Limits())
+        assert not leader
+
+    run(main())
