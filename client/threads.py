@@ -7,6 +7,7 @@ up meanwhile, so the calls of many threads share frames.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import random
 import sys
@@ -60,17 +61,19 @@ class Link(Clerk):
         self._relay = Relay(self._loop, partial(_wake_for_what_waits_of, ref(self)))
         self._core: ClerkCore = asyncio.run_coroutine_threadsafe(
             self._open(controllers, tls, login), self._loop
-        ).result()
+        ).result(_max_wait)
 
     async def _open(
         self, controllers: Sequence[str], tls: Tls | None, login: Login | Operator | None
     ) -> ClerkCore:
-        return ClerkCore(
+        core = ClerkCore(
             controllers,
             TcpDialer(tls=tls, login=login),
             Random(random.SystemRandom().getrandbits(128)),
             after_callers=partial(_after_callers_of, ref(self)),
         )
+        core.heard.wall_clock = time.time
+        return core
 
     def __enter__(self) -> Self:
         return self
@@ -86,7 +89,7 @@ class Link(Clerk):
         """End outstanding calls with ClerkClosed, and close the connections. Does nothing in a forked child."""
         closing = self._begin_to_close()
         if closing is not None and not is_own_thread():  # a finalizer may run there, and `closing` waits for it
-            closing.result()
+            closing.result(_max_wait)
 
     def _begin_to_close(self) -> Future[None] | None:
         """The closing that has begun; None if there is nothing to close."""
@@ -120,7 +123,7 @@ class Link(Clerk):
     def _on_loop(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine of the clerk's core, where that runs."""
         self._check()
-        return asyncio.run_coroutine_threadsafe(work(), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(work(), self._loop).result(_max_wait)
 
     def _together(
         self, asked: Iterable[Ask], lane: int, timeout: float | None, may_fail: bool = False
@@ -260,8 +263,13 @@ try:  # faster, where it is installed: pip install 'shardkv[fast]'
 except ModuleNotFoundError:
     from asyncio import new_event_loop
 
+STOP_SECONDS = 5.0  # An exiting program waits at most this long for the thread to finish its current callback.
+
 _background: asyncio.AbstractEventLoop | None = None
 _threads: set[int] = set()
+# The timeout of a wait for the clerks' thread, which bounds each call itself. gevent needs one: it does not know of
+# that thread, and raises LoopExit if a greenlet waits while no timer or socket is active.
+_max_wait: float | None = None
 _starting = threading.RLock()  # a signal handler may create a clerk while its thread creates one
 
 
@@ -295,16 +303,55 @@ def _started() -> asyncio.AbstractEventLoop:
     gevent makes greenlets of `threading.Thread`, and a loop in one of them stops all others. Its replacements are also
     inside asyncio's own loop, which then waits for ever.
     """
+    global _max_wait
     gevent = sys.modules.get("gevent.monkey")
     is_patched = gevent is not None and gevent.is_module_patched("threading")
     if is_patched and new_event_loop is asyncio.new_event_loop:
         raise RuntimeError("under gevent, clerks need the package uvloop: run pip install 'shardkv[fast]'")
     loop = new_event_loop()
+    new_lock: Callable[[], threading.Lock] = threading.Lock
     if gevent is not None and is_patched:
+        _max_wait = threading.TIMEOUT_MAX
+        new_lock = gevent.get_original("_thread", "allocate_lock")
         gevent.get_original("_thread", "start_new_thread")(_run_forever, (loop,))
     else:
         threading.Thread(target=_run_forever, args=(loop,), name="shardkv-clerk", daemon=True).start()
+    atexit.register(_StopAtExit(loop, new_lock))
     return loop
+
+
+class _StopAtExit:
+    """Stops the clerks' thread after the last `atexit` function, and before the interpreter is finalized.
+
+    Otherwise uvloop calls into an interpreter that no longer exists, and the process crashes. An `atexit` function
+    would be too early, because those that were registered before it run after it and may still use a clerk. CPython
+    releases the registered callables only when all have run, so the finalizer of one runs at the right time.
+
+    The thread blocks for good instead of ending. Its stack keeps the tasks and sockets of open clerks alive, which
+    would each print a warning if they were collected.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, new_lock: Callable[[], threading.Lock]) -> None:
+        self._loop, self._pid = loop, os.getpid()
+        self._stopped, self._forever = new_lock(), new_lock()
+
+    def __call__(self) -> None:
+        """Do nothing yet."""
+
+    def __del__(self) -> None:
+        # A forked child has no such thread, and a program that resets `atexit` by hand is not exiting.
+        if os.getpid() != self._pid or threading.main_thread().is_alive():
+            return
+        stopped, forever = self._stopped, self._forever
+
+        def block() -> None:
+            stopped.release()
+            forever.acquire()
+
+        stopped.acquire()
+        forever.acquire()
+        self._loop.call_soon_threadsafe(block)
+        stopped.acquire(timeout=STOP_SECONDS)
 
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
@@ -382,7 +429,7 @@ class Caller:
     def wait(self) -> tuple[int, bytes]:  # hot: runs per operation
         self.waits = True
         try:
-            self._lock.acquire()
+            self._lock.acquire(True, _max_wait or -1)
         except BaseException:
             self.left = True
             raise

@@ -128,7 +128,7 @@ def test_a_caller_joins_the_relay_while_it_sleeps_and_wants_no_answer_after_a_si
         caller = Caller(Relay(asyncio.get_running_loop(), lambda: None))
 
         class Lock:
-            def acquire(self) -> None:
+            def acquire(self, *timeout: object) -> None:
                 assert caller.waits and not caller.done()
                 raise KeyboardInterrupt
 
