@@ -26,7 +26,7 @@ from shardkv.shardctrler.rebuild import HandOver, hand_overs
 from shardkv.shardctrler.refusals import Refusal, Refused, unknown_group
 from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Move, ShardId, shown
 from shardkv.wire.bounded_json import parse_json
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse
 
 Join = tuple[Gid, int]  # a group's number, and the configuration in which it joined
 
@@ -165,9 +165,17 @@ class Losses:
         """
         try:
             code, body = parse(await self._dialer.call(address, "kv.status", b"", ASK_SECONDS))
+            if code is Code.DENIED:
+                raise HandshakeFailed(f"{address}: {body.decode(errors='replace')}")
             status = parse_json(body) if code is Code.OK else {}
             held = int(status.get("incarnation") or "0", 16), int(status.get("joined") or 0)
             waits = not held[0] and int(status.get("last_index") or 0) > 0
+        except HandshakeFailed as error:
+            raise Refused(
+                Refusal.UNSAFE,
+                f"a replica is running and may have the data, but rejects the login ({error}): give it "
+                "the cluster's --secret-file or TLS files, or stop it",
+            ) from None
         except (Unreachable, ValueError, AttributeError):
             return 0, 0
         if waits:

@@ -473,6 +473,11 @@ class ControllerServer:
             "strangers": self.strangers.status(),
             "in_doubt": self.machine.in_doubt,
             "has_map": self.machine.has_claims,
+            "departed": {
+                str(gid): list(group.addresses)
+                for gid, group in self.machine.known_groups.items()
+                if gid not in self.machine.config.groups
+            },
         }
         told["auto"] = sight.auto(self._balancer.status())
         return told

@@ -110,7 +110,11 @@ def test_help_works_for_every_command() -> None:
     walk(main, [])
 
 
-def test_the_examples_in_the_help_are_command_lines() -> None:
+def test_the_examples_in_the_help_are_command_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/secret").touch()  # as after `shardkv up`
+
     def walk(command: click.Command) -> list[str]:
         text = (command.help or "").replace("\\\n", "")
         found: list[str] = re.findall(r"^ +shardkv (.+)$", text, re.MULTILINE)

@@ -31,6 +31,10 @@ class Unreachable(Exception):
         self.has_left = has_left
 
 
+class HandshakeFailed(Unreachable):
+    """The peer is running, but one end rejected the other's secret, certificate or cluster id."""
+
+
 class Dialer(Protocol):
     """Calls other processes."""
 
@@ -71,6 +75,8 @@ class Code(IntEnum):
 NOT_A_CONTROLLER = "this process is a replica of a group, not a controller"
 # … and from a controller for a call of a group whose data was given up (`shardctrler/loss.py`).
 DATA_IS_LOST = "an admin has told the controllers that the data of this group is lost"
+# In a group's status: the reason why a migration is stuck, if the other group runs but rejects the login.
+REJECTS_LOGIN = "rejects the login"
 
 WITHOUT_SIZES = b"without sizes"  # a payload of `kv.status`: older groups measure their shards all the same
 

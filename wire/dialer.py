@@ -19,7 +19,7 @@ from typing import Protocol, runtime_checkable
 
 from shardkv.wire.address import split_address
 from shardkv.wire.auth import LOGIN, Login, Who
-from shardkv.wire.calls import MAY_BE_LATE, Ask, Code, Dialer, Done, Unreachable, refuse
+from shardkv.wire.calls import MAY_BE_LATE, Ask, Code, Dialer, Done, HandshakeFailed, Unreachable, refuse
 from shardkv.wire.handshake import Channel, Dialling, HandshakeRefused
 from shardkv.wire.stream import (
     ANSWER,
@@ -63,6 +63,7 @@ class _ClientStream(Stream):
         self._dialled_at, self._greeted_at = self._loop.time(), 0.0
         self._channel = Channel()
         self.why = f"{CLOSED}: it may use TLS"
+        self.failure = Unreachable  # the type of error that calls get if the stream ends now
 
     def _is_awaited(self) -> bool:
         return self._connection.has_calls
@@ -88,6 +89,7 @@ class _ClientStream(Stream):
             # With TLS 1.3, the handshake ends for us before the server judges our certificate.
             self.why = f"{CLOSED}: our certificate may have expired or be revoked"
         self._greeted_at = self._loop.time()
+        self.failure = HandshakeFailed
         self._transport.write(self._dialling.begin(self._channel))
 
     def resume_writing(self) -> None:
@@ -130,7 +132,7 @@ class _ClientStream(Stream):
         self.silence.way_seconds = min(self.silence.way_seconds, greeting_seconds)
         self.silence.answer_seconds = max(self.silence.answer_seconds, greeting_seconds)
         self._connection.way_seconds = least_round_trip(self._transport) or self.silence.way_seconds
-        self.why = "the connection broke"
+        self.why, self.failure = "the connection broke", Unreachable
         if proof:
             self.put(CALL, 0, LOGIN, proof)  # sent before the waiting calls; it has no answer
         self._flush()
@@ -146,6 +148,10 @@ class _ClientStream(Stream):
     def _gone(self) -> None:
         self.why = "the peer does not answer"
         log.warning("closed the stream to %s: the peer does not answer", self._connection.address)
+
+    def abort(self) -> None:
+        self.failure = Unreachable  # we close the stream, so the peer has not rejected it
+        super().abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._connection.broke(self, self.why)  # first, because the queue tells which calls have not left
@@ -181,6 +187,7 @@ class Connection:
         self._connecting: asyncio.Task[None] | None = None  # the last attempt
         self._patient: asyncio.Task[None] | None = None  # the attempt that may take long
         self._refused_until, self._why_broken = 0.0, "connection refused"
+        self._failure = Unreachable  # the type of error that goes with `_why_broken`
         self._no_posts_until = 0.0  # because the other end refuses us
         self._refusal = ""  # as last logged
         self._redialling: asyncio.Handle | None = None
@@ -220,11 +227,12 @@ class Connection:
         number = self._next
         if stream is None or stream.queued_bytes >= MAX_QUEUED_BYTES:
             why = self._why_broken if stream is None else "the send queue is full"
+            failure = self._failure if stream is None else Unreachable
             answer = self._denial if stream is None and self._denial is not None else None
             self._calls[number] = (
                 done,
                 self._loop.call_soon(
-                    self.answered, number, answer or Unreachable(f"{self.address}: {why}", has_left=False)
+                    self.answered, number, answer or failure(f"{self.address}: {why}", has_left=False)
                 ),
             )
             return number
@@ -313,6 +321,8 @@ class Connection:
                 await self._loop.create_connection(lambda: stream, host, port, ssl=context)
         except (OSError, TimeoutError) as error:  # a refused certificate is an OSError too
             stream.unwatch()
+            if self._tls is not None and isinstance(error, ssl.SSLError | ConnectionResetError):
+                stream.failure = HandshakeFailed
             plain = isinstance(error, ConnectionError | gaierror) and error.strerror  # leave out errno
             self.broke(stream, f"cannot connect: {plain or str(error) or self._silence(error)}")
         except Exception as error:  # whatever the error, queued calls must not wait for ever
@@ -401,7 +411,7 @@ class Connection:
             return
         self._stream, self._denial = None, None
         self._refused_until = self._loop.time() + RETRY_SECONDS
-        self._why_broken = why  # for calls until the next attempt
+        self._why_broken, self._failure = why, stream.failure  # for calls until the next attempt
         for number in list(self._calls):
             self._lose(stream, number, why)
         if self._is_kept_open and self._redialling is None and not self._closed:
@@ -409,7 +419,7 @@ class Connection:
         self._on_break()
 
     def _lose(self, stream: _ClientStream, number: int, why: str) -> None:
-        self.answered(number, Unreachable(f"{self.address}: {why}", has_left=not stream.withdraw(number)))
+        self.answered(number, stream.failure(f"{self.address}: {why}", has_left=not stream.withdraw(number)))
 
     async def close(self) -> None:
         self._closed = True
@@ -421,8 +431,8 @@ class Connection:
         await asyncio.gather(*attempts, return_exceptions=True)
         for stream in (*self._replaced, self._stream):
             if stream is not None:
-                self.broke(stream, "this process closed the connection")
                 stream.abort()
+                self.broke(stream, "this process closed the connection")
 
 
 class TcpDialer:

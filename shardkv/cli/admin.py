@@ -37,7 +37,6 @@ from shardkv.observe.overview import (
     moves,
     notes,
     problems,
-    role_of,
     wait_settled,
     what_waits,
     without_map,
@@ -408,10 +407,21 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
     click.echo(f"configuration {overview.config.num}: {serving} of {total} shards serve")
     rows: list[tuple[object, ...]] = []
     for address, said in overview.controllers.items():
-        rows.append(("controller", address, *_process(said, overview.controllers), "", ""))
+        rows.append(
+            ("controller", address, overview.role(address, said), *_process(said, overview.controllers), "", "")
+        )
     for gid, replicas in sorted(overview.groups.items()):
         for address, said in replicas.items():
-            rows.append((f"group {gid}", address, *_process(said, replicas), _shards(said), _size(said)))
+            rows.append(
+                (
+                    f"group {gid}",
+                    address,
+                    overview.role(address, said),
+                    *_process(said, replicas),
+                    _shards(said),
+                    _size(said),
+                )
+            )
     print_table(("process", "address", "role", "term", "applied", "behind", "shards", "size"), rows)
     if doors:
         say(f"Redis clients: {' '.join(doors)}")
@@ -424,11 +434,11 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
 
 
 def _process(said: dict[str, Any] | None, replicas: dict[str, dict[str, Any] | None]) -> tuple[object, ...]:
-    """Role, term, applied index, and entries behind the newest that any of its group knows to be committed."""
+    """Term, applied index, and entries behind the newest that any of its group knows to be committed."""
     if said is None:
-        return "no answer", "-", "-", "-"
+        return "-", "-", "-"
     newest = max(other["commit_index"] for other in replicas.values() if other)
-    return role_of(said), said["term"], said["applied_index"], newest - said["applied_index"]
+    return said["term"], said["applied_index"], newest - said["applied_index"]
 
 
 def _size(said: dict[str, Any] | None) -> str:

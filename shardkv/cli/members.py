@@ -31,6 +31,7 @@ from shardkv.cli.common import (
 from shardkv.cli.options import cluster_here, controllers_option
 from shardkv.cli.output import print_json, print_table, say
 from shardkv.cli.session import Session, with_session
+from shardkv.observe.logins import LOGIN_ADVICE, LOGIN_REJECTED
 from shardkv.observe.notes import repair_line, when
 from shardkv.observe.overview import ask_status
 from shardkv.process.local_cluster import follow
@@ -91,14 +92,17 @@ def list_members(gid: int, timeout: float, controllers: str | None, output: str)
     """List the replicas of group GID, as its leader knows them."""
 
     async def run(session: Session) -> list[dict[str, object]]:
-        replicas = await ask_replicas(session, gid, timeout)
+        rejections: dict[str, str] = {}
+        replicas = await ask_replicas(session, gid, timeout, rejections)
         members = leader_of(gid, replicas)["members"]
         return [
             {
                 "replica": int(node),
                 "address": address,
                 "member": {"voters": "voter", "outgoing": "leaving", "learners": "learner"}[kind],
-                "role": (replicas.get(address) or {"role": "no answer"})["role"],
+                "role": LOGIN_REJECTED
+                if address in rejections
+                else (replicas.get(address) or {"role": "no answer"})["role"],
             }
             for kind in ("voters", "outgoing", "learners")
             for node, address in members[kind].items()
@@ -407,14 +411,24 @@ def call_of(gid: int, what: str) -> str:
     return f"{'kv' if gid else 'ctl'}.{what}"
 
 
-async def ask_replicas(session: Session, gid: int, timeout: float) -> dict[str, dict[str, Any] | None]:
-    """The status of each replica by its address; None: no answer. Includes replicas that only the group itself knows."""
+async def ask_replicas(
+    session: Session, gid: int, timeout: float, rejections: dict[str, str] | None = None
+) -> dict[str, dict[str, Any] | None]:
+    """The status of each replica by its address; None: no answer. Includes replicas that only the group itself knows.
+
+    `rejections`: see `ask_status`. Raises Failed if every replica that runs rejects the login.
+    """
     overview = await session.overview(timeout)
     if gid and gid not in overview.config.groups:
         raise Failed(
             f"configuration {overview.config.num} has no group {gid}; `shardkv admin query` lists the groups"
         )
     replicas = dict(overview.groups[gid] if gid else overview.controllers)
+    if rejections is not None:
+        rejections |= overview.rejections
+    if not any(replicas.values()):
+        for address, problem in overview.login_problems(gid).items():
+            raise Failed(f"{named(gid)}: {address} {problem}. {LOGIN_ADVICE}", kind="PermissionDenied")
     others = {
         address
         for said in list(replicas.values())

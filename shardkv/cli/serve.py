@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tomllib
 from collections.abc import Callable
 from dataclasses import replace
@@ -159,7 +160,7 @@ def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
             "--secret-file",
             type=Place(path_type=Path, exists=True, dir_okay=False),
             help="File with the cluster's secret, by which processes without certificates recognize each other. "
-            "The default is `secret` beside --data, where `shardkv up` writes it.",
+            "The default is `secret` beside --data, where `shardkv up` writes it. Otherwise a group uses SHARDKV_SECRET_FILE.",
         ),
         tls_options,
     ):
@@ -262,7 +263,8 @@ def controller(shards: int, **options: Any) -> None:
 
     \b
     Example, on the first of three machines:
-      shardkv serve controller --id 1 --peers c1:7400,c2:7400,c3:7400 --data /srv/shardkv
+      shardkv serve controller --id 1 --peers c1:7400,c2:7400,c3:7400 \\
+        --data /srv/shardkv --secret-file data/secret
     """
     _run(_options(options, initial_shards=shards))
 
@@ -299,11 +301,18 @@ def controller(shards: int, **options: Any) -> None:
 def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, **options: Any) -> None:
     """Run a replica of a group. `admin join` adds the group to the cluster.
 
+    All processes of a cluster need the same --secret-file, or TLS certificates. `shardkv up` writes its secret
+    to data/secret: copy that file to the new machines.
+
     \b
     Example, on the first of three machines:
       shardkv serve group --gid 1 --id 1 --peers g1:7400,g2:7400,g3:7400 \\
-        --controllers c1:7400,c2:7400,c3:7400 --data /srv/shardkv
+        --controllers c1:7400,c2:7400,c3:7400 --data /srv/shardkv \\
+        --secret-file data/secret
     """
+    exported = os.environ.get("SHARDKV_SECRET_FILE")  # `shardkv up` prints this variable
+    if exported and not options["secret_file"] and not beside(options["data"]):
+        options["secret_file"] = Path(exported)
     frame_bytes = max(Limits().frame_bytes, 4 * max_value_bytes)
     limits = Limits(max_key_bytes, max_value_bytes, frame_bytes)
     _run(_options(options, limits=limits, scrub_bytes_per_second=scrub_rate << 20))

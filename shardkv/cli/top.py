@@ -18,7 +18,7 @@ from shardkv.cli.common import MOST, Seconds, handled, output_of, timeout_option
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import Session, with_session
-from shardkv.observe.overview import Load, Loads, Overview, problems, role_of
+from shardkv.observe.overview import Load, Loads, Overview, problems
 from shardkv.shardctrler.client import ControllerUnavailable
 
 LEFT = ("group", "replica", "address", "role")
@@ -116,7 +116,11 @@ def _replicas(overview: Overview) -> Table:
         newest = max((said["commit_index"] for said in replicas.values() if said), default=0)
         for address, said in replicas.items():
             table.add_row(
-                name, address, role_of(said), *_row(said, newest), style="red" if said is None else ""
+                name,
+                address,
+                overview.role(address, said),
+                *_row(said, newest),
+                style="red" if said is None else "",
             )
     return table
 

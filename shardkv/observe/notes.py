@@ -29,6 +29,7 @@ class Kind(StrEnum):
     DISK_HANGS = auto()
     DISK_LOST = auto()
     GIVEN_UP = auto()
+    LOGIN = auto()
     LOST_GROUP = auto()
     LOST_MAP = auto()
     MAP_IN_DOUBT = auto()

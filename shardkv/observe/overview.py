@@ -12,6 +12,7 @@ from itertools import accumulate
 from statistics import median
 from typing import Any
 
+from shardkv.observe.logins import LOGIN_ADVICE, LOGIN_REJECTED, secret_mismatch
 from shardkv.observe.notes import (
     Kind,
     Problem,
@@ -26,9 +27,18 @@ from shardkv.observe.notes import (
 from shardkv.shardctrler.balance_memory import HOUR_MS
 from shardkv.shardctrler.balance_rules import CUT_BYTES
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.bounded_json import parse_json
-from shardkv.wire.calls import BUCKETS, WITHOUT_SIZES, Code, Dialer, Unreachable, parse
+from shardkv.wire.calls import (
+    BUCKETS,
+    REJECTS_LOGIN,
+    WITHOUT_SIZES,
+    Code,
+    Dialer,
+    HandshakeFailed,
+    Unreachable,
+    parse,
+)
 from shardkv.wire.dialer import way_with
 
 ACTS_SHOWN = 3  # the latest changes that the cluster made by itself
@@ -51,6 +61,22 @@ class Overview:
     config: Config
     controllers: Statuses = field(default_factory=dict)
     groups: dict[Gid, Statuses] = field(default_factory=dict)
+    # Processes that have no status because they rejected the request, and their reasons, by address.
+    rejections: dict[str, str] = field(default_factory=dict)
+
+    def role(self, address: str, status: Mapping[str, Any] | None) -> str:
+        """Like `role_of`, but distinguishes a process that rejects our login from a dead one."""
+        return LOGIN_REJECTED if address in self.rejections else role_of(status)
+
+    def login_problems(self, gid: Gid) -> dict[str, str]:
+        """What is wrong with the logins of a group's replicas (0: the controllers), by address."""
+        found = {}
+        for address, status in (self.groups.get(gid, {}) if gid else self.controllers).items():
+            if address in self.rejections:
+                found[address] = f"is running, but rejects the login ({self.rejections[address]})"
+            elif status and (mismatch := secret_mismatch(status, self.controllers.values())):
+                found[address] = mismatch
+        return found
 
     def leader(self, gid: Gid) -> dict[str, Any] | None:
         """The status of the group's leader. If two replicas claim to lead, the one with the higher term."""
@@ -77,15 +103,19 @@ class Overview:
 
     def settled(self) -> tuple[int, int]:
         """(number of shards that their owners serve under the latest configuration, number of all shards)."""
-        serving = 0
-        for shard in self.config.by_id.values():
-            leader = self.leader(shard.gid)
-            row = leader and leader["shards"].get(str(shard.id))
-            if leader and not leader.get("knows_users", True):
-                continue  # it refuses every client until the controllers have sent the users
-            if leader and row and row["state"] == "SERVING" and row["epoch"] == shard.epoch:
-                serving += leader["config_num"] >= self.config.num and not row["waiting"]
-        return serving, len(self.config.by_id)
+        return len(self.config.by_id) - len(self.unserved()), len(self.config.by_id)
+
+    def unserved(self) -> list[Shard]:
+        """The shards that their owners do not serve yet under the latest configuration."""
+        return [shard for shard in self.config.by_id.values() if not self._is_served(shard)]
+
+    def _is_served(self, shard: Shard) -> bool:
+        leader = self.leader(shard.gid)
+        row = leader and leader["shards"].get(str(shard.id))
+        if not leader or not row or not leader.get("knows_users", True):
+            return False  # without the users, a replica rejects every client
+        is_current = row["epoch"] == shard.epoch and leader["config_num"] >= self.config.num
+        return bool(row["state"] == "SERVING" and is_current and not row["waiting"])
 
     def is_moving(self) -> bool:
         """Whether any shard is on its way to another group."""
@@ -196,8 +226,15 @@ class HeldUp:
     taker: Gid
     is_served: bool  # the giver has not closed it, and still serves it
     has_left: bool = False  # the giver is not in the map any more
+    rejects_login: bool = False  # the target is running, but its secret or certificate is wrong
 
     def __str__(self) -> str:
+        if self.rejects_login:
+            server = f"group {self.giver}" if self.is_served else "no group"
+            return (
+                f"shard {self.shard} cannot move to group {self.taker}, which rejects the login; "
+                f"{server} serves it meanwhile. {LOGIN_ADVICE}"
+            )
         told = f"shard {self.shard} cannot move to group {self.taker}, which has no leader that answers: "
         if self.is_served and self.has_left:
             return (
@@ -222,17 +259,29 @@ def held_up(overview: Overview) -> dict[ShardId, HeldUp]:
                 continue
             if overview.leader(taker) is None:
                 has_left = gid not in overview.config.groups
-                found[int(shard)] = HeldUp(int(shard), gid, taker, row["state"] == "LENDING", has_left)
+                found[int(shard)] = HeldUp(
+                    int(shard),
+                    gid,
+                    taker,
+                    row["state"] == "LENDING",
+                    has_left,
+                    bool(overview.login_problems(taker)),
+                )
     return found
 
 
 def what_waits(overview: Overview) -> list[str]:
     """One line for each reason why shards are not yet served by the groups in the newest configuration."""
-    found = [str(each) for each in held_up(overview).values()]
+    found = [
+        f"group {gid}: {address} {problem}. {LOGIN_ADVICE}"
+        for gid in sorted(overview.groups)
+        for address, problem in list(overview.login_problems(gid).items())[:1]
+    ]
+    found += [str(each) for each in held_up(overview).values()]
     found += [
         f"group {gid} has no leader that answers"
         for gid in sorted({shard.gid for shard in overview.config.by_id.values()} & overview.groups.keys())
-        if overview.leader(gid) is None
+        if overview.leader(gid) is None and not overview.login_problems(gid)
     ]
     found += [
         f"group {gid}: {address} {NO_USERS}"
@@ -256,7 +305,8 @@ def problems(overview: Overview) -> list[Problem]:
     found += [Problem(Kind.CANNOT_MOVE, str(each)) for each in held_up(overview).values()] + _exposed(overview)
     for gid, name, replicas in _by_name(overview):
         said = {address: status for address, status in replicas.items() if status}
-        if not any(status["role"] == "leader" for status in said.values()):
+        logins = overview.login_problems(gid)
+        if not logins and not any(status["role"] == "leader" for status in said.values()):
             found.append(without_leader(name, gid, replicas))
         if stopped := cannot_commit(name, replicas):
             found.append(Problem(Kind.NO_WRITES, f"{stopped}. {FREE_SPACE}"))
@@ -267,7 +317,9 @@ def problems(overview: Overview) -> list[Problem]:
         newest = max((status["commit_index"] for status in said.values()), default=0)
         has_leader = any(status["role"] == "leader" for status in said.values())
         for address in replicas:
-            if address in said:
+            if address in logins:
+                own = [Problem(Kind.LOGIN, f" {logins[address]}. {LOGIN_ADVICE}")]
+            elif address in said:
                 own = _of_replica(said[address], newest, has_leader)
             else:
                 how = how_to_return(address, said.values())
@@ -370,6 +422,8 @@ def _stuck(overview: Overview) -> list[Problem]:
 def _way_out(overview: Overview, shard: ShardId, gid: Gid, row: Mapping[str, Any]) -> str:
     """What helps a hand-over that is stuck."""
     peer, why = row.get("peer", 0), row["why"]
+    if REJECTS_LOGIN in why or any(overview.login_problems(each) for each in (gid, peer) if each):
+        return LOGIN_ADVICE
     giver = peer if row["state"] == "PULLING" else gid
     has_left = giver != gid and giver not in overview.config.groups
     if giver != gid and ("is another group now" in why or (has_left and "does not answer" in why)):
@@ -577,9 +631,18 @@ async def _answer(dialer: Dialer, address: str, method: str, seconds: float, pay
 
 
 async def ask_status(
-    dialer: Dialer, address: str, method: str, seconds: float = PATIENCE_SECONDS, payload: bytes = b""
+    dialer: Dialer,
+    address: str,
+    method: str,
+    seconds: float = PATIENCE_SECONDS,
+    payload: bytes = b"",
+    rejections: dict[str, str] | None = None,
 ) -> dict[str, Any] | None:
-    """The process's own account of itself; None if the process does not answer within `seconds`, or what the way takes, or refuses."""
+    """The status of a process. None if it rejects the request, or does not reply within `seconds` plus the RTT.
+
+    If the process is running but rejects the request, the reason is stored in `rejections[address]`.
+    """
+    rejections = {} if rejections is None else rejections
     loop = asyncio.get_running_loop()
     until = loop.time() + seconds
     try:
@@ -587,11 +650,18 @@ async def ask_status(
         code, body = parse(said)
         while code is Code.RETRY and (left := until - loop.time() - RETRY_SECONDS) > 0:
             # It has just started, and does not know the users yet: that is not silence.
+            rejections[address] = body.decode(errors="replace")
             await asyncio.sleep(RETRY_SECONDS)
             code, body = parse(await dialer.call(address, method, payload, left))
+            rejections.pop(address, None)
         if code is not Code.OK:
+            if code in (Code.DENIED, Code.RETRY):
+                rejections[address] = body.decode(errors="replace")
             return None
         status: dict[str, Any] = parse_json(body)
+    except HandshakeFailed as error:
+        rejections[address] = str(error).removeprefix(f"{address}: ")
+        return None
     except (Unreachable, ValueError):
         return None
     if not isinstance(status, dict):
@@ -619,9 +689,11 @@ async def look(
     asked += [(group.gid, address) for group in overview.config.groups.values() for address in group.addresses]  # type: ignore[misc]
     answers = await asyncio.gather(
         *(
-            ask_status(dialer, address, "kv.status", seconds, b"" if measures else WITHOUT_SIZES)
+            ask_status(
+                dialer, address, "kv.status", seconds, b"" if measures else WITHOUT_SIZES, overview.rejections
+            )
             if gid
-            else ask_status(dialer, address, "ctl.status", seconds)
+            else ask_status(dialer, address, "ctl.status", seconds, rejections=overview.rejections)
             for gid, address in asked
         )
     )
@@ -630,24 +702,31 @@ async def look(
             overview.controllers[address] = status
         else:
             overview.groups.setdefault(gid, {})[address] = status
-    await _ask_other_controllers(overview.controllers, dialer, seconds)
+    await _ask_other_controllers(overview.controllers, dialer, seconds, overview.rejections)
     _compare_clocks(
         [*overview.controllers.values(), *(s for group in overview.groups.values() for s in group.values())]
     )
     return overview
 
 
-async def controllers_say(dialer: Dialer, controllers: Sequence[str]) -> Statuses:
-    """The controllers' statuses, also of those that only others of them know."""
-    answers = await asyncio.gather(*(ask_status(dialer, address, "ctl.status") for address in controllers))
+async def controllers_say(
+    dialer: Dialer, controllers: Sequence[str], rejections: dict[str, str] | None = None
+) -> Statuses:
+    """The controllers' statuses, also of those that only others of them know. `rejections`: see `ask_status`."""
+    answers = await asyncio.gather(
+        *(ask_status(dialer, address, "ctl.status", rejections=rejections) for address in controllers)
+    )
     known = dict(zip(controllers, answers, strict=True))
-    await _ask_other_controllers(known, dialer, PATIENCE_SECONDS)
+    await _ask_other_controllers(known, dialer, PATIENCE_SECONDS, rejections)
     return known
 
 
 async def without_map(dialer: Dialer, controllers: Sequence[str]) -> Problem | None:
     """Why no controller tells the map, by what they say of themselves. None if all are silent, or if one leads by now."""
-    known = await controllers_say(dialer, controllers)
+    overview = Overview(Config())
+    known = overview.controllers = await controllers_say(dialer, controllers, overview.rejections)
+    for address, problem in overview.login_problems(0).items():
+        return Problem(Kind.LOGIN, f"the controller: {address} {problem}. {LOGIN_ADVICE}")
     said = [status for status in known.values() if status]
     if not said or any(status["role"] == "leader" for status in said):
         return None
@@ -662,7 +741,9 @@ def _compare_clocks(statuses: Iterable[dict[str, Any] | None]) -> None:
         status["wall_ahead_ms"] -= usual_ms
 
 
-async def _ask_other_controllers(known: Statuses, dialer: Dialer, seconds: float) -> None:
+async def _ask_other_controllers(
+    known: Statuses, dialer: Dialer, seconds: float, rejections: dict[str, str] | None
+) -> None:
     """Add the controllers that only the leader or another controller knows. The caller may have only one address."""
     said = [status for status in known.values() if status]
     numbers = {str(status["replica"]) for status in said}  # a controller may be known under two names
@@ -673,7 +754,9 @@ async def _ask_other_controllers(known: Statuses, dialer: Dialer, seconds: float
         for number, address in members.items()
         if address and number not in numbers and address not in known
     }
-    answers = await asyncio.gather(*(ask_status(dialer, address, "ctl.status", seconds) for address in others))
+    answers = await asyncio.gather(
+        *(ask_status(dialer, address, "ctl.status", seconds, rejections=rejections) for address in others)
+    )
     known.update(zip(others, answers, strict=True))
 
 

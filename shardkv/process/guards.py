@@ -12,6 +12,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.overview import STATUS_SECONDS, Overview, ask_status, held_up
 from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -20,7 +21,7 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
 from shardkv.wire.address import check_typed
 from shardkv.wire.bounded_json import parse_json
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse
 
 CALL_SECONDS = 2.0
 STARTING_SECONDS = 3.0
@@ -159,10 +160,15 @@ class Guards:
             if code is Code.BAD_REQUEST:  # every replica of a group has this call
                 why = f"{address} is a controller, not a replica of group {gid}: correct the address"
                 raise Refused(Refusal.UNSAFE, why)
+            if code is Code.DENIED:
+                raise HandshakeFailed(f"{address}: {body.decode(errors='replace')}")
             if code is not Code.OK:
                 return f"{address} refuses: {body.decode(errors='replace') or code.name}"
             status = parse_json(body)
             there, leader = status["gid"], status["leader"]
+        except HandshakeFailed as error:
+            why = f"a replica of group {gid} is running, but the login between it and the controllers fails ({error})"
+            raise Refused(Refusal.UNSAFE, f"{why}. {LOGIN_ADVICE}") from None
         except Unreachable as error:
             return str(error)
         except (ValueError, LookupError, TypeError):
@@ -180,11 +186,17 @@ class Guards:
         asked += [
             (address, "kv.status") for group in self._config.groups.values() for address in group.addresses
         ]
+        rejections: dict[str, str] = {}
         said = await asyncio.gather(
-            *(ask_status(self._dialer, address, method, STATUS_SECONDS) for address, method in asked)
+            *(
+                ask_status(self._dialer, address, method, STATUS_SECONDS, rejections=rejections)
+                for address, method in asked
+            )
         )
         for (address, _), status in zip(asked, said, strict=True):
-            if status is None:
+            if address in rejections:
+                why = f"{address} rejects the login ({rejections[address]}). {LOGIN_ADVICE}"
+            elif status is None:
                 why = f"{address} does not answer, so it may be unable to log in afterwards: start it"
             elif not status.get("knows_processes"):
                 why = (

@@ -17,6 +17,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.metrics import Metrics, Scrapes
 from shardkv.observe.overview import Overview, ask_status, look
 from shardkv.process.identity import CannotStart
@@ -352,10 +353,13 @@ async def _processes(server: ControllerServer, dialer: Dialer) -> set[str]:
         group.addresses for gid, group in machine.known_groups.items() if gid not in machine.config.groups
     ]
     for addresses, is_needed in [(each, True) for each in present] + [(each, False) for each in departed]:
-        said = await asyncio.gather(*(_ask(dialer, address, is_needed) for address in addresses))
+        rejections: dict[str, str] = {}
+        said = await asyncio.gather(*(_ask(dialer, address, is_needed, rejections) for address in addresses))
         for address, status in zip(addresses, said, strict=True):
             if status is not None:
                 found |= {address, *_members(status)}
+            elif is_needed and address in rejections:
+                raise NotRenewed(f"{address} rejects the login ({rejections[address]}). {LOGIN_ADVICE}")
             elif is_needed:
                 raise NotRenewed(
                     f"{address} does not answer, so it would be locked out after the renewal: start it first"
@@ -363,10 +367,12 @@ async def _processes(server: ControllerServer, dialer: Dialer) -> set[str]:
     return found
 
 
-async def _ask(dialer: Dialer, address: str, is_needed: bool) -> dict[str, Any] | None:
+async def _ask(
+    dialer: Dialer, address: str, is_needed: bool, rejections: dict[str, str]
+) -> dict[str, Any] | None:
     """The status of a process; None if it does not answer. Retries, because old connections are refused after a renewal."""
     for _ in range(ATTEMPTS if is_needed else 1):
-        if (status := await ask_status(dialer, address, "kv.status")) is not None:
+        if (status := await ask_status(dialer, address, "kv.status", rejections=rejections)) is not None:
             return status
         await asyncio.sleep(RETRY_SECONDS)
     return None

@@ -306,7 +306,7 @@ class Errands:
             await self._replica.propose(commands.ended(shard, epoch))
             return True
         if not reply.ready:  # the giver is down or gone, or this replica of it lags behind
-            why = "does not answer" if body is None else "has not learned of this move yet"
+            why = self._neighbours.failure(row.peer.gid) if body is None else "has not learned of this move yet"
             if reply.other_group:
                 why = _other(row.peer, reply.incarnation)
             elif reply.ended:
@@ -457,7 +457,7 @@ class Errands:
                 )
                 await self._replica.propose(commands.thaw(shard, epoch, reply.attempt))
             else:
-                why = "does not answer" if body is None else "does not serve the shard yet"
+                why = self._neighbours.failure(row.peer.gid) if body is None else "does not serve the shard yet"
                 if reply.other_group:
                     why = _other(row.peer, reply.incarnation)
                 self._waits(shard, epoch, f"{_named(row.peer)} {why}")

@@ -8,7 +8,7 @@ from random import Random
 
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.address import Leader
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse
+from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse
 
 log = logging.getLogger(__name__)
 
@@ -19,6 +19,11 @@ class Neighbours:
     def __init__(self, dialer: Dialer, rng: Random) -> None:
         self._dialer, self._rng = dialer, rng
         self._leaders: dict[Gid, Leader] = {}
+        self._rejecting: set[Gid] = set()  # groups that rejected our login in the last call
+
+    def failure(self, gid: Gid) -> str:
+        """Why the last call to the group had no result, as words that follow the group's name."""
+        return REJECTS_LOGIN if gid in self._rejecting else "does not answer"
 
     async def ask(self, gid: Gid, addresses: Sequence[str], method: str, payload: bytes) -> bytes | None:
         """The answer of another group, or None. After that, the next call asks another replica."""
@@ -28,7 +33,11 @@ class Neighbours:
             code, body = parse(await self._dialer.call(address, method, payload, CALL_SECONDS))
         except (Unreachable, ValueError) as error:
             log.debug("%s of group %d: %s", method, gid, error)
-            code, body = Code.STOPPED, b""
+            code, body = Code.DENIED if isinstance(error, HandshakeFailed) else Code.STOPPED, b""
+        if code is Code.DENIED:
+            self._rejecting.add(gid)
+        else:
+            self._rejecting.discard(gid)
         if code is Code.OK:
             leader.answered(address)
             return body

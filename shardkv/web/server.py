@@ -209,7 +209,7 @@ def seen(overview: Overview, loads: Mapping[int, Load], sight: Sight) -> tuple[O
         gid: {address: of_group(status) if status else None for address, status in replicas.items()}
         for gid, replicas in overview.groups.items()
     }
-    return Overview(overview.config, controllers, groups), {
+    return replace(overview, controllers=controllers, groups=groups), {
         gid: replace(load, keys=rounded(load.keys), size=rounded(load.size)) for gid, load in loads.items()
     }
 
@@ -255,7 +255,7 @@ def shown(
             if row["state"] != "SERVING" or owners.get(int(shard), gid) != gid
         ],
         "groups": [
-            {"gid": gid, "replicas": _replicas(replicas)}
+            {"gid": gid, "replicas": _replicas(overview, replicas)}
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
         ],
         "total": total,
@@ -277,10 +277,10 @@ def _at_owner(leader: dict[str, Any] | None, shard: str) -> dict[str, Any]:
     return {key: row[key] for key in ("state", "bytes", "keys", "writes", "reads") if key in row}
 
 
-def _replicas(replicas: dict[str, dict[str, Any] | None]) -> list[dict[str, Any]]:
+def _replicas(overview: Overview, replicas: dict[str, dict[str, Any] | None]) -> list[dict[str, Any]]:
     newest = max((said["commit_index"] for said in replicas.values() if said), default=0)
     return [
-        {"address": address, "role": "no answer"}
+        {"address": address, "role": overview.role(address, None)}
         if said is None
         else {
             "address": address,

@@ -403,6 +403,15 @@ async def a_transaction_waits_for_a_group(desk: Desk) -> None:
 # ---- what the operating system gives
 
 
+@row(Kind.LOGIN)
+async def a_replica_has_another_secret(desk: Desk) -> None:
+    for process in desk.world.of(0):
+        desk.told_by(process, secrets=lambda: ["cluster"])
+    desk.told_by(desk.of(1, 1), secrets=lambda: ["other"])
+    assert "--secret-file" in await desk.sees(Kind.LOGIN)
+    desk.told_by(desk.of(1, 1), secrets=lambda: ["cluster"])
+
+
 @row(Kind.CLOCK)
 async def a_clock_is_wrong(desk: Desk) -> None:
     desk.of(1, 1).skew_ms = 60_000

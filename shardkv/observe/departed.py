@@ -1,0 +1,104 @@
+"""Tracks groups that have left the map, and decides when their processes can be stopped.
+
+A departed group is needed while it is the source of an unfinished migration, or while another group waits for
+its reply about a shard. It is reported for as long as it is needed or running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from shardkv.observe.overview import STATUS_SECONDS, Overview, Statuses, ask_status
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+
+MAX_CHANGES = 8  # Map changes that one call fetches to find the sources of unfinished migrations.
+
+
+@dataclass(frozen=True)
+class DepartedGroup:
+    """A group that has left the map. `shards` are those for which the cluster may still need it."""
+
+    gid: Gid
+    replicas: Statuses
+    shards: Sequence[ShardId]
+
+    @property
+    def can_stop(self) -> bool:
+        return not self.shards
+
+    def __str__(self) -> str:
+        if self.can_stop:
+            return f"group {self.gid} has left and is no longer needed: its processes can be stopped"
+        shards = f"shard {self.shards[0]}" if len(self.shards) == 1 else f"{len(self.shards)} shards"
+        return f"group {self.gid} has left, but is still needed for the migration of {shards}: keep it running"
+
+    def as_json(self) -> dict[str, object]:
+        return {"can_stop": self.can_stop, "shards": list(self.shards), "replicas": self.replicas}
+
+
+async def find_departed(
+    overview: Overview, controller: ControllerClient, dialer: Dialer, timeout: float
+) -> list[DepartedGroup]:
+    """The departed groups that are running or needed. Adds to `overview.rejections`.
+
+    Raises ControllerUnavailable.
+    """
+    addresses: dict[Gid, Sequence[str]] = {
+        int(gid): where
+        for status in overview.controllers.values()
+        for gid, where in (status or {}).get("departed", {}).items()
+    }
+    unserved = overview.unserved()
+    sources: dict[Gid, set[ShardId]] = {}
+    for epoch in sorted({shard.epoch for shard in unserved} - {0})[-MAX_CHANGES:]:
+        for change in await controller.changes(epoch - 1, 0.0, timeout, limit=1):
+            waiting = {shard.id for shard in unserved if shard.epoch == epoch}
+            for move in change.moves:
+                if move.source is not None and move.shard in waiting:
+                    addresses.setdefault(move.source.gid, move.source.addresses)
+                    sources.setdefault(move.source.gid, set()).add(move.shard)
+    for shard in unserved:
+        if not shard.gid and shard.holder:  # the last group has left, and keeps the data
+            sources.setdefault(shard.holder, set()).add(shard.id)
+
+    async def ask(gid: Gid, address: str) -> dict[str, Any] | None:
+        seconds = min(timeout, STATUS_SECONDS)  # the machine may be gone for good
+        status = await ask_status(dialer, address, "kv.status", seconds, WITHOUT_SIZES, overview.rejections)
+        return status if status and status.get("gid") == gid else None  # another group may reuse the address
+
+    async def ask_group(gid: Gid) -> Statuses:
+        replies = await asyncio.gather(*(ask(gid, address) for address in addresses[gid]))
+        return dict(zip(addresses[gid], replies, strict=True))
+
+    gids = sorted(addresses.keys() - overview.config.groups.keys())
+    groups = dict(zip(gids, await asyncio.gather(*map(ask_group, gids)), strict=True))
+    everyone = Overview(overview.config, groups=overview.groups | groups)
+    found = [
+        DepartedGroup(gid, groups[gid], _needed_for(gid, everyone, sources.get(gid, set()))) for gid in gids
+    ]
+    return [group for group in found if group.shards or any(group.replicas.values())]
+
+
+def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[ShardId]:
+    """`unfinished`: the shards that the map moved away from the group, and that their owners do not serve yet."""
+    needed = {
+        int(shard)
+        for other in overview.groups
+        for shard, row in _rows(overview.leader(other)).items()
+        if row.get("peer") == gid
+    }
+    leader = overview.leader(gid)
+    if leader is None or leader["config_num"] < overview.config.num:
+        needed |= unfinished  # the group cannot confirm that it has released them
+    if overview.unserved():
+        needed |= set(map(int, _rows(leader)))
+    return sorted(needed)
+
+
+def _rows(leader: Mapping[str, Any] | None) -> Mapping[str, Mapping[str, Any]]:
+    return leader["shards"] if leader else {}
