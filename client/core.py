@@ -510,7 +510,6 @@ class ClerkCore:
     def _sweep(self) -> None:
         """End the operations whose deadline has passed."""
         now = self._loop.time()
-        self._router.refresh_if_stale()
         held: list[Operation] = []
         outstanding, ends = self._outstanding, self._parts_end <= now
         # There are thousands of parts under load, and only their deadlines matter here.

@@ -453,6 +453,7 @@ class Lane:
         first, last = operations[0], operations[-1]
         latest = max(first.deadline, last.deadline)
         # What was refused before hears that reason in the end, and not that its last attempt came too late.
+        # A stalled replica also relies on this to recognize the retry of a stale read, which it serves.
         left_ms = 0
         if not first.refusals and not last.refusals:
             left_ms = max(1, int(1000 * min(latest - began - self._pace.way, MOST_LEFT_SECONDS)))
@@ -469,6 +470,13 @@ class Lane:
         patience = max(latest - began, ATTEMPT_SECONDS)
         done = partial(self._hear, operations, sections, addresses, address, began, len(frame))
         self._ask(address, method, frame, patience, done)
+        for excluded in self._replicas.due_probes(addresses):
+            self._ask(excluded, method, frame, ATTEMPT_SECONDS, partial(self._probed, excluded))
+
+    def _probed(self, address: str, answer: bytes | Unreachable) -> None:
+        """Take the reply to a copy of a read frame. It only shows whether the replica serves reads again."""
+        if isinstance(answer, bytes) and answer[:1] == bytes([Code.OK]):
+            self._replicas.readmit(address)
 
     def _look_where(self, addresses: tuple[str, ...]) -> None:
         self._addresses = addresses

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from random import Random
 
-from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, Shard, ShardId
 from shardkv.wire.address import Leader
 from shardkv.wire.dialer import Way
@@ -23,7 +23,7 @@ REFRESH_SECONDS = 0.02  # between two questions about changes, at least
 NEWS_SECONDS = 1.0  # the controllers wait this long for a change before they answer that there is none
 LOOK_BACK_SECONDS = 0.5  # between two searches for previous owners, at least
 MAX_EPOCHS = 64  # looked up in one such search, and remembered
-STALE_SECONDS = 30.0  # a clerk in use asks this often without being refused, because controllers may move
+STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
 
 
 class Router:
@@ -37,7 +37,7 @@ class Router:
         self._refreshing: asyncio.Task[None] | None = None
         self._looking_back: asyncio.Task[None] | None = None
         self._moved_by: dict[int, Change] = {}  # configurations that moved shards to silent groups, by number
-        self._asked_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self.error: Exception | None = None  # why the last refresh failed
 
     async def load(self, timeout: float) -> None:
@@ -46,14 +46,12 @@ class Router:
         config = await self._controller.query(None, timeout)
         self._remember_addresses(config)
         self.config = config
-        self._asked_at = asyncio.get_running_loop().time()
+        self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
 
-    def refresh_if_stale(self) -> None:
-        """Ask for changes if the last question was long ago. The answer also has the controllers' current addresses."""
-        now = asyncio.get_running_loop().time()
-        if self.config is not None and now - self._asked_at > STALE_SECONDS:
-            self._asked_at = now
-            self.refresh()
+    def _refresh_periodically(self) -> None:
+        """Request the changes of the map. The reply also has the controllers' current addresses."""
+        self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
+        self.refresh()
 
     def lookup(self, key: bytes) -> tuple[Shard, Gid]:  # hot: runs per operation
         """The shard that holds `key`, and the group to ask (0: no group serves it now)."""
@@ -159,6 +157,8 @@ class Router:
             self.error = None
         except Exception as error:  # operations go on waiting, and report it if they time out
             self.error = error
+            if isinstance(error, ControllerUnavailable):
+                await self._controller.discover([at for group in self._addresses.values() for at in group])
         await asyncio.sleep(REFRESH_SECONDS)
 
     def _remember_addresses(self, config: Config) -> None:
@@ -166,6 +166,8 @@ class Router:
             self._addresses[group.gid] = group.addresses
 
     async def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         for task in (self._refreshing, self._looking_back):
             if task is not None:
                 task.cancel()
@@ -210,6 +212,7 @@ DETOUR_SECONDS = 1.0  # between two questions to the other replica whether that 
 FAR_SECONDS = 0.002  # a shorter way there and back is no reason to choose another replica
 ABOUT = 1.5  # replicas are near if their way is at most so many times the shortest
 LOOK_SECONDS = 1.0  # between two looks at the ways
+PROBE_SECONDS = 1.0  # The interval between two probes of an excluded replica.
 
 
 class Near:
@@ -248,6 +251,44 @@ class Near:
 
     def __contains__(self, address: str) -> bool:
         return address in self._found
+
+
+class Excluded:
+    """The replicas that get no reads for now, because they were unreachable or rejected a read. Pure.
+
+    A replica returns when it has served a probe, which is a copy of a frame. So no caller waits for it.
+    """
+
+    def __init__(self) -> None:
+        self._is_unreachable: dict[str, bool] = {}
+        self._probe_at = 0.0
+
+    def add(self, address: str, is_unreachable: bool, now: float) -> None:
+        if not self._is_unreachable:
+            self._probe_at = now + PROBE_SECONDS
+        self._is_unreachable[address] = is_unreachable
+
+    def discard(self, address: str) -> None:
+        self._is_unreachable.pop(address, None)
+
+    def best(self, preferred: Sequence[str], addresses: Sequence[str]) -> Sequence[str]:
+        """The replicas to read from. If all are excluded, those that at least reply."""
+        excluded = self._is_unreachable
+        if not excluded:
+            return preferred
+        return (
+            [address for address in preferred if address not in excluded]
+            or [address for address in addresses if address not in excluded]
+            or [address for address in addresses if not excluded[address]]
+            or addresses
+        )
+
+    def due_probes(self, addresses: Sequence[str], now: float) -> Sequence[str]:
+        if not self._is_unreachable or now < self._probe_at:
+            return ()
+        self._probe_at = now + PROBE_SECONDS
+        self._is_unreachable = {at: state for at, state in self._is_unreachable.items() if at in addresses}
+        return tuple(self._is_unreachable)
 
 
 class Trial:
@@ -348,7 +389,7 @@ class ReplicaChoice:
         `detour`: if only the leader answers `method`, the call for the same from any replica.
         """
         self._method, self._is_spread, self._alone = method, is_spread, alone
-        self._near = Near(way)
+        self._near, self._excluded = Near(way), Excluded()
         self._from_any = detour or (method if alone else "")  # the call that any replica answers linearizably
         self._detour = Detour(detour) if detour else None
         self._can_spread = is_spread
@@ -368,7 +409,7 @@ class ReplicaChoice:
     def next(self, addresses: Sequence[str]) -> tuple[str, str]:
         """The address for the next frame, and the method to call there."""
         if self._is_spread:
-            near = self._near.among(addresses, self._now) or addresses
+            near = self._excluded.best(self._near.among(addresses, self._now) or addresses, addresses)
             self._turn += 1
             return near[self._turn % len(near)], self._method
         leader = self._leader.address
@@ -384,8 +425,17 @@ class ReplicaChoice:
                 return near[self._turn % len(near)], self._from_any
         return leader, self._alone or self._method
 
+    def due_probes(self, addresses: Sequence[str]) -> Sequence[str]:
+        """The excluded replicas that should get a copy of this frame. Call `readmit` for each that serves it."""
+        return self._excluded.due_probes(addresses, self._now) if self._is_spread else ()
+
+    def readmit(self, address: str) -> None:
+        self._excluded.discard(address)
+
     def leads(self, address: str, by: str) -> None:
         """The replica at `by` says that the one at `address` leads."""
+        if self._is_spread:
+            self._excluded.add(by, False, self._now)
         if by != self._leader.address:  # it was to answer in the leader's place, but is behind
             self._near.avoid(by, self._now + LOST_SECONDS)
         if self._detour is not None and self._detour.begins(address, self._now):
@@ -394,6 +444,8 @@ class ReplicaChoice:
             self._leader.named(address, by)
 
     def answered(self, address: str) -> None:
+        if self._can_spread:
+            self._excluded.discard(address)
         # If the way changes, a follower may have answered, to a frame from before the last change.
         if address != self._leader.address and not self._can_spread and address not in self._near:
             self._leader.answered(address)
@@ -402,6 +454,8 @@ class ReplicaChoice:
 
     def pass_over(self, addresses: Sequence[str], address: str, is_silent: bool) -> None:
         """The replica at `address` does not answer (`is_silent`), or knows no leader: the next one may."""
+        if self._can_spread:
+            self._excluded.add(address, is_silent, self._now)
         self._near.avoid(address, self._now + (LOST_SECONDS if is_silent else DETOUR_SECONDS))
         if address != self._leader.address:
             return  # a late answer: newer frames already go elsewhere

@@ -46,6 +46,7 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space, has_space, judge
 from shardkv.raft.protocol.state import Leader, Role
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
+from shardkv.raft.stall import StallDetector
 from shardkv.raft.wal import Recovered, open_wal
 from shardkv.wire.pulse import rest
 from shardkv.wire.waiting import shared
@@ -115,12 +116,18 @@ class Replica:
         self._flushing: asyncio.Task[None] | None = None
         self._flushed_at, self._held_bytes = 0.0, 0  # when the log was last compacted, and its size after that
         self._turn: asyncio.Future[None] | None = None
+        self._stall, self._now = StallDetector(), asyncio.get_running_loop().time
 
     # ---- for the services
 
     @property
     def is_leader(self) -> bool:
         return self.core.is_leader and not self.node.stopped
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this replica is a voter of the newest membership in its log, and not only an outgoing one."""
+        return self.core.id in self.core.membership.voters
 
     @property
     def term(self) -> Term:
@@ -131,16 +138,20 @@ class Replica:
         return self.core.leader
 
     @property
-    def hears_leader(self) -> bool:
-        """Whether this replica runs, and leads or has lately heard from the leader. If not, its state may be old."""
-        return self.core.hears_a_leader and not self.node.stopped
+    def is_stalled(self) -> bool:
+        """Whether this replica cannot make progress, so that its clients should go to another one.
+
+        It has stopped, gets no heartbeats (it was removed or cut off, or the group has no leader), or gets them
+        but cannot follow the log (`stall.py`).
+        """
+        return self.node.stopped or not self.core.hears_a_leader or self._stall.is_stalled
 
     @property
     def is_behind(self) -> bool:
         """Whether this follower has so much to catch up with, or so many reads that wait for it, that its leader would answer sooner."""
         behind = self.core.leader_commit - self.machine.applied.index > FAR_BEHIND
         is_full = len(self._unapplied) >= self.core.options.max_waiting_reads
-        return not self.core.is_leader and (behind or is_full or self.core.disk_hangs)
+        return not self.core.is_leader and (behind or is_full or self.core.disk_hangs or self.is_stalled)
 
     @property
     def state_lost(self) -> bool:
@@ -235,6 +246,8 @@ class Replica:
         proves nothing about later writes. Raises NotLeader, Busy, Stopped.
         """
         if self._barrier is None or self._barrier_turn != self.node.turns:
+            if self._stall.is_stalled and not self.node.stopped:
+                raise NotLeader(self.core.leader)
             if len(self._unapplied) >= self.core.options.max_waiting_reads:
                 raise Busy(f"{len(self._unapplied)} reads are waiting for this replica to apply its log")
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -345,6 +358,11 @@ class Replica:
             self._fail_everything(Stopped("this replica has stopped"))
         elif self._pending and not self.core.is_leader:
             self._fail_pending(OutcomeUnknown("leadership was lost with the entry in flight"))
+        self._stall.update(self.core, self.machine.applied.index, self._now())
+        if (self._tickets or self._unapplied) and self.is_stalled:
+            # The tickets stay, because the core still releases or fails each of them.
+            _fail([*self._tickets.values(), *(future for _, future in self._unapplied)], NotLeader(self.leader))
+            self._unapplied.clear()
         for callback in self.on_turn:
             callback()
 

@@ -10,24 +10,27 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from shardkv.raft.protocol.clock import HeardClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.codec import change_from_pb, config_from_pb
 from shardkv.shardctrler.refusals import Refusal
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Incarnation
-from shardkv.wire.address import Leader
+from shardkv.wire.address import Leader, split_address
 from shardkv.wire.auth import Login, Operator
 from shardkv.wire.backoff import longer, spread
 from shardkv.wire.bounded_json import parse_json
 from shardkv.wire.calls import (
     DATA_IS_LOST,
     NOT_A_CONTROLLER,
+    WITHOUT_SIZES,
     Ask,
     Code,
     Dialer,
@@ -44,6 +47,12 @@ if TYPE_CHECKING:
 ATTEMPT_SECONDS = 0.5  # for one controller, until another gets the question too
 LOADING_SECONDS = 0.5  # a controller that has just started may wait this long before it answers about the users
 BACKOFF_SECONDS = (0.01, 0.5)
+POLL_SECONDS = 20.0  # The length of a long poll for the controllers' addresses.
+CALL_SECONDS = 2.0
+# While no controller replies, this many replicas of groups are asked for the addresses, once per interval.
+DISCOVERY_REPLICAS = 3
+DISCOVERY_INTERVAL_SECONDS = 5.0
+NO_CHANGES = (1 << 63) - 1  # A configuration number after which there are no changes.
 
 
 class ControllerUnavailable(Exception):
@@ -118,12 +127,15 @@ class ControllerClient:
     """Calls the controllers, through whichever replica answers. Not thread-safe.
 
     `addresses` are the first ones to try, and one that answers is enough: the client learns the others from it.
+    If they are a `ControllerAddresses`, the client shares that list with its other users.
     """
 
     def __init__(self, addresses: Sequence[str], dialer: Dialer, rng: Random) -> None:
-        assert addresses, "the controllers' addresses are missing"
-        self._first = list(addresses)
-        self._addresses = self._first
+        self.address_list = ControllerAddresses.of(addresses)
+        self._addresses = self.address_list.current  # The version of the list from which `_leader` was chosen.
+        self._dialer, self._discover_at = dialer, 0.0
+        # Controllers that have failed since the last reply. One call may be too short to try all of them.
+        self._failed: set[str] = set()
         self._ask_one, self._way, self._rng = ask_with(dialer), way_with(dialer), rng
         self._leader = Leader(rng.choice(self._addresses), rng)
         self._session = rng.randbytes(16)
@@ -139,7 +151,7 @@ class ControllerClient:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The controllers' addresses, as far as this client knows."""
-        return tuple(self._addresses)
+        return self.address_list.current
 
     @property
     def clock_ms(self) -> int:
@@ -235,10 +247,63 @@ class ControllerClient:
         reply = pb.ChangesReply.FromString(body)
         self._clock.hear(reply.clock_ms)
         self.cluster = reply.cluster
-        # If there are none, the controllers have their first addresses (again), and our caller may know only some of these.
-        self._addresses = list(reply.controllers) or list(dict.fromkeys([*self._first, *reply.voters]))
-        self._leader.among(self._addresses)
+        if reply.may_be_outdated:
+            self._try_next(reply.voters)
+        elif reply.num:  # Before its first configuration, an older controller does not know the members.
+            self.address_list.update(reply.controllers or reply.voters, have_moved=bool(reply.controllers))
+            self._leader.among(self.addresses)
         return list(reply.changes)
+
+    async def follow_addresses(
+        self, replicas: Callable[[], Sequence[str]] = tuple, retry_denied: bool = True
+    ) -> None:
+        """Keep the list of addresses up to date by long polling, until cancelled.
+
+        `replicas`: returns addresses of group replicas, for `discover`. Without `retry_denied`, raises AccessDenied.
+        """
+        wait = 0.0
+        while True:
+            known = self.address_list.voters
+            request = pb.ChangesRequest(since=NO_CHANGES, wait_ms=int(wait * 1000), known_voters=known)
+            try:
+                await self._changes(request, wait, CALL_SECONDS)
+            except ControllerUnavailable:
+                wait = 0.0
+                await self.discover(replicas())
+            except (AccessDenied, BadQuery, DecodeError) as error:
+                if isinstance(error, AccessDenied) and not retry_denied:
+                    raise
+                await asyncio.sleep(CALL_SECONDS)  # The process's other calls report the reason.
+            else:
+                wait = POLL_SECONDS
+
+    async def discover(self, replicas: Sequence[str]) -> None:
+        """Ask some replicas of groups where the controllers are. Call this when no controller replies.
+
+        All controllers may have been replaced while this process was down, cut off or idle.
+        """
+        now = asyncio.get_running_loop().time()
+        if now >= self._discover_at:
+            self._discover_at = now + DISCOVERY_INTERVAL_SECONDS
+            chosen = self._rng.sample(replicas, min(len(replicas), DISCOVERY_REPLICAS))
+            await asyncio.gather(*map(self._discover_at_replica, chosen))
+
+    async def _discover_at_replica(self, replica: str) -> None:
+        with suppress(Unreachable, ValueError):
+            code, body = parse(await self._dialer.call(replica, "kv.status", WITHOUT_SIZES, CALL_SECONDS))
+            status = parse_json(body) if code is Code.OK else None
+            found = status.get("controllers") if isinstance(status, dict) else None
+            if isinstance(found, list):
+                hints = [str(address) for address in found[:MAX_HINTS]]
+                for address in hints:
+                    split_address(address)
+                self._try_next(hints)
+
+    def _try_next(self, hints: Sequence[str]) -> None:
+        """Remember addresses that may be out of date, and start the next call at one that is new to us."""
+        self.address_list.add_hints(hints)
+        if new := [address for address in hints if address not in self.addresses]:
+            self._leader.answered(self._rng.choice(new))
 
     async def report(self, report: pb.LoadReport, timeout: float) -> float:
         """Report the load of a group's shards. Returns the seconds until the next report is due.
@@ -342,10 +407,11 @@ class ControllerClient:
         return 2 * self._way(self._leader.address)
 
     def _others(self, tried: Collection[str]) -> Sequence[str]:
-        """The controllers to ask in turn. If no known one has helped, they may all be lost, and new ones begin at the first addresses."""
-        if any(address not in tried for address in self._addresses):
-            return self._addresses
-        return list(dict.fromkeys([*self._addresses, *self._first]))
+        """The controllers to ask in turn. The fallbacks are included once all current ones have failed."""
+        self._failed.update(address for address in tried if address in self.addresses)
+        if not self._failed.issuperset(self.addresses):
+            return self.addresses
+        return self.address_list.with_fallbacks()
 
     async def _call(
         self,
@@ -369,6 +435,9 @@ class ControllerClient:
         question = _Question(self._ask_one, method, request.SerializeToString(), deadline)
         pause, tried, doubt, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
         while True:
+            if self._addresses is not self.addresses:
+                self._addresses = self.addresses
+                self._leader.among(self._addresses)
             address = self._leader.address
             left = deadline - loop.time()
             if left <= 0:
@@ -389,6 +458,7 @@ class ControllerClient:
                         # If it was slow, we may have turned to another meanwhile.
                         self._leader.answered(address)
                         self.trouble = None
+                        self._failed.clear()
                         return body, doubt
                     case Code.BAD_REQUEST if text != NOT_A_CONTROLLER:
                         raise DataIsLost(text) if text.startswith(DATA_IS_LOST) else BadQuery(text)

@@ -579,7 +579,7 @@ class QueryRequest(_message.Message):
     def __init__(self, latest: bool = ..., num: _Optional[int] = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
-    __slots__ = ("since", "wait_ms", "limit", "for_people", "with_users", "member", "sight")
+    __slots__ = ("since", "wait_ms", "limit", "for_people", "with_users", "member", "sight", "known_voters")
     SINCE_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -587,6 +587,7 @@ class ChangesRequest(_message.Message):
     WITH_USERS_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     SIGHT_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_VOTERS_FIELD_NUMBER: _ClassVar[int]
     since: int
     wait_ms: int
     limit: int
@@ -594,23 +595,26 @@ class ChangesRequest(_message.Message):
     with_users: bool
     member: Claim
     sight: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[Claim, _Mapping]] = ..., sight: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    known_voters: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[Claim, _Mapping]] = ..., sight: _Optional[_Iterable[bytes]] = ..., known_voters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangesReply(_message.Message):
-    __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters")
+    __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters", "may_be_outdated")
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     CONTROLLERS_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
+    MAY_BE_OUTDATED_FIELD_NUMBER: _ClassVar[int]
     changes: _containers.RepeatedCompositeFieldContainer[Change]
     num: int
     clock_ms: int
     cluster: str
     controllers: _containers.RepeatedScalarFieldContainer[str]
     voters: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ...) -> None: ...
+    may_be_outdated: bool
+    def __init__(self, changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., may_be_outdated: bool = ...) -> None: ...
 
 class State(_message.Message):
     __slots__ = ("changes", "sessions", "clock", "next_shard", "membership", "config", "accounts", "known", "auto", "level", "claims", "in_doubt")

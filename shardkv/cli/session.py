@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from random import Random
@@ -15,6 +16,8 @@ from shardkv.wire.dialer import TcpDialer
 
 T = TypeVar("T")
 
+FOLLOW_AFTER_SECONDS = 1.0  # Most commands end sooner, and make no extra call.
+
 
 class Session:
     """One connection to the cluster for one command."""
@@ -27,7 +30,14 @@ class Session:
     async def overview(self, timeout: float = 10.0, measures: bool = True) -> Overview:
         """See `look`."""
         patience = min(timeout, PATIENCE_SECONDS)
-        return await look(self.controller, self.dialer, self.addresses, timeout, patience, measures)
+        current = self.controller.addresses
+        addresses = [address for address in self.addresses if address in current] or current
+        return await look(self.controller, self.dialer, addresses, timeout, patience, measures)
+
+    async def follow_controllers(self) -> None:
+        """Keep the controllers' addresses up to date, for commands that run long, such as `backup archive`."""
+        await asyncio.sleep(FOLLOW_AFTER_SECONDS)
+        await ControllerClient(self.controller.address_list, self.dialer, Random()).follow_addresses()
 
 
 def with_session(
@@ -37,9 +47,11 @@ def with_session(
 ) -> T:
     async def run() -> T:
         session = Session(controllers, login())
+        following = asyncio.create_task(session.follow_controllers())
         try:
             return await work(session)
         finally:
+            following.cancel()
             await session.dialer.close()
 
     return run_async(run)

@@ -1,7 +1,8 @@
 """gRPC's standard health service and reflection, for load balancers, probes and grpcurl.
 
 A replica is SERVING while it knows a leader, because then it can answer, or name the replica that can. It is NOT_SERVING
-before that, until it knows the users, after a fault, during a repair of its state, and while it is stopping.
+before that, until it knows the users, after a fault, during a repair of its state, while it cannot follow its
+leader's log, and while it is stopping.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
 
     def serving(self) -> bool:
         replica = self._replica
-        able = not replica.node.stopped and not replica.state_lost
+        able = not replica.is_stalled and not replica.state_lost
         return not self._leaving and able and replica.leader != 0 and self._knows_users()
 
     def _turned(self) -> None:

@@ -147,7 +147,7 @@ async def serve(options: ProcessOptions) -> None:
             partial(asyncio.to_thread, directory.free_bytes),
         )
         settings = Settings(
-            options.controllers,
+            options.controllers or options.peers or (options.address,),
             options.initial_shards,
             options.reserve_bytes,
             options.limits,
@@ -256,13 +256,13 @@ async def _listen(
             return Here(login.name, dialer, partial(all_addresses, replica), server.handle, authorizer)
         return Lent(dialer) if login is None else TcpDialer(options.cluster, certificates, login)
 
-    gateway = Gateway(options.controllers, options.limits, dialer_of)
+    gateway = Gateway(server.controllers, options.limits, dialer_of)  # type: ignore[union-attr]
     if isinstance(server, ControllerServer):
         server.secrets = secrets
         backed_up = BackedUp(options.data)
         server.hear_backup = backed_up.hear
         metrics.watch_backups(backed_up)
-        asking = ControllerClient(options.peers or (options.address,), dialer, rng)
+        asking = ControllerClient(server.controllers, dialer, rng)  # type: ignore[attr-defined]
         server.guard = Guards(
             server, dialer, lambda: look(asking, dialer, list(voters(replica)), GUARD_SECONDS)
         ).check

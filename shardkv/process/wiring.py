@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
+from shardkv.process import controller_addresses
 from shardkv.process.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.raft import replica as space_watch
@@ -26,6 +27,7 @@ from shardkv.raft.repair import StateStore, open_or_repair
 from shardkv.raft.replica import ReplicaOptions
 from shardkv.server.group import GroupServer
 from shardkv.server.hand_over import PACE, Pace
+from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.server import ControllerServer
@@ -60,7 +62,7 @@ class Interfaces:
 class Settings:
     """The parameters of a server that are not interfaces."""
 
-    controllers: Sequence[str] = ()  # their addresses, for a group
+    controllers: Sequence[str] = ()  # as configured; a controller also names itself
     initial_shards: int = 0
     reserve_bytes: int = 0  # with less free disk space, the group refuses writes
     limits: Limits = field(default_factory=Limits)
@@ -75,7 +77,7 @@ async def open_server(
 ) -> tuple[Server, asyncio.Task[None]]:
     """Start a replica with its services. Also returns the task that watches the free disk space.
 
-    Raises StorageError.
+    Every other controller client of the process must use `server.controllers`. Raises StorageError.
     """
     replica = await open_or_repair(
         identity.replica,
@@ -95,8 +97,13 @@ async def open_server(
         server = ControllerServer(
             replica, identity.cluster, settings.initial_shards, world.dialer, settings.auto
         )
+        server.controllers = ControllerAddresses(settings.controllers)  # type: ignore[attr-defined]
+        controller_addresses.follow_own_membership(replica, server.controllers)  # type: ignore[attr-defined]
         return server, watching
-    controller = ControllerClient(settings.controllers, world.dialer, world.rng)
+    addresses = controller_addresses.load(world.directory, settings.controllers)
+    follower = ControllerClient(addresses, world.dialer, world.rng)
+    controller_addresses.follow_controllers(replica, follower, world.directory)
+    controller = ControllerClient(addresses, world.dialer, world.rng)
     group = GroupServer(replica, controller, world.dialer, world.rng, settings.limits, settings.pace)
     if settings.reports:
         group.reporter.start()

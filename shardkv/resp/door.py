@@ -11,12 +11,16 @@ import logging
 import resource
 from collections import OrderedDict
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import count
+from random import Random
 
 from shardkv.client.errors import PermissionDenied, ShardKVError
 from shardkv.resp import PREFIX
 from shardkv.resp.clerk import DoorClerk
 from shardkv.resp.connection import Connection
+from shardkv.shardctrler.addresses import ControllerAddresses
+from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.wire.acceptor import Acceptor
 from shardkv.wire.auth import WRONG_LOGIN, Login
 from shardkv.wire.dialer import TcpDialer
@@ -39,7 +43,9 @@ class Door:
         certificates: TlsFiles | None = None,
     ) -> None:
         """`timeout`: seconds for each operation. `prefix`: of all keys, before the number of the database."""
-        self._controllers, self._timeout, self._prefix = controllers, timeout, prefix.encode()
+        self._controllers = ControllerAddresses(controllers)  # Shared by the clerks of all logins.
+        self._timeout, self._prefix = timeout, prefix.encode()
+        self._following: asyncio.Task[None] | None = None
         self._certificates = certificates
         self._loop = asyncio.get_running_loop()
         self._clerks: OrderedDict[Login | None, DoorClerk] = OrderedDict()  # in the order of their last use
@@ -61,6 +67,19 @@ class Door:
         """Raises OSError if the address cannot be used."""
         context = self._certificates.browsers if self._certificates is not None else None
         await self._acceptor.open(host, port, context)
+        self._following = self._loop.create_task(self._follow_controllers())
+
+    async def _follow_controllers(self) -> None:
+        """Keep the controllers' addresses up to date, also while no client is connected.
+
+        With access control the proxy has no login of its own, so its users' clerks refresh the list.
+        """
+        dialer = TcpDialer(tls=self._certificates)
+        try:
+            with suppress(AccessDenied):
+                await ControllerClient(self._controllers, dialer, Random()).follow_addresses(retry_denied=False)
+        finally:
+            await dialer.close()
 
     @property
     def port(self) -> int:
@@ -70,6 +89,9 @@ class Door:
         await self._acceptor.close()
         if self._looking is not None:
             self._looking.cancel()
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
         await asyncio.gather(*(clerk.close() for clerk in self._clerks.values()), *self._closing)
 
     # ---- for the sessions

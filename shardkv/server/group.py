@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft import replica
-from shardkv.raft.errors import Busy, RaftError
+from shardkv.raft.errors import Busy, NotLeader, RaftError
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import Replica
 from shardkv.raft.service import change_members, refusal_of, transfer_leader
@@ -102,6 +102,8 @@ class GroupServer:
         self._limits, self._dialer = limits, dialer
         self.process_facts: Callable[[], dict[str, object]] = dict  # facts about this process, for its status
         self.users_copy: Callable[[], bytes] = bytes  # our copy of the users, sealed for a controller
+        self.users_version: Callable[[], int | None] = lambda: None  # of that copy
+        self.controllers = controller.address_list  # Shared by all controller clients of this process.
         self.secret_step: Callable[[bytes], Awaitable[bytes]] = takes_no_secret  # `wire/secret_renewal.py`
         self._pace, self._loans = pace, hand_over.Closing(pace)
         self._rng = rng
@@ -370,9 +372,15 @@ class GroupServer:
             self._reads.leave(owner)
 
     async def read_stale(self, frame: bytes) -> bytes:
-        """Answer a read frame from the state here, however old it is. Raises MalformedFrame, RaftError."""
+        """Answer a read frame from the state here, however old it is. Raises MalformedFrame, RaftError.
+
+        A stalled replica sends the caller elsewhere. But if it knows no leader, the whole group may have none, and
+        stale reads must still work. So then it rejects only a first attempt: only that has `left_ms`.
+        """
         header = frames.check_frame(frame, frames.READ, self._limits)
         self.replica.check_running()
+        if self.replica.is_stalled and (header.left_ms or self.replica.leader):
+            raise NotLeader(self.replica.leader)
         owner = self._begin_read()
         try:
             return await self._read(frame, header, _until(header), is_stale=True)
@@ -499,6 +507,8 @@ class GroupServer:
             **self.process_facts(),
             **replica.status(self.replica),
             "gid": machine.gid,
+            "controllers": list(self.controllers),
+            "users_version": self.users_version(),
             "config_num": machine.ownership.config_num,
             "incarnation": f"{machine.incarnation:016x}" if machine.incarnation else None,
             "joined": machine.ownership.joins[1],

@@ -119,8 +119,8 @@ class Watches:
         queued_at = None if queued_ms is None else clock() - queued_ms / 1000
         is_its_turn = queued_at is None
         self._replica.check_serving()
-        if not self._replica.hears_leader:
-            return refuse(Code.RETRY, "this replica does not hear from its leader")
+        if self._replica.is_stalled:
+            return refuse(Code.RETRY, "this replica cannot follow its leader: watch at another one")
         if (earlier := self.calls.get(watcher)) is not None:
             earlier.wake(False)
         while True:
@@ -183,7 +183,7 @@ class Watches:
         if not self.calls or self._timer is not None:
             return
         notes = self._machine.notes
-        if notes is not self._notes or notes.last != self._seen or not self._replica.hears_leader:
+        if notes is not self._notes or notes.last != self._seen or self._replica.is_stalled:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(max(self._next_at, loop.time()), self._go_on)
 
@@ -192,7 +192,7 @@ class Watches:
         loop, self._timer = asyncio.get_running_loop(), None
         if not self._due:
             self._look()
-        goes_on = self._replica.hears_leader
+        goes_on = not self._replica.is_stalled
         work = 0.0
         while self._due and work < AT_ONCE:
             waiting = self._due.popleft()
@@ -206,7 +206,7 @@ class Watches:
 
     def _look(self) -> None:
         notes, touched = self._machine.notes, None
-        if notes is self._notes and self._replica.hears_leader:
+        if notes is self._notes and not self._replica.is_stalled:
             with suppress(NotesGone):
                 touched = notes.touched(self._seen)
         for waiting in self.calls.values():

@@ -70,7 +70,7 @@ class OneGroup:
 
     # What `Watches` needs of a replica.
 
-    hears_leader = True
+    is_stalled = False
 
     def check_serving(self) -> None: ...
 

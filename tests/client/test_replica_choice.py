@@ -88,7 +88,7 @@ def test_late_answers_do_not_change_the_known_leader(monkeypatch: pytest.MonkeyP
     assert choice.plan(3, now, int(1000 * now)) == 1 and choice.next(REPLICAS) == ("a:1", "kv.read")
     choice.pass_over(REPLICAS, "a:1", is_silent=True)
     assert choice.plan(3, now, 0) == choice.plan(3, now + KEEP_SECONDS - 1, 0) == 3, "until the next trial"
-    assert {choice.next(REPLICAS) for _ in range(3)} == {(address, "kv.any") for address in REPLICAS}
+    assert {choice.next(REPLICAS) for _ in range(3)} == {("b:1", "kv.any")}, "the others are unreachable"
 
 
 def test_a_lane_to_the_leader_ignores_late_failures_of_another_replica() -> None:
@@ -132,6 +132,8 @@ def test_what_any_replica_may_answer_is_asked_of_the_near_ones() -> None:
     assert asked(choice, 10.0) == {("b:1", "kv.stale")}
     choice.pass_over(REPLICAS, "b:1", is_silent=True)
     assert asked(choice, 10.1) == {("a:1", "kv.stale"), ("c:1", "kv.stale")}, "they are about as far"
+    assert ("b:1", "kv.stale") not in asked(choice, 10.1 + LOST_SECONDS), "it has not served a probe yet"
+    choice.readmit("b:1")
     assert asked(choice, 10.1 + LOST_SECONDS) == {("b:1", "kv.stale")}
     ways.update(dict.fromkeys(REPLICAS, 0.0005), **{"a:1": 0.0001})
     assert len(asked(choice, 50.0)) == 3, "in one building they share the load"
@@ -170,6 +172,7 @@ def test_a_near_replica_that_has_left_the_group_gets_no_more_frames() -> None:
         ReplicaChoice(Random(1), "kv.read", detour="kv.any", way=lambda address: WAYS[address]),
     ):
         choice.leads("a:1", by=choice.next(REPLICAS)[0])
+        choice.readmit("b:1")
         assert {address for address, _ in asked(choice, 10.0)} == {"b:1"}
         rest = [address for address in REPLICAS if address != "b:1"]
         assert {choice.next(rest)[0] for _ in range(9)} <= set(rest)

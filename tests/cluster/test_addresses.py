@@ -74,16 +74,17 @@ async def test_a_group_whose_replicas_all_moved_is_found_by_old_and_new_clerks(w
 
 @in_world(groups=(1,), controllers=3)
 async def test_controllers_that_moved_are_found_by_all_who_asked_while_one_was_left(world: World) -> None:
-    """Groups wait for news all the time, and clerks ask now and then while they are in use."""
+    """Groups wait for news all the time, and clerks ask now and then."""
     clerk = world.clerk()
     await clerk.put("k", "v")
     first = world.of(CONTROLLER)
     addresses = await replace_everybody(world, CONTROLLER, "ctl-new", keep=1)
-    await world.controller.changes(0, 0.0, 30.0, limit=1)
-    assert sorted(world.controller._addresses) == addresses
+    for _ in range(2):  # The removed controller gives a hint, and a new one confirms it.
+        await world.controller.changes(0, 0.0, 30.0, limit=1)
+    assert sorted(world.controller.addresses) == addresses
     group = await world.leader(1)
     async with asyncio.timeout(30):
-        while sorted(group.group.errands._controller._addresses) != addresses:
+        while sorted(group.group.controllers) != addresses:
             await asyncio.sleep(0.05)
     for _ in range(2):
         await asyncio.sleep(STALE_SECONDS)
@@ -203,7 +204,7 @@ async def test_a_disk_that_is_replaced_under_its_number_is_named_again(world: Wo
         await asks.put("k", "w")
     assert sorted((await world.config()).groups[1].addresses) == [process.address for process in world.of(1)]
     await world.controller.changes(0, 0.0, 30.0, limit=1)
-    assert sorted(world.controller._addresses) == world.controllers
+    assert sorted(world.controller.addresses) == world.controllers
 
 
 @pytest.mark.long

@@ -33,6 +33,7 @@ class Process:
     transport: SimTransport = field(init=False)
     promises: Promises = field(init=False)
     joining: bool = False  # it takes the place of one whose disk is gone, and knows nobody yet
+    configured: tuple[str, ...] = ()  # Its `--controllers`: their addresses when it was first started.
     space: Space = Space.ENOUGH  # on its disk
     skew_ms: int = 0  # how wrong its wall clock is
     rate: float = 1.0  # how fast its clocks run
@@ -69,4 +70,5 @@ class Settings:
     process_death: float = 0.0  # chance that a death leaves the page cache; else power is lost as well
     hanging_disks: bool = False  # syncs that do not return are among the faults
     auto: str = ""  # the mode of automatic acts; empty: groups do not report their load at all
+    users: bool = False  # Whether the replicas of groups keep copies of the users.
     damage: bool = False  # what damages files at rest is, too: bits that flip, sectors that go bad

@@ -12,13 +12,16 @@ import contextlib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 from shardkv.client import AsyncShardClerk
 from shardkv.process import wiring
 from shardkv.process.identity import Identity, claim
-from shardkv.process.options import IDENTITY
+from shardkv.process.listeners import authorizer_of
+from shardkv.process.options import IDENTITY, ProcessOptions
 from shardkv.process.wiring import Interfaces, open_server
 from shardkv.raft.errors import CorruptLog, DamagedState
 from shardkv.raft.interfaces import Directory
@@ -40,6 +43,7 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine, in_doubt
 from shardkv.storage.memory import MemoryEngine, pack_pairs
 from shardkv.wire.calls import Code, Unreachable
+from shardkv.wire.secrets import Secrets
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.inspection import Inspection
@@ -67,6 +71,14 @@ class Shuffled(MemoryEngine):
         pairs = list(self._pairs.items())
         self._rng.shuffle(pairs)
         return BytesSource(self.applied, pack_state(self.applied, pack_pairs(pairs)))
+
+
+async def _cancel_at_stop(tasks: Iterable[asyncio.Task[None]]) -> None:
+    try:
+        await asyncio.Future()
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 class World(Inspection):
@@ -106,6 +118,13 @@ class World(Inspection):
         process.skew_ms = self.rng.randrange(-2000, 2000)
         process.rate = 1.0 + self.settings.drift * self.rng.uniform(-1, 1)
         self.processes[process.address] = process
+        return process
+
+    def add_member(self, gid: int) -> Process:
+        """A process with a new number and a new address, which will start with `--join`."""
+        number = self._next_replica = self._next_replica + 1
+        process = self._add(gid, number, {number: f"{f'g{gid}' if gid else 'ctl'}-{number}:1"})
+        process.joining = True
         return process
 
     def _sent(self, source: str, target: str, mail: Sequence[Envelope]) -> None:
@@ -196,12 +215,13 @@ class World(Inspection):
             return FREE_BYTES[process.space]
 
         dialer = SimDialer(self.network, process.address, host)
+        process.configured = process.configured or tuple(self.controllers)
         server, _ = await open_server(
             identity,
             identity.disks(first),
             Interfaces(directory, StateFile(directory, machine), transport, dialer, rng, clock_ms, free_bytes),
             wiring.Settings(
-                self.controllers,
+                process.configured,
                 self.settings.shards,
                 FREE_BYTES[Space.LOW] + 1,
                 pace=self.settings.pace,
@@ -214,6 +234,10 @@ class World(Inspection):
         # Not what a dead process still turns over while it is put away: its group may be another one by then.
         replica.on_turn.append(lambda: self.invariants.turned(process.gid, replica) if host.alive else None)
         replica.node.on_fault = lambda error: self._faulted(process, host, directory, error)
+        if self.settings.users and process.gid != CONTROLLER:
+            options = ProcessOptions(process.replica, (), Path(), CLUSTER, process.gid, process.configured)
+            _, tasks = authorizer_of(options, directory, server, dialer, Secrets(), rng, Mock(), lambda: None)
+            replica.node.spawn(_cancel_at_stop(tasks))
         return server
 
     def set_space(self, process: Process, space: Space) -> None:
@@ -289,8 +313,7 @@ class World(Inspection):
 
         With `same_number` the replica starts on an empty disk with its old command, and `member replace N N=` admits
         it again. Otherwise the new replica has another number, and in a group possibly another address.
-        (Controllers keep their addresses. A clerk that is idle while all of them move would not find them, which is
-        not a bug.)
+        (Controllers keep their addresses here; `replacing.py` moves them.)
 
         A replica that lost its disk must not return as if nothing had happened: it has forgotten
         votes and entries that it promised to keep.

@@ -1,0 +1,44 @@
+"""Detects a follower that receives heartbeats from its leader but makes no progress. Pure.
+
+There are many causes: a full or hanging disk, a link that works in one direction only, a snapshot that does not
+fit. The detector looks only at the symptom: the follower has waited for the same thing for too long.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from shardkv.raft.protocol.messages import Index
+from shardkv.raft.protocol.state import Follower, RaftState
+
+# Longer than an RTT between continents plus a slow fsync, and much shorter than a client's timeout.
+STALL_SECONDS = 1.0
+
+
+class _Wait:
+    """Measures how long one thing has been awaited."""
+
+    def __init__(self) -> None:
+        self._awaited: int | None = None
+        self._since = inf
+
+    def seconds(self, awaited: int | None, now: float) -> float:
+        if awaited != self._awaited:
+            self._awaited, self._since = awaited, inf if awaited is None else now
+        return now - self._since
+
+
+class StallDetector:
+    """Call `update` after every turn of the replica. Heartbeats keep the turns coming while nothing else does."""
+
+    def __init__(self) -> None:
+        self.is_stalled = False
+        self._next_entry, self._read_index = _Wait(), _Wait()
+
+    def update(self, core: RaftState, applied: Index, now: float) -> None:  # hot: runs per turn
+        entry = request = None
+        if isinstance(role := core.role, Follower):
+            entry = applied + 1 if core.leader_commit > applied else None
+            request = role.reads.seq if role.reads.out else None
+        waited = max(self._next_entry.seconds(entry, now), self._read_index.seconds(request, now))
+        self.is_stalled = waited >= STALL_SECONDS
