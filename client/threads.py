@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import inspect
 import os
 import random
 import sys
@@ -339,8 +340,9 @@ class _StopAtExit:
         """Do nothing yet."""
 
     def __del__(self) -> None:
-        # A forked child has no such thread, and a program that resets `atexit` by hand is not exiting.
-        if os.getpid() != self._pid or threading.main_thread().is_alive():
+        # A forked child has no such thread, and if Python code has reset `atexit`, the program is not exiting.
+        frame = inspect.currentframe()
+        if os.getpid() != self._pid or (frame is not None and frame.f_back is not None):
             return
         stopped, forever = self._stopped, self._forever
 

@@ -13,7 +13,6 @@ about a second. Use `replicas=3, ephemeral=False` for tests about failures.
 
 from __future__ import annotations
 
-import importlib
 import os
 import shutil
 import subprocess
@@ -55,11 +54,12 @@ class ThrowawayCluster:
         **options: object,
     ) -> None:
         try:
-            importlib.import_module("shardkv.process.local_cluster")
+            from shardkv.process.local_cluster import Cluster
         except ModuleNotFoundError as error:
             raise ClusterFailed(
                 f"a test cluster needs the package {error.name}: install shardkv with the extra [server]"
             ) from error
+        self._load = Cluster.load
         self.directory = Path(tempfile.mkdtemp(prefix="shardkv-"))
         self._process = os.getpid()
         given: dict[str, object] = {"groups": groups, "replicas": replicas, "controllers": controllers}
@@ -111,9 +111,7 @@ class ThrowawayCluster:
 
     def cluster(self) -> Cluster:
         """The cluster's current processes. Each can be killed and started again."""
-        from shardkv.process.local_cluster import Cluster
-
-        return Cluster.load(self.directory)
+        return self._load(self.directory)
 
     @property
     def controllers(self) -> list[str]:
