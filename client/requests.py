@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from math import inf
+from math import ceil, inf
 from typing import Any, TypeVar
 
 from shardkv.client.errors import (
@@ -96,8 +96,8 @@ def check_ttl(ttl: float | None) -> int:
     if not isinstance(ttl, int | float):
         raise TypeError(f"the ttl must be a number of seconds, not {type(ttl).__name__}")
     if not LEAST_MS <= ttl * 1000 <= MOST_MS:
-        raise ValueError(f"the ttl must be from 1 second to 10 years ({MOST_MS // 1000} s), not {ttl}")
-    return int(ttl * 1000)
+        raise ValueError(f"the ttl must be from 1 ms to 10 years (0.001 to {MOST_MS // 1000} s), not {ttl}")
+    return ceil(ttl * 1000 - 1e-3)  # Round up, but not for the error of a float: 2.007 * 1000 is above 2007.
 
 
 def with_ttl(kind: int, value: bytes, ttl: float | None) -> tuple[int, bytes]:

@@ -296,6 +296,12 @@ class Tick(_message.Message):
     most_keys: int
     def __init__(self, passed_ms: _Optional[int] = ..., most_keys: _Optional[int] = ...) -> None: ...
 
+class Elapsed(_message.Message):
+    __slots__ = ("elapsed_ms",)
+    ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
+    elapsed_ms: int
+    def __init__(self, elapsed_ms: _Optional[int] = ...) -> None: ...
+
 class Changes(_message.Message):
     __slots__ = ("items",)
     ITEMS_FIELD_NUMBER: _ClassVar[int]

@@ -40,7 +40,9 @@ from itertools import accumulate, repeat
 from math import ceil, log2
 
 MAGIC = b"SKF"
-VERSION = 4  # the newest one; `version_for` chooses the version of a frame
+TTL_VERSION = 4
+SHORT_TTL_VERSION = 5  # The same operations as in version 4, with TTLs under one second (`short_ttls.py`).
+VERSION = SHORT_TTL_VERSION  # the newest one; `version_for` chooses the version of a frame
 FIRST_VERSION = 2
 FRAME = struct.Struct(
     "<3sBBHIIQQ"
@@ -70,7 +72,7 @@ TTL = 19  # a read
 TRANSACT_FULL, PREPARE_FULL = 20, 21
 TRANSACTIONS = frozenset((TRANSACT, TRANSACT_OVER_RANGES, TRANSACT_FULL))
 HOLD, RENEW, RELEASE = 22, 23, 24  # writes of keys that somebody holds (`ttl.py`)
-NEWEST = {2: ABANDON, 3: COMPARE, 4: RELEASE}  # the highest kind of operation in each version
+NEWEST = {2: ABANDON, 3: COMPARE, 4: RELEASE, 5: RELEASE}  # the highest kind of operation in each version
 RENEWALS = re.compile(rb"[\x17\x18]+")  # RENEW, RELEASE
 GROWS_NOTHING = frozenset((DELETE, DELETE_RANGE, ABANDON, SETTLE, EXPIRE, RENEW, RELEASE))
 FORBIDDEN = 255  # a server's authorizer overwrites the kinds of forbidden operations with it
@@ -198,7 +200,7 @@ def pack_frame(
 def version_for(kinds: bytes) -> int:
     """The lowest version with all of these kinds of operations, so that older servers can read the frame if possible."""
     newest = max(kinds)
-    return 2 if newest <= ABANDON else 3 if newest <= COMPARE else VERSION
+    return 2 if newest <= ABANDON else 3 if newest <= COMPARE else TTL_VERSION
 
 
 def read_header(frame: bytes) -> FrameHeader:

@@ -20,7 +20,8 @@ from shardkv.wire.frames import CAS_OP, INCR, PUT, MalformedFrame
 TTL = struct.Struct("<Q")
 WITH = struct.Struct("<QB")  # ttl, kind
 FOR_EVER = 0
-LEAST_MS, MOST_MS = 1000, 10 * 365 * 86_400_000
+LEAST_MS, MOST_MS = 1, 10 * 365 * 86_400_000
+COARSE_MIN_MS = 1000  # The shortest TTL that a group below level 3 accepts (`short_ttls.py`).
 MAY_EXPIRE = frozenset((PUT, CAS_OP, INCR))
 HOLD = struct.Struct("<QB")  # ttl, flags
 RENEW = struct.Struct("<QQ")  # fence, ttl
@@ -58,11 +59,13 @@ def unpack_with_ttl(value: bytes) -> tuple[int, int, bytes]:
     return _checked(ttl_ms), kind, value[WITH.size :]
 
 
-def unpack_puts(arguments: Sequence[bytes]) -> tuple[list[int], list[bytes]] | None:  # hot: runs per operation
+def unpack_puts(  # hot: runs per operation
+    arguments: Sequence[bytes], min_ms: int = LEAST_MS
+) -> tuple[list[int], list[bytes]] | None:
     """The ttls and the values of several writes with a ttl. None if one is no put, or malformed."""
     size = WITH.size
     heads = [WITH.unpack_from(argument) for argument in arguments if len(argument) >= size]
-    ttls = [ttl_ms for ttl_ms, kind in heads if kind == PUT and LEAST_MS <= ttl_ms <= MOST_MS]
+    ttls = [ttl_ms for ttl_ms, kind in heads if kind == PUT and min_ms <= ttl_ms <= MOST_MS]
     return (ttls, [argument[size:] for argument in arguments]) if len(ttls) == len(arguments) else None
 
 

@@ -231,20 +231,20 @@ class Finite(click.FloatRange):
         return number
 
 
-UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}  # of a duration, in seconds
+UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}  # of a duration, in seconds
 
 
 def seconds_in(text: str) -> float:
     """The seconds that a person has typed. Raises ValueError."""
-    unit = UNITS.get(text[-1:])
+    unit = next((name for name in UNITS if text.endswith(name)), "")
     try:
-        return float(text[:-1]) * unit if unit else float(text)
+        return float(text.removesuffix(unit)) * UNITS.get(unit, 1)
     except ValueError:
         raise ValueError(f"{text!r} is no time: give seconds, or a unit, like 90, 5m, 12h, 7d") from None
 
 
 class Duration(Finite):
-    """Seconds as a number, or with a unit: 90, 90s, 5m, 12h, 7d."""
+    """Seconds as a number, or with a unit: 90, 250ms, 90s, 5m, 12h, 7d."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:

@@ -48,9 +48,9 @@ def argument(value: str) -> bytes:
     return os.fsencode(value)  # the bytes that were typed, UTF-8 or not
 
 
-TTL_SECONDS = Duration(LEAST_MS // 1000, MOST_MS // 1000)
+TTL_SECONDS = Duration(LEAST_MS / 1000, MOST_MS // 1000)
 ttl_option = click.option(
-    "--ttl", type=TTL_SECONDS, help="Let the key expire after this many seconds, or after 5m, 12h or 7d."
+    "--ttl", type=TTL_SECONDS, help="Let the key expire after this many seconds, or after 250ms, 5m, 12h or 7d."
 )
 file_option = click.option("--file", type=Place(path_type=Path), help="Read the value from this file.")
 

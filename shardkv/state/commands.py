@@ -7,6 +7,10 @@ command  kind u8, then:
          a rise: the new level of the state u8
          a leap: nothing
          all others: a protobuf message
+
+From level 3 on, frames and protobuf messages end with the time that has elapsed since the leader's previous
+entry. A frame then has the bit `HAS_ELAPSED` in its limit, and is followed by the milliseconds as u16. A message
+gets one more field (`pb.Elapsed`). Code that only inspects a log can ignore both.
 """
 
 from __future__ import annotations
@@ -21,6 +25,9 @@ RESTORE, RESTORE_CHUNK, INHERIT = 13, 14, 15
 KEEP, ENDED, EMPTY = 16, 17, 18
 RISE, TICK, LEAP = 19, 20, 21
 FRAME_HEADER = struct.Struct("<BI")
+HAS_ELAPSED = 1 << 31
+ELAPSED = struct.Struct("<H")
+NOT_PROTOBUF = frozenset((FRAME, CHECK, RISE, LEAP))
 
 
 def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
@@ -30,6 +37,36 @@ def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
 def frame_head(max_value_bytes: int) -> bytes:
     """The bytes before a client's frame."""
     return FRAME_HEADER.pack(FRAME, max_value_bytes)
+
+
+def with_elapsed(head: bytes, command: bytes, elapsed_ms: int) -> tuple[bytes, ...] | None:
+    """The pieces of the command `head + command` with the elapsed time. None if its kind cannot carry it."""
+    kind = (head or command)[0]
+    if kind == FRAME:
+        if not head:
+            head, command = command[: FRAME_HEADER.size], command[FRAME_HEADER.size :]
+        return frame_head(FRAME_HEADER.unpack(head)[1] | HAS_ELAPSED), command, ELAPSED.pack(elapsed_ms)
+    if kind in NOT_PROTOBUF:
+        return None
+    return head, command, pb.Elapsed(elapsed_ms=elapsed_ms).SerializeToString()
+
+
+def unpack_frame(data: bytes, offset: int) -> tuple[bytes, int, int | None]:  # hot: runs per frame
+    """The frame, the limit for values and the elapsed time, if any, of the command at `offset`."""
+    _, max_value = FRAME_HEADER.unpack_from(data, offset)
+    start = offset + FRAME_HEADER.size
+    if max_value < HAS_ELAPSED:
+        return data[start:], max_value, None
+    end = len(data) - ELAPSED.size
+    return data[start:end], max_value - HAS_ELAPSED, ELAPSED.unpack_from(data, end)[0]
+
+
+def elapsed_in(command: bytes) -> int | None:
+    """The elapsed time in a command other than a frame, or None if it has none."""
+    if command[0] in NOT_PROTOBUF:
+        return None
+    message = pb.Elapsed.FromString(command[1:])
+    return message.elapsed_ms if message.HasField("elapsed_ms") else None
 
 
 def begin(incarnation: int) -> bytes:

@@ -1,7 +1,7 @@
 """Keys that expire: when each one is due, by time that the group counts in its own log. Deterministic.
 
-While keys may expire, the leader logs a *tick* twice a second, with the time that has passed since the last one
-(`server/ticks.py`). So time stands still while the group has no leader, and no wall clock matters. Only a tick expires keys.
+The leader measures time with its monotonic clock, and logs it. So time stands still while the group has no leader,
+and no wall clock matters. Only a *tick* expires keys (`server/ticks.py`).
 
 Each such key has its time and one *reminder*. A tick looks at the first reminders that are due, in order of time. If the
 key was renewed meanwhile, it gets a new one. So a renewal is one small write, and a million keys that are due together take
@@ -9,8 +9,13 @@ many ticks, between which clients are served. A reminder that the key's time doe
 moves away leaves its reminders behind. Keys that somebody holds (`locks.py`) have a *fence* beside their time, and their
 reminders come first, so that locks become free in time whatever else is due.
 
-The next tick also counts time from before a write, at most `MOST_TICK_MS`. So a key gets that much more than its ttl,
-and again whenever it moves to another group.
+From `DEADLINE_LEVEL` on, every entry carries the elapsed time (`server/elapsed.py`), so a deadline is exact to the
+millisecond. A due key that cannot expire, because its shard is migrating or a transaction has locked it, is
+*parked*: its reminder gets the time `PARKED`, and the first tick after the obstacle is gone expires it.
+
+Below that level only ticks count time, including up to `MOST_TICK_MS` from before a write. So a key gets that much
+slack, and again whenever it migrates, and a blocked key is retried every `REST_MS`. Locks keep these rules at
+every level, so that their holders have time to renew them.
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, repeat
+from math import ceil
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import ShardId
@@ -26,7 +32,7 @@ from shardkv.state import journal, layout
 from shardkv.state.ownership import Ownership, Row, State
 from shardkv.storage.deleted import Crowded
 from shardkv.storage.engine import WriteBatch
-from shardkv.wire.ttl import FOR_EVER
+from shardkv.wire.ttl import COARSE_MIN_MS, FOR_EVER, LEAST_MS
 
 TIME = struct.Struct(">QQQ")  # when the key is due, when its reminder is, and its fence; 0: nobody holds it
 NOTHING = bytes(TIME.size)
@@ -34,6 +40,13 @@ MOST_TICK_MS = 1000  # that one tick counts
 DEADLINE_LEVEL = 3  # From this level on, deadlines are exact and transactions can validate them.
 MANY_KEYS = 100  # neighbours that are deleted as a range
 REST_MS = 5000  # after a shard was closed to clients, so that they can renew their keys
+ROUNDING_MS = 1  # The count is rounded down, so deadlines are rounded up.
+PARKED = 1  # The time of a parked key's reminder. All real reminders are later.
+
+RowOf = Callable[[bytes], Row | None]  # Returns the shard of a key, if it is served here.
+LockedKeys = Callable[
+    [Row, Sequence[bytes]], Collection[bytes]
+]  # Returns the keys that transactions have locked.
 
 
 class Expiry:
@@ -43,12 +56,28 @@ class Expiry:
         self.counted_ms = int.from_bytes(batch.get(layout.COUNTED) or b"", "big")
         # By whether they are of held keys: where the first reminders may lie. A tick has looked at those before, and new ones
         # lie behind what it has counted. It would take long to step over the deleted ones again.
-        self._looked = {has_fence: layout.reminder_key(0, b"", has_fence) for has_fence in (True, False)}
-        self.is_used = self._has_reminders()  # whether any key here may expire
+        self._looked = {held: layout.reminder_key(PARKED + 1, b"", held) for held in (True, False)}
+        # Returns how far the time is ahead of `counted_ms`. The server sets it, and only reads use it.
+        self.uncounted_ms: Callable[[], float] | None = None
+        self._slack_ms = MOST_TICK_MS  # Added to the TTLs that the current entry starts.
+        self._is_paused: bool | None = None  # Whether a restore stops the count. None if it is not known.
+        # The next two are hints that may be true needlessly, so replicas need not agree on them.
+        self.has_parked = self._may_unpark = self._has_parked()
+        self._first_reminder_ms = self._find_first_reminder()
+        self.is_used = self._first_reminder_ms is not None or self.has_parked  # whether any key here may expire
+        self._forgot_ms = 0  # When a tick last cleared `_used`.
         self._used: dict[ShardId, bool] = {}  # the same by shard, as far as it is known
         self._has_expired = False  # some keys, since `_used` was true for the last time
         self.expired = 0  # keys since the start, for metrics
         self.late_ms = 0  # how late keys expire now, because many are due
+
+    @property
+    def is_exact(self) -> bool:
+        return self.level >= DEADLINE_LEVEL
+
+    @property
+    def min_ttl_ms(self) -> int:
+        return LEAST_MS if self.is_exact else COARSE_MIN_MS
 
     def has(self, row: Row) -> bool:  # hot: runs per section
         """Whether keys of that shard may expire. If not, plain writes need not look for their times."""
@@ -75,18 +104,22 @@ class Expiry:
         self, row: Row, keys: Sequence[bytes], ttls_ms: Iterable[int], fences: Iterable[int] = repeat(0)
     ) -> None:
         """Each key stays for at least its ttl from now on. No key may be there twice."""
-        changes, from_ms = self._batch.changes, self.counted_ms + MOST_TICK_MS
+        changes, first_ms = self._batch.changes, self._first_reminder_ms
+        from_ms, lock_from_ms = self.counted_ms + self._slack_ms, self.counted_ms + MOST_TICK_MS
         items = [b"x" + key for key in keys]
         before = self._batch.get_many(items)
         for key, item, time, ttl_ms, fence in zip(keys, items, before, ttls_ms, fences, strict=False):
-            due = from_ms + ttl_ms
+            due = (lock_from_ms if fence else from_ms) + ttl_ms
             _, reminder, held = TIME.unpack(time or NOTHING)
-            if not 0 < reminder <= due or bool(held) != bool(fence):
+            if not PARKED < reminder <= due or bool(held) != bool(fence):
                 if reminder:
                     changes[layout.reminder_key(reminder, key, bool(held))] = None
                 changes[layout.reminder_key(due, key, bool(fence))] = b""
                 reminder = due
+                if first_ms is None or due < first_ms:
+                    first_ms = due
             changes[item] = TIME.pack(due, reminder, fence)
+        self._first_reminder_ms = first_ms
         self._used[row.shard] = self.is_used = True
 
     def clear(self, row: Row, keys: Sequence[bytes]) -> None:  # hot: runs per section
@@ -122,7 +155,7 @@ class Expiry:
 
     def time_after(self, ttl_ms: int) -> bytes:
         """The entry for a key that gets this ttl now, without a reminder."""
-        return TIME.pack(self.counted_ms + MOST_TICK_MS + ttl_ms, 0, 0)
+        return TIME.pack(self.counted_ms + self._slack_ms + ttl_ms, 0, 0)
 
     def left_ms(self, keys: Sequence[bytes]) -> list[int]:
         """The time that is left to each key, as another group has to `set` it. 0: it stays for ever."""
@@ -159,12 +192,16 @@ class Expiry:
 
     def ttl_ms(self, key: bytes) -> int | None:
         """The time for which the key stays at least. None: for ever."""
-        (left,) = self.left_ms([key])
-        return max(0, left - MOST_TICK_MS) if left else None
+        (time,) = self.times([key])
+        return None if time is None else self.ttl_of(time)
 
     def ttl_of(self, time: bytes) -> int:
         """The same for a key's entry."""
-        return max(0, TIME.unpack(time)[0] - self.counted_ms - MOST_TICK_MS)
+        due, _, fence = TIME.unpack(time)
+        if not self.is_exact or self.uncounted_ms is None:
+            return max(0, int(due - self.counted_ms - MOST_TICK_MS))
+        slack_ms = MOST_TICK_MS if fence else ROUNDING_MS
+        return max(0, int(due - self.counted_ms - slack_ms - ceil(self.uncounted_ms())))
 
     def arrived(
         self, row: Row, items: Sequence[bytes], left_ms: Sequence[int], fences: Sequence[int] = ()
@@ -189,6 +226,8 @@ class Expiry:
         """All keys in [start, end) are deleted. Their reminders stay, and mean nothing."""
         if self.is_used:
             self._batch.delete_range(*layout.time_range(start, end))
+        if self.has_parked:
+            self._batch.delete_range(*_parked_range(start, end))
 
     # ---- time passes
 
@@ -197,26 +236,56 @@ class Expiry:
         """When the keys of a shard that begins to serve now may expire."""
         return self.counted_ms + REST_MS
 
-    def tick(
-        self,
-        tick: pb.Tick,
-        row_of: Callable[[bytes], Row | None],
-        held: Callable[[Row, Sequence[bytes]], Collection[bytes]],
-    ) -> bool:
-        """Count the time, and expire the first keys that are due. Returns whether there may be more.
+    def begin_entry(self, elapsed_ms: int | None) -> None:  # hot: runs per frame
+        """Count the time in an entry, before the entry takes effect. An entry without it gives keys slack."""
+        self._slack_ms = MOST_TICK_MS if elapsed_ms is None else ROUNDING_MS
+        if elapsed_ms and not self._paused():
+            self._count(elapsed_ms)
 
-        `row_of`: returns the shard that has a key, if it is served here. `held`: those of a shard's keys that a transaction holds.
-        """
+    def shards_changed(self) -> None:
+        """Call this after a step that may have changed the state of a shard."""
+        self._is_paused = None
+        self.retry_parked()
+
+    def retry_parked(self) -> None:
+        """Call this when the obstacle of a parked key may be gone."""
+        self._may_unpark = self.has_parked
+
+    @property
+    def next_tick_ms(self) -> int | None:
+        """The count at which a tick next has work to do. It may be too early, but is never too late."""
+        if self._paused():
+            return None
+        return self.counted_ms if self._may_unpark else self._first_reminder_ms
+
+    def any_parked(self, keys: Sequence[bytes], ranges: Iterable[tuple[bytes, bytes, bytes]]) -> bool:
+        """Whether one of a transaction's keys, or a key in one of its ranges, is parked."""
+        return any(time and TIME.unpack(time)[1] == PARKED for time in self.times(keys)) or any(
+            self._batch.first_keys(*_parked_range(start, end), 1) for start, end, _ in ranges
+        )
+
+    def _paused(self) -> bool:
+        """Keys that are being restored have their full remaining time when the restore ends."""
+        if self._is_paused is None:
+            self._is_paused = any(row.fence is not None for row in self._ownership.rows.values())
+        return self._is_paused
+
+    def _count(self, elapsed_ms: int) -> None:
+        self.counted_ms += min(elapsed_ms, MOST_TICK_MS)
+        self._batch.put(layout.COUNTED, self.counted_ms.to_bytes(8, "big"))
+
+    def tick(self, tick: pb.Tick, row_of: RowOf, held: LockedKeys) -> bool:
+        """Count the time, and expire the first keys that are due. Returns whether there may be more."""
         batch = self._batch
-        if any(row.fence is not None for row in self._ownership.rows.values()):
-            return False  # keys that are being restored have their time left when the restore ends
-        self.counted_ms += min(tick.passed_ms, MOST_TICK_MS)
+        if self._paused():
+            return False
+        self._count(tick.passed_ms)
         now = self.counted_ms.to_bytes(8, "big")
-        batch.put(layout.COUNTED, now)
-        found = self._first_reminders(tick.most_keys)
+        reminders = self._first_reminders(tick.most_keys)
+        found = reminders + self._unpark(tick.most_keys - len(reminders), row_of, held)
         keys = [item[10:] for item in found]
         times = batch.get_many([b"x" + key for key in keys])
-        self._forget_reminders(found)
+        self._forget_reminders(reminders)
         due, order = dict[bytes, bytes](), list[bytes]()  # a key may have two reminders of the same time
         for item, key, time in zip(found, keys, times, strict=True):  # hot: runs per key
             if time is None or time[8:16] != item[2:10]:
@@ -228,21 +297,57 @@ class Expiry:
                 self._remind(key, time, TIME.unpack(time)[0])
         gone = dict[bytes, Row]()
         for row, some in _by_row(sorted(due), row_of):
-            stay = set(some if row is None or row.rests_until > self.counted_ms else held(row, some))
-            for key in sorted(stay):
-                self._remind(key, due[key], self.counted_ms + REST_MS)
+            blocked = set(some if row is None else held(row, some))
+            if row is not None and row.rests_until > self.counted_ms:
+                blocked.update(key for key in some if not self._is_exact_for(due[key]))
+            for key in sorted(blocked):
+                parks = self._is_exact_for(due[key])
+                self._remind(key, due[key], PARKED if parks else self.counted_ms + REST_MS)
+                self.has_parked |= parks
             if row is not None:
-                gone.update((key, row) for key in some if key not in stay)
+                gone.update((key, row) for key in some if key not in blocked)
         if gone:
             self._expire(gone, [key for key in order if key in gone])
         has_more = bool(found) and len(found) == tick.most_keys
-        self.late_ms = self.counted_ms - layout.reminder_of(found[-1])[0] if has_more else 0
+        self.late_ms = self.counted_ms - layout.reminder_of(reminders[-1])[0] if has_more and reminders else 0
         if not has_more:
-            self.is_used = self._has_reminders()
-            if self._has_expired:
-                self._has_expired = False
-                self.forget()  # the last such key of a shard may have gone
+            self._look_ahead()
         return has_more
+
+    def _is_exact_for(self, time: bytes) -> bool:
+        return self.is_exact and not TIME.unpack(time)[2]
+
+    def _look_ahead(self) -> None:
+        """Update the hints in memory after a tick that has handled all due keys."""
+        if self._may_unpark:
+            self._may_unpark, self.has_parked = False, self._has_parked()
+        self._first_reminder_ms = self._find_first_reminder()
+        self.is_used = self._first_reminder_ms is not None or self.has_parked
+        # The last expiring key of a shard may be gone. Finding out costs a seek per shard: not after every tick.
+        is_stale = not (self.is_exact and self.is_used) or self.counted_ms >= self._forgot_ms + MOST_TICK_MS
+        if self._has_expired and is_stale:
+            self._has_expired, self._forgot_ms = False, self.counted_ms
+            self.forget()
+
+    def _unpark(self, max_keys: int, row_of: RowOf, held: LockedKeys) -> list[bytes]:
+        """Delete and return the first reminders of parked keys that can expire now."""
+        found: list[bytes] = []
+        start, end = _parked_range(b"", b"")
+        while self._may_unpark and len(found) < max_keys and (first := self._batch.first_keys(start, end, 1)):
+            key = layout.reminder_of(first[0])[1]
+            row = row_of(key)
+            if row is None:  # Skip to the next shard that is served.
+                starts = [
+                    each.start for each in self._ownership.rows.values() if each.serves and each.start > key
+                ]
+                start = _parked_range(min(starts), b"")[0] if starts else end
+                continue
+            items = self._batch.first_keys(*_parked_range(key, row.end), max_keys - len(found))
+            locked = set(held(row, [item[10:] for item in items]))
+            found += [item for item in items if item[10:] not in locked]
+            start = items[-1] + b"\0"
+        self._batch.changes.update(dict.fromkeys(found))
+        return found
 
     def _first_reminders(self, most: int) -> list[bytes]:
         """The first reminders that are due; first those of held keys."""
@@ -285,14 +390,23 @@ class Expiry:
         self.expired += len(gone)
         self._has_expired = True
 
-    def _has_reminders(self) -> bool:
+    def _find_first_reminder(self) -> int | None:
+        """The time of the first reminder that is not parked, if there is one."""
         after, end = self._looked.values(), (layout.reminder_key(0, b"", False), b"z")
-        return any(map(self._batch.first_keys, after, end, (1, 1)))
+        firsts = chain.from_iterable(map(self._batch.first_keys, after, end, (1, 1)))
+        return min((layout.reminder_of(item)[0] for item in firsts), default=None)
+
+    def _has_parked(self) -> bool:
+        return bool(self._batch.first_keys(*_parked_range(b"", b""), 1))
 
 
-def _by_row(
-    keys: Sequence[bytes], row_of: Callable[[bytes], Row | None]
-) -> Iterator[tuple[Row | None, Sequence[bytes]]]:
+def _parked_range(start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """The engine's range for the reminders of parked keys in [start, end). An empty end is open."""
+    last = layout.reminder_key(PARKED, end, False) if end else layout.reminder_key(PARKED + 1, b"", False)
+    return layout.reminder_key(PARKED, start, False), last
+
+
+def _by_row(keys: Sequence[bytes], row_of: RowOf) -> Iterator[tuple[Row | None, Sequence[bytes]]]:
     """Sorted keys, with the shard that has them."""
     at = 0
     while at < len(keys):

@@ -174,6 +174,7 @@ class GroupParts:
         """Apply a section about parts, from a clerk or a leader. Returns the replies."""
         parts, shelf = self.by_shard.get(row.shard) or Parts(), self._shelf(row, writing.max_value)
         home = Place(parts, shelf, row)
+        self._expiry.retry_parked()
 
         def apply_one(number: int, kind: int, value: bytes) -> bytes:
             try:
@@ -206,9 +207,8 @@ class GroupParts:
         self._tell_next_owner(row, shelf)
         return replies
 
-    @staticmethod
-    def _may_be_usual(row: Row) -> bool:
-        return row.state is not State.LENDING and not row.inherits
+    def _may_be_usual(self, row: Row) -> bool:
+        return row.state is not State.LENDING and not row.inherits and not self._expiry.has_parked
 
     # ---- shards change
 
@@ -266,7 +266,9 @@ class GroupParts:
         shelves = [(each, self._shelf(each, writing.max_value)) for each in others]
         places = [home] if lies_here else []
         places += [Place(self.by_shard.get(each.shard) or Parts(), shelf, each) for each, shelf in shelves]
-        answer = prepare(places, section.session, number, asked, body, section.acked_below, is_full)
+        # Overlapping transactions could lock a due key forever, so new ones must wait until it has expired.
+        must_wait = self._expiry.has_parked and self._expiry.any_parked(body.keys, body.ranges)
+        answer = prepare(places, section.session, number, asked, body, section.acked_below, is_full, must_wait)
         for (each, shelf), place in zip(shelves, places[1:], strict=True):
             writing.grown += shelf.grown
             self._keep(each.shard, place.parts)

@@ -69,7 +69,7 @@ SESSION_EXPIRED = bytes([Status.SESSION_EXPIRED])
 SWEEP_MS = 100  # of replicated time between two steps of the search for expired records
 JOINS = struct.Struct(">QQQ")  # `Ownership.joins` and `Ownership.others`
 LEVEL = 3  # of the state, the newest that this version knows (`shardctrler/levels.py`)
-FRAME_VERSIONS = (3, 4, 4, 4)  # by level: the newest frames that all replicas know
+FRAME_VERSIONS = (3, 4, 4, 5)  # by level: the newest frames that all replicas know
 
 
 class ShardMachine:
@@ -87,6 +87,7 @@ class ShardMachine:
         self.on_check: Callable[[bytes], None] | None = None
         self.now_ms: Callable[[], int] = lambda: 0  # this machine's clock. It decides nothing here
         self.tick_ms = 0  # how long the last tick took, by which the leader chooses the size of the next
+        self._uncounted_ms: Callable[[], float] | None = None
         engine.examine = examine
         self._load()
 
@@ -114,6 +115,7 @@ class ShardMachine:
         self._batch = WriteBatch(self.engine)
         self._records = Records(self._batch)
         self.expiry = Expiry(self.ownership, self._batch)
+        self.expiry.uncounted_ms = self._uncounted_ms
         self._rise(int.from_bytes(self.engine.get(layout.LEVEL) or b"", "big"))
         self.locks = Locks(self._batch, self.expiry, self.clock)
         self.parts = GroupParts(self.ownership, self._batch, self._records, self.clock, self.expiry)
@@ -127,6 +129,10 @@ class ShardMachine:
         self._wall_ms = 0  # The wall time in the stamp of the step that is being applied.
         self._batch_growth = 0  # bytes by which this batch's entries have grown
         self._appended = 0  # … and by which the values of the last entry may be larger than the entry
+
+    def measure_with(self, uncounted_ms: Callable[[], float]) -> None:
+        """Set `Expiry.uncounted_ms`, also for the states that later snapshots install."""
+        self._uncounted_ms = self.expiry.uncounted_ms = uncounted_ms
 
     # ---- the state machine's protocol
 
@@ -190,13 +196,14 @@ class ShardMachine:
 
     def _apply_command(self, entry: Entry, meta: SnapshotMeta) -> bytes:
         stamp, command = unstamp(entry)
+        elapsed_ms = commands.elapsed_in(command) if self.expiry.is_exact else None
         if command[0] == commands.RESTORE_CHUNK:
-            self._advance_clock(stamp.clock_ms)
+            self._advance_clock(stamp.clock_ms, elapsed_ms)
             self._batch_growth += len(command)
             chunk = pb.RestoreChunk.FromString(command[1:])
             return self._restoring.chunk(chunk).SerializeToString(deterministic=True)
         self._commit(self._before)
-        self._advance_clock(stamp.clock_ms)
+        self._advance_clock(stamp.clock_ms, elapsed_ms)
         self._wall_ms = stamp.wall_ms
         if command[0] == commands.TICK:
             tick = pb.Tick.FromString(command[1:])
@@ -224,11 +231,13 @@ class ShardMachine:
         self._batch_growth = 0
         self._records.trim()
 
-    def _advance_clock(self, now_ms: int) -> None:
+    def _advance_clock(self, now_ms: int, elapsed_ms: int | None) -> None:
         """Set the replicated time, and delete some expired records from time to time.
 
-        Called before an entry takes effect, so that its own time decides what has expired.
+        Called before an entry takes effect, so that its own time decides what has expired. `elapsed_ms`: the
+        time for TTLs, if the entry carries it.
         """
+        self.expiry.begin_entry(elapsed_ms)
         before = self.clock.now_ms
         self.clock.advance(now_ms)
         if self.clock.now_ms // SWEEP_MS > before // SWEEP_MS:
@@ -239,13 +248,12 @@ class ShardMachine:
     def _apply_frame(self, data: bytes) -> bytes:
         """Apply the frame in an entry's `data`. The frame is copied only once."""
         clock_ms, _ = STAMP.unpack_from(data)
-        _, max_value = commands.FRAME_HEADER.unpack_from(data, STAMP.size)
-        frame = data[STAMP.size + commands.FRAME_HEADER.size :]
+        frame, max_value, elapsed_ms = commands.unpack_frame(data, STAMP.size)
         header = frames.read_header(frame)
         if header.version != FIRST_VERSION and frames.has_kind(frame, frames.OVER_RANGES):
             # Commit first, so that a range is searched in few changes, and not in those of the whole batch.
             self._commit(self._before)
-        self._advance_clock(clock_ms)
+        self._advance_clock(clock_ms, elapsed_ms)
         used_ms = self.clock.used_ms(max(header.issued_ms, header.heard_ms))
         writing = Writing(self._batch, max_value, header.version, self._transactions, self.expiry, self.locks)
         sections = [
@@ -430,6 +438,7 @@ class ShardMachine:
             if kind != commands.INHERIT or len(effects) > 1:  # a single such step changes no cached record
                 self._records.forget()
             self._transactions.forget()
+            self.expiry.shards_changed()
         for effect in effects:
             if isinstance(effect, Drop):
                 self.engine.reclaim(*layout.data_range(effect.start, effect.end))

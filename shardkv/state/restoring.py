@@ -114,6 +114,8 @@ class Restoring:
             times = [unpack_time(value) for _, value in pairs] if chunk.ttls else []
         except MalformedFrame:
             return Reply(outcome=Reply.MALFORMED)
+        if any(0 < ttl_ms < self._expiry.min_ttl_ms for ttl_ms, _ in times):
+            return Reply(outcome=Reply.MALFORMED)
         start = row.start or b"\0"  # no key is empty
         among = layout.time_range(start, row.end) if chunk.ttls else layout.data_range(start, row.end)
         if fence.sealed or not _inside([key for key, _ in pairs], *among):

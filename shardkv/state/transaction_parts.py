@@ -438,11 +438,13 @@ def prepare(
     body: Body,
     acked: int,
     is_full: bool = False,
+    must_wait: bool = False,
 ) -> bytes:
     """Vote on a part, once. After a yes, its keys are held.
 
     `places`: the shards of its keys, which all lie in this group; empty if they do not. The first one has the part's first
     key, so it answers for the part. Each shard stores its own keys of the part, as after a split.
+    `must_wait`: vote as if one of its keys were locked.
     """
     if not places:
         return bytes([Fact.SPREAD])
@@ -463,7 +465,7 @@ def prepare(
     read = tuple(dict.fromkeys([key for key, _ in body.expected if key not in written]))
     ranges = tuple(dict.fromkeys([(start, end) for start, end, _ in body.ranges]))
     for parts, _, _ in places:
-        if not parts.has_space() or not parts.marks.let_pass(written, read, ranges):
+        if must_wait or not parts.has_space() or not parts.marks.let_pass(written, read, ranges):
             return _note(records[0], number, bytes([Fact.NO, Status.LOCKED]))
     verdict = judge(body, home.get, home.walk, home.max_value, is_full, home.stamp)
     if verdict.status != Status.OK:

@@ -35,6 +35,7 @@ from shardkv.wire.frames import (
     appended,
     counted_up,
 )
+from shardkv.wire.short_ttls import body_has_short_ttl
 from shardkv.wire.transactions import (
     MAX_PAIRS,
     PUT_KEEP_TTL,
@@ -161,8 +162,8 @@ def _write_all(body: Body, get: Callable[[bytes], bytes | None], max_value: int)
 def unpack_at_level(packed: bytes, is_full: bool, level: int) -> Body:
     """Unpack a body as the oldest version that a group of this level may run does. Raises MalformedFrame."""
     body = unpack(packed, is_full)
-    if is_full and level < DEADLINE_LEVEL and body.keeps_ttls:
-        raise MalformedFrame(f"a put that keeps the TTL needs level {DEADLINE_LEVEL}")
+    if is_full and level < DEADLINE_LEVEL and (body.keeps_ttls or body_has_short_ttl(body)):
+        raise MalformedFrame(f"a put that keeps the TTL, and a TTL under 1 s, need level {DEADLINE_LEVEL}")
     return body
 
 

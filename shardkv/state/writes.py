@@ -49,6 +49,7 @@ from shardkv.wire.frames import (
     pack_tally,
     unpack_look,
 )
+from shardkv.wire.short_ttls import has_short_ttl
 from shardkv.wire.transactions import Body
 from shardkv.wire.ttl import FOR_EVER, unpack_puts, unpack_ttl, unpack_with_ttl
 
@@ -185,7 +186,7 @@ class Writing:
             record.note_plain(seqs)
             return frames.pack_results(bytes(len(seqs)), None)
         if are_new(section, WITH_TTL, seqs, record, row) and self.knows(WITH_TTL):
-            if (puts := unpack_puts(section.values)) is None:
+            if (puts := unpack_puts(section.values, self._expiry.min_ttl_ms)) is None:
                 return None
             self._put_all(section.keys, puts[1])
             last = dict(zip(section.keys, puts[0], strict=True))
@@ -244,6 +245,8 @@ class Writing:
             self._expiry.set(row, (key,), (ttl_ms,))
 
     def _with_ttl(self, row: Row, kind: int, key: bytes, value: bytes) -> bytes:
+        if not self._expiry.is_exact and has_short_ttl(kind, value):
+            return BAD_OPERATION
         try:
             if kind == WITH_TTL:
                 ttl_ms, kind, value = unpack_with_ttl(value)

@@ -419,10 +419,10 @@ MUTANTS: dict[Patch, Finder] = {
         test_expiry.test_full_disks_do_not_let_keys_expire_that_somebody_renews
     ),
     expiry.a_closed_shard_expires_keys: law(
-        test_expiry.test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens, 60_000
+        test_expiry.test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens, 60_000, 3
     ),
     expiry.a_new_owner_does_not_rest: law(
-        test_expiry.test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens, 0
+        test_expiry.test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens, 0, 3
     ),
     expiry.ticks_pile_up: law(test_expiry.test_a_tick_waits_for_the_one_before),
     expiry.a_stall_counts: law(test_expiry.test_a_tick_counts_a_second_at_most),

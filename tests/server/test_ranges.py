@@ -280,10 +280,10 @@ def test_a_frame_has_the_lowest_version_that_will_do() -> None:
     old = command((INCR, b"k", frames.pack_by(1)), (PUT, b"l", b"1"), version=2)
     assert statuses(group.arrive(old)) == [Status.BAD_OPERATION, Status.OK]
     assert group.value(b"k") is None
-    for version in (0, 1, 5):
-        with pytest.raises(MalformedFrame, match="this server reads 2 to 4"):
+    for version in (0, 1, 6):
+        with pytest.raises(MalformedFrame, match="this server reads 2 to 5"):
             frames.read_header(command((PUT, b"k", b""), version=version))
-    for version in (2, 3, 4):
+    for version in (2, 3, 4, 5):
         owned = own_frame(command((PUT, b"k", b""), version=version), "ada")
         assert next(frames.unpack_sections(owned)).session != b"s" * 16, "sessions are the user's own"
     # A frame in which the server refuses something keeps its version.

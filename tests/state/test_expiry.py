@@ -69,11 +69,11 @@ HOUR = 3_600_000
 class Group:
     """The state machine of a group that serves all keys."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = LEVEL) -> None:
         self.machine = member(MemoryEngine(SimDisk(Random(1)).open()))
         self.seq = 0
         self.do(learn(CREATED))
-        self.do(commands.rise(LEVEL))
+        self.do(commands.rise(level))
 
     def do(self, command: bytes) -> bytes:
         (reply,) = self.machine.apply([entry(self.machine.applied.index + 1, command)])
@@ -221,9 +221,9 @@ def test_a_tick_expires_a_few_keys_so_that_other_writes_wait_for_none() -> None:
 
 def test_a_ttl_is_checked_whoever_sends_it() -> None:
     group = Group()
-    for ttl_ms in (0, 999, MOST_MS + 1, (1 << 64) - 1):
+    for ttl_ms in (0, MOST_MS + 1, (1 << 64) - 1):
         assert group.write(WITH_TTL, b"a", pack_with_ttl(ttl_ms, PUT, b"1")) is Status.BAD_OPERATION
-    for ttl in (b"", b"1", pack_ttl(999), pack_ttl(MOST_MS + 1)):
+    for ttl in (b"", b"1", pack_ttl(MOST_MS + 1)):
         assert group.write(EXPIRE, b"a", ttl) is Status.BAD_OPERATION
     for kind in (DELETE, APPEND, WITH_TTL, TRANSACT):
         assert group.write(WITH_TTL, b"a", pack_with_ttl(1000, kind, b"1")) is Status.BAD_OPERATION
@@ -384,10 +384,17 @@ def test_a_tick_counts_a_second_at_most() -> None:
     assert group.keys() == [b"a"]
 
 
+@pytest.mark.parametrize("level", [2, LEVEL])
 @pytest.mark.parametrize("closed_ms", [0, 60_000])
-def test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens(closed_ms: int) -> None:
-    group = Group()
-    group.put(b"a", 1000)
+def test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens(
+    closed_ms: int, level: int
+) -> None:
+    """Every key gets this grace period below level 3, and locks get it at every level."""
+    group = Group(level)
+    if level == 2:
+        group.put(b"a", 1000)
+    else:
+        group.write(HOLD, b"a", pack_hold(2000, 0, b"me"))
     group.do(learn(LOST))
     group.do(commands.close(1, 2))
     group.pass_time(closed_ms)
@@ -751,8 +758,8 @@ async def test_the_calls_of_a_clerk(group: OneGroup, clerk: AsyncShardClerk) -> 
         batch.incr("m", 3, ttl=5)
         batch.expire("d", 9)
     assert batch.results == [None, False, 3, True] and await clerk.ttl("d") == 9.0
-    for wrong in (0, 0.5, -1, float("nan"), inf, 1e12):
-        with pytest.raises(ValueError, match="1 second to 10 years"):
+    for wrong in (0, 0.0005, -1, float("nan"), inf, 1e12):
+        with pytest.raises(ValueError, match="1 ms to 10 years"):
             await clerk.put("a", "1", ttl=wrong)
     with pytest.raises(TypeError, match="number of seconds"):
         await clerk.expire("a", "5")  # type: ignore[arg-type]
