@@ -43,6 +43,7 @@ from shardkv.wire.frames import (
     Status,
     busy_seconds,
 )
+from shardkv.wire.short_ttls import UNKNOWN_VERSION, has_short_ttl, round_up_frame
 
 NO_SHARD = 0
 FRAME_OPERATIONS = 1024
@@ -78,6 +79,7 @@ BACKOFF_SECONDS = (0.002, 0.05)
 # The pause before a silent group is asked again: for each operation that was sent in vain, and at most.
 IN_VAIN_SECONDS = (5e-5, 0.5)
 SILENT_ROUNDS = 2  # a group is silent after this many unanswered frames to each of its replicas
+ROUND_UP_SECONDS = 10.0  # After a server of 0.3 has rejected short TTLs, the lane rounds them up for this long.
 # Why a server does not do an operation now. The lane sends it again a little later.
 DELAYED: dict[int, str] = {
     Status.LOCKED: "a transaction over several groups holds the key",
@@ -252,6 +254,7 @@ class Lane:
         self._answers: deque[tuple[tuple[Operation, ...], Settle]] = deque()
         self._settling = False
         self._rest = 0.0  # how long the place of the frame that is being settled stays taken
+        self._round_up_until = -inf
         self._scheduled = False
         self._closed = False
 
@@ -457,15 +460,21 @@ class Lane:
         left_ms = 0
         if not first.refusals and not last.refusals:
             left_ms = max(1, int(1000 * min(latest - began - self._pace.way, MOST_LEFT_SECONDS)))
+        kinds = bytes(map(_kind_of, operations))
+        version = frames.version_for(kinds)
+        if version == frames.TTL_VERSION and any(map(has_short_ttl, kinds, map(_value_of, operations))):
+            version = frames.SHORT_TTL_VERSION
         frame = frames.pack_frame(
             self._kind,
             self._owner.config_num(),
             least_ms,
             [pack(key, members, self._reader_id) for key, members in sections.items()],
             self._owner.heard.highest_ms,
-            frames.version_for(bytes(map(_kind_of, operations))),
+            version,
             left_ms,
         )
+        if version == frames.SHORT_TTL_VERSION and began < self._round_up_until:
+            frame = round_up_frame(frame)
         address, method = self._replicas.next(addresses)
         patience = max(latest - began, ATTEMPT_SECONDS)
         done = partial(self._hear, operations, sections, addresses, address, began, len(frame))
@@ -604,6 +613,9 @@ class Lane:
             case Code.NOT_LEADER if text in addresses and text != address:
                 self._replicas.leads(text, by=address)
                 self._again(operations, f"{address}: not the leader", at_once=True)
+            case Code.BAD_REQUEST if UNKNOWN_VERSION in text:
+                self._round_up_until = self._clock() + ROUND_UP_SECONDS
+                self._again(operations, f"{address} does not support TTLs under 1 s", at_once=True)
             case Code.BAD_REQUEST:
                 self._refuse(operations, BadRequest, f"{address} refused the request: {text}")
             case Code.OUT_OF_SPACE:

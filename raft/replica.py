@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Protocol
 
 from shardkv.raft.damage import DamageBook
 from shardkv.raft.errors import (
@@ -82,6 +82,16 @@ def with_leases() -> ReplicaOptions:
     return ReplicaOptions(NodeOptions(Options(lease_seconds=LEASE_SECONDS), clock=clock))
 
 
+class CommandEncoder(Protocol):
+    """Lets a service add something to every command at the moment when it enters the log."""
+
+    def encode(self, head: bytes, command: bytes) -> Sequence[bytes]:
+        """The pieces to log for `head + command`."""
+
+    def proposed(self, index: Index | None) -> None:
+        """The command that was just encoded has this index in the log, or was rejected (None)."""
+
+
 class Replica:
     """One replica of a replicated state machine. Get one from `open_replica`."""
 
@@ -104,6 +114,7 @@ class Replica:
         self.on_repaired: Callable[[NodeId], Coroutine[Any, Any, None]] | None = None
         self.changes: list[object] = []  # to which `reconfigure` leads the group now, once for each caller
         self.on_turn: list[Callable[[], None]] = []  # called when leadership or state may have changed
+        self.encoder: CommandEncoder | None = None
         self._clock = ReplicatedClock(clock_ms, asyncio.get_running_loop().time)
         self._compact_bytes, self._rng = compact_bytes, rng
         self._due_bytes = self._some_size()
@@ -234,7 +245,13 @@ class Replica:
         will never be applied) or OutcomeUnknown.
         """
         stamp = STAMP.pack(self._clock.stamp_ms(self.machine.clock_ms, heard_ms), self._clock.wall_ms())
-        index, term = self.node.propose(stamp + head + command)
+        encoder, index = self.encoder, None
+        pieces = (head, command) if encoder is None else encoder.encode(head, command)
+        try:
+            index, term = self.node.propose(b"".join((stamp, *pieces)))
+        finally:
+            if encoder is not None:
+                encoder.proposed(index)
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._pending[index] = (term, future)
         return await future

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica, all_addresses
@@ -51,10 +51,14 @@ class Levels:
         level: Callable[[], int],
         newest: int,
         entry: bytes,
+        earlier: Mapping[int, bytes] | None = None,
     ) -> None:
-        """`call`: for a replica's status. `level`: returns the present one. `entry`: begins the newest one."""
+        """`call`: for a replica's status. `level`: returns the present one. `entry`: begins the newest one.
+
+        `earlier`: the entries that begin the levels of earlier releases, for while some replicas run one of them.
+        """
         self._replica, self._dialer, self._call = replica, dialer, call
-        self._level, self._newest, self._entry = level, newest, entry
+        self._level, self._newest, self._entries = level, newest, {**(earlier or {}), newest: entry}
         self.is_needed = True
         self._is_blocked = False  # The last poll found a replica that is old or unreachable.
         self._raising: asyncio.Task[None] | None = None
@@ -89,12 +93,13 @@ class Levels:
             asked = all_addresses(self._replica)
             said = await asyncio.gather(*(self._level_of(address) for address in asked))
             self._is_blocked = min(said) < self._newest
-            if self.is_due and min(said) >= self._newest and asked == all_addresses(self._replica):
+            known = max((level for level in self._entries if level <= min(said)), default=0)
+            if self.is_due and known > self._level() and asked == all_addresses(self._replica):
                 try:
-                    await self._replica.propose(self._entry)
-                    log.info("all replicas know level %d of their state, and use it from now on", self._newest)
+                    await self._replica.propose(self._entries[known])
+                    log.info("all replicas know level %d of their state, and use it from now on", known)
                 except RaftError as error:
-                    log.info("left level %d to the next leader: %s", self._newest, error)
+                    log.info("left level %d to the next leader: %s", known, error)
             if self.is_due:
                 await asyncio.sleep(pause)
                 pause = longer(pause, (FIRST_SECONDS, RETRY_SECONDS))

@@ -25,6 +25,7 @@ from shardkv.raft.replica import Replica
 from shardkv.raft.service import change_members, refusal_of, transfer_leader
 from shardkv.server import hand_over
 from shardkv.server.abandoned_transactions import MOST_NAMED, Resolver, Undecided
+from shardkv.server.elapsed import ElapsedTime
 from shardkv.server.hand_over import PACE, Errands, Pace
 from shardkv.server.reading import Reader
 from shardkv.server.reports import Backlog, Reporter
@@ -40,6 +41,7 @@ from shardkv.shardctrler.levels import Levels
 from shardkv.shardctrler.shard_map import Group, ShardId
 from shardkv.shardctrler.visibility import EVERYTHING, Sight
 from shardkv.state import commands, restoring
+from shardkv.state.expiry import DEADLINE_LEVEL
 from shardkv.state.machine import FRAME_VERSIONS, LEVEL, ShardMachine
 from shardkv.state.ownership import Event, Ownership, Pending, Row, State
 from shardkv.storage.engine import ViewGone
@@ -63,6 +65,7 @@ from shardkv.wire.frames import (
     Status,
 )
 from shardkv.wire.secret_renewal import takes_no_secret
+from shardkv.wire.short_ttls import round_up_frame
 from shardkv.wire.transactions import (
     NAMES_KEYS,
     PREPARES,
@@ -122,6 +125,7 @@ class GroupServer:
             lambda: self.machine.level,
             LEVEL,
             commands.rise(LEVEL),
+            {2: commands.rise(2)},  # TTLs and locks must work while some replicas still run 0.3.
         )
         self._levels.is_needed = False
         self._reader = Reader(
@@ -131,6 +135,8 @@ class GroupServer:
         self.reporter = Reporter(replica, self.machine, controller)
         self.resolver = Resolver(replica, self.machine, controller, dialer, rng)
         self._undecided = Undecided(self.machine, self.resolver, replica.now_ms)
+        self._elapsed = replica.encoder = ElapsedTime(replica, self.machine)
+        self.machine.measure_with(self._elapsed.uncounted_ms)
         self._ticks = Ticks(replica, self.machine)
         self.watches = Watches(replica, self.machine)
         self.machine.now_ms = replica.wall_ms
@@ -150,7 +156,10 @@ class GroupServer:
         if machine.parts.by_shard:
             self.resolver.turned()
         if machine.expiry.is_used:
+            self._elapsed.observe()
             self._ticks.turned()
+            if not machine.expiry.is_exact:
+                self._levels.need()
         if self.watches.calls:
             self.watches.turned()
 
@@ -300,6 +309,9 @@ class GroupServer:
     async def write(self, frame: bytes) -> bytes:
         """Apply a write frame through the log, and return the reply. Raises MalformedFrame, RaftError."""
         header = frames.check_frame(frame, frames.WRITE, self._limits)
+        if header.version >= frames.TTL_VERSION and self._level < DEADLINE_LEVEL:
+            frame = round_up_frame(frame)
+            header = frames.check_frame(frame, frames.WRITE, self._limits)
         has_space = self.replica.has_space or not self.replica.is_leader  # see `_level`
         version = FRAME_VERSIONS[self._level]
         if header.plain and header.version <= version and (has_space or frames.only_deletes(frame)):

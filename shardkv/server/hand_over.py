@@ -32,6 +32,7 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica, has_space_for, settled_voters
+from shardkv.server.migrating_ttls import add_ttls, remaining_ttls, round_up_prepared
 from shardkv.server.neighbours import CALL_SECONDS, Neighbours
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import (
@@ -88,6 +89,7 @@ class Copy:
         self.began, self.copied_bytes, self.left_bytes = now, 0, 0  # `left_bytes` as the giver says
         self.is_busy = True  # whether clients are at work at either group
         self.giver_leaves = False
+        self.received_at = now  # When the latest reply of the source arrived.
         self._looked_at, self._work = now, -1
         self._next: tuple[pb.PullRequest, asyncio.Task[bytes | None]] | None = None
         self._logged = deque[tuple[Cursor, asyncio.Task[bytes]]]()  # where each chunk ends, and its entry
@@ -298,7 +300,7 @@ class Errands:
             await self._replica.propose(commands.give_up(shard, epoch))
             return True
         request = self._request(row, copy.cursor(row.cursor), copy)
-        body = await copy.answer_to(request) or await self._ask_for(row.peer, request)
+        body = await copy.answer_to(request) or await self._ask_for(row.peer, request, copy)
         if self._row(shard, epoch, State.PULLING) is None:
             return True  # an earlier proposal, perhaps of the previous leader, has taken effect meanwhile
         reply = pb.PullReply.FromString(body) if body is not None else pb.PullReply()
@@ -346,6 +348,7 @@ class Errands:
                 await self._replica.propose(commands.abandon(shard, epoch, request.attempt))
             return False
         self._waiting.pop((shard, epoch), None)
+        waited_seconds = asyncio.get_running_loop().time() - copy.received_at
         chunk = pb.Install(
             shard=shard,
             epoch=epoch,
@@ -356,7 +359,7 @@ class Errands:
             gone=reply.gone,
             final=reply.final,
             clock_ms=reply.clock_ms,
-            left_ms=reply.left_ms,
+            left_ms=remaining_ttls(reply, self._machine.expiry, waited_seconds),
             fences=reply.fences,
             last_fence=reply.last_fence,
         )
@@ -368,7 +371,7 @@ class Errands:
         if row.cursor != START and (is_behind or reply.left_changes > PACE.chunk_items + PACE.close_at):
             # The giver prepares the next chunk while we log this one. Not at the journal's end, which closes the shard.
             following = self._request(row, end, copy)
-            copy.ask_ahead(following, self._ask_for(row.peer, following))
+            copy.ask_ahead(following, self._ask_for(row.peer, following, copy))
             most_logged = MOST_LOGGED if self._hurries(copy) else 1
         copy.log(end, self._replica.propose(commands.install(chunk)))
         await copy.installed(but=most_logged - 1)
@@ -393,8 +396,10 @@ class Errands:
         getattr(request, "from").CopyFrom(cursor_to_pb(cursor))
         return request
 
-    async def _ask_for(self, giver: Group, request: pb.PullRequest) -> bytes | None:
-        return await self._neighbours.ask(giver.gid, giver.addresses, "shard.pull", request.SerializeToString())
+    async def _ask_for(self, giver: Group, request: pb.PullRequest, copy: Copy) -> bytes | None:
+        body = await self._neighbours.ask(giver.gid, giver.addresses, "shard.pull", request.SerializeToString())
+        copy.received_at = asyncio.get_running_loop().time()
+        return body
 
     async def _leave_room(self, now: float, size: int, items: int, haste: int) -> None:
         """Wait until the next chunk may follow this one, so that clients keep most of the time of both groups.
@@ -740,11 +745,10 @@ def pull(machine: ShardMachine, request: pb.PullRequest, pace: Pace) -> pb.PullR
         cursor, size = _copy(machine.engine, row, cursor, items, size, pace)
         if cursor.phase == phase:
             break  # the chunk is full, or this request has looked at enough items
+    round_up_prepared(items, machine.expiry, request.level)
     keys = put_items(reply, items, request.level)
     if machine.expiry.has(row):
-        keys = [key[1:] for key in keys]
-        reply.left_ms.extend(machine.expiry.left_ms(keys))
-        reply.fences.extend(machine.expiry.fences(keys))
+        add_ttls(reply, keys, machine.expiry, request.level)
     reply.last_fence = machine.locks.last
     reply.next.CopyFrom(cursor_to_pb(cursor))
     reply.left_changes = max(0, row.journal - cursor.position) if cursor.phase == JOURNAL else 0

@@ -1,7 +1,10 @@
-"""Counts time for keys that expire: while there are such keys, the group's leader logs a tick twice a second.
+"""Schedules the ticks that expire keys, while this replica leads and any key has a TTL.
 
-A tick has the time that has passed by the leader's monotonic clock since the last one. The next one follows when it was
-applied: otherwise a disk that hangs for an hour would let an hour pass at once. A new leader begins to count at its election.
+There is a tick at least twice a second. From level 3 on there is also one at the earliest deadline, but at most one
+per `MIN_INTERVAL_SECONDS`, and the time is in every entry (`elapsed.py`). Below that level a tick carries the time
+since the previous tick, by the leader's monotonic clock. A new leader starts to count at its election.
+
+A tick waits until the previous one is applied. Otherwise a disk that hangs for an hour would let an hour pass at once.
 
 A tick expires only some keys, so that other writes are not delayed. If more are due, the next one follows after a pause
 as long as this replica worked on the last one. How many keys a tick may have follows from that time too: on a busy
@@ -11,6 +14,8 @@ machine each takes longer.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from math import inf
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
@@ -18,6 +23,7 @@ from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 
 TICK_SECONDS = 0.5
+MIN_INTERVAL_SECONDS = 0.02
 FIRST_KEYS, LEAST_KEYS, MOST_KEYS = 200, 50, 2000  # in one tick
 WORK_SECONDS = 0.005, 0.01  # that a tick takes; more if other writes take long anyway
 
@@ -29,6 +35,9 @@ class Ticks:
         self._replica, self._machine = replica, machine
         self._ticking: asyncio.Task[None] | None = None
         self._most_keys = FIRST_KEYS
+        self._ticked_at = -inf  # When the last tick was proposed, by the loop's clock.
+        self._scheduled_ms: int | None = None  # The deadline for which the next tick is scheduled.
+        self._reschedule = asyncio.Event()
 
     @property
     def _is_due(self) -> bool:
@@ -37,6 +46,8 @@ class Ticks:
     def turned(self) -> None:
         if self._ticking is None and self._is_due:
             self._ticking = asyncio.get_running_loop().create_task(self._tick(self._replica.term))
+        elif self._machine.expiry.is_exact and self._machine.expiry.next_tick_ms != self._scheduled_ms:
+            self._reschedule.set()
 
     async def stop(self) -> None:
         if self._ticking is not None:
@@ -45,21 +56,42 @@ class Ticks:
 
     async def _tick(self, term: int) -> None:
         clock = asyncio.get_running_loop().time
-        counted, pause = clock(), TICK_SECONDS
+        counted, backlog_pause = clock(), None
         try:
             while True:
-                await asyncio.sleep(pause)
+                if backlog_pause is not None:
+                    await asyncio.sleep(backlog_pause)
+                elif self._machine.expiry.is_exact:
+                    await self._wait_for_deadline()
+                else:
+                    await asyncio.sleep(TICK_SECONDS)
                 if not self._is_due or self._replica.term != term:
                     return
-                now = clock()
-                passed_ms = int((now - counted) * 1000)
+                now = self._ticked_at = clock()
+                passed_ms = 0 if self._machine.expiry.is_exact else int((now - counted) * 1000)
                 counted += passed_ms / 1000
                 has_more = await self._replica.propose(commands.tick(passed_ms, self._most_keys))
-                pause = self._adapt(clock() - now) if has_more else TICK_SECONDS
+                backlog_pause = self._adapt(clock() - now) if has_more else None
         except RaftError:
             pass  # the next turn begins anew
         finally:
             self._ticking = None
+
+    async def _wait_for_deadline(self) -> None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            expiry, tick_at = self._machine.expiry, self._ticked_at + TICK_SECONDS
+            due_ms = self._scheduled_ms = expiry.next_tick_ms
+            if due_ms is not None and expiry.uncounted_ms is not None:
+                # The margin makes sure that the tick's time, which is rounded down, reaches the deadline.
+                wait_ms = due_ms - expiry.counted_ms - expiry.uncounted_ms() + 0.1
+                tick_at = min(tick_at, max(clock() + wait_ms / 1000, self._ticked_at + MIN_INTERVAL_SECONDS))
+            self._reschedule.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(0.0, tick_at - clock())):
+                    await self._reschedule.wait()
+            if not self._reschedule.is_set() or clock() >= tick_at:
+                return
 
     def _adapt(self, took: float) -> float:
         """Choose the size of the next tick, after a full one was applied in `took` seconds. Returns the pause before it."""

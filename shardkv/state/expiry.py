@@ -256,7 +256,7 @@ class Expiry:
         """The count at which a tick next has work to do. It may be too early, but is never too late."""
         if self._paused():
             return None
-        return self.counted_ms if self._may_unpark else self._first_reminder_ms
+        return 0 if self._may_unpark else self._first_reminder_ms
 
     def any_parked(self, keys: Sequence[bytes], ranges: Iterable[tuple[bytes, bytes, bytes]]) -> bool:
         """Whether one of a transaction's keys, or a key in one of its ranges, is parked."""

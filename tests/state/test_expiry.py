@@ -458,7 +458,7 @@ def test_a_tick_waits_for_the_one_before() -> None:
             await disk_works.wait()
             return b""
 
-        machine: Any = SimpleNamespace(expiry=SimpleNamespace(is_used=True))
+        machine: Any = SimpleNamespace(expiry=SimpleNamespace(is_used=True, is_exact=False))
         replica: Any = SimpleNamespace(is_leader=True, term=1, propose=propose)
         ticking = Ticks(replica, machine)
         ticking.turned()
@@ -490,7 +490,7 @@ def test_a_tick_has_as_many_keys_as_the_machine_can_do_beside_other_writes(
     done: list[tuple[int, float]] = []
 
     async def story() -> None:
-        machine: Any = SimpleNamespace(expiry=SimpleNamespace(is_used=True), tick_ms=0)
+        machine: Any = SimpleNamespace(expiry=SimpleNamespace(is_used=True, is_exact=False), tick_ms=0)
 
         async def propose(command: bytes) -> bytes:
             keys = pb.Tick.FromString(command[1:]).most_keys
@@ -706,7 +706,7 @@ def test_a_transaction_sets_and_ends_ttls_in_one_group_and_in_two(other: bytes) 
         clerk, key = world.clerk(), b"\1a"
         steps = clerk.atomic().put(key, "1", ttl=5).add(other, 2, ttl=7)
         assert await steps.commit()
-        assert [await clerk.ttl(key), await clerk.ttl(other)] == [5.0, 7.0]
+        assert [await clerk.ttl(key), await clerk.ttl(other)] == pytest.approx([4.95, 6.95], abs=0.05)
         steps = clerk.atomic().add(other, 1, ttl=70).expire(key, 50).expire(b"\1x", 5).append(key, "0")
         assert await steps.execute() == [3, 1, 0, 2], "only a new number gets a ttl"
         assert await clerk.multi_get([key, other, b"\1x"]) == {key: b"10", other: b"3", b"\1x": None}
