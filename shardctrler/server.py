@@ -26,6 +26,7 @@ from shardkv.raft.service import change_members, refusal_of, transfer_leader
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.accounts import Accounts, Role, is_own_name
+from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.balance_memory import SESSION
 from shardkv.shardctrler.balancer import Balancer
 from shardkv.shardctrler.codec import change_from_pb, config_to_pb
@@ -51,6 +52,7 @@ MAX_CHANGES = 256
 MAX_WAITING = 20_000  # long polls at a time, shared among users; with more, the answer is BUSY
 BUSY_SECONDS = 1.0
 REFRESH_SECONDS = 1.0
+ELECTION_SECONDS = 1.0  # A stalled voter waits this long for a leader before it rejects a long poll.
 STEP_SECONDS = 0.002  # of work on an old configuration, before other calls get their turn
 CHANGES_TOLD = 8  # in the log at a time, one line each
 
@@ -68,6 +70,10 @@ def _refused(refusal: Refusal, why: str) -> bytes:
 
 class ControllerServer:
     """Answers the calls to one controller."""
+
+    controllers: (
+        ControllerAddresses  # The list for all controller clients of this process; set by `open_server`.
+    )
 
     def __init__(
         self,
@@ -101,6 +107,8 @@ class ControllerServer:
         self._digest = (0, b"")  # an entry's index, and the digest of the state at that entry
         self._is_current = False
         self._known = self._noticed()
+        self._clock = asyncio.get_running_loop().time
+        self._users_applied_at = self._clock()
         self.process_facts: Callable[[], dict[str, object]] = dict  # facts about this process, for its status
         self.secrets: Iterable[str] = ()  # the cluster's secrets that this process has now
         self.secret_step: Callable[[bytes], Awaitable[bytes]] = takes_no_secret  # `wire/secret_renewal.py`
@@ -165,8 +173,15 @@ class ControllerServer:
             return await answering(self, payload)
         except (DecodeError, ValueError) as error:
             return refuse(Code.BAD_REQUEST, f"malformed request: {error}")
+        except NotLeader:
+            return refuse(Code.NOT_LEADER, self.replica.leader_address or self._successor())
         except RaftError as error:
             return refusal_of(error, self.replica)
+
+    def _successor(self) -> str:
+        """The address of a voter if this controller was removed, because its caller may know no other."""
+        voters = self.replica.members["voters"]
+        return "" if self.replica.is_voter else next(reversed(voters.values()), "")
 
     async def _on_admin(self, payload: bytes) -> bytes:
         return answer(await self.admin(pb.AdminRequest.FromString(payload)))
@@ -382,11 +397,12 @@ class ControllerServer:
             return lost
         if why := await self.strangers.refusal(request.member, request.since):
             return refuse(Code.RETRY, why)
-        addresses = self._addresses()
+        addresses, voters = self._addresses(), replica.voters(self.replica)
+        has_missed_change = request.known_voters and tuple(request.known_voters) != voters
         # Also answer waiting clients when the controllers' addresses change, before the old ones stop working.
-        await self._wait_while(
+        await self._long_poll(
             lambda: self.machine.config.num <= request.since and self._addresses() == addresses,
-            request.wait_ms,
+            0 if has_missed_change and self._is_up_to_date else request.wait_ms,
         )
         reply = pb.ChangesReply(
             num=self.machine.config.num,
@@ -395,6 +411,7 @@ class ControllerServer:
             cluster=self._cluster,
             controllers=self._addresses(),
             voters=replica.voters(self.replica),
+            may_be_outdated=not self._is_up_to_date,
         )
         limit = min(request.limit or MAX_CHANGES, MAX_CHANGES)
         reply.changes.extend(self.machine.changes_since(request.since, limit, request.for_people))
@@ -417,7 +434,7 @@ class ControllerServer:
             return lost
         if why := await self.strangers.refusal(request.member, 0):
             return refuse(Code.RETRY, why)
-        await self._wait_while(lambda: self.machine.accounts.version <= request.since, request.wait_ms)
+        await self._long_poll(lambda: self.machine.accounts.version <= request.since, request.wait_ms)
         return answer(self.sealing(self.machine.accounts.encode()))
 
     def _users(self) -> dict[str, object]:
@@ -428,6 +445,22 @@ class ControllerServer:
             "users": accounts.listed(),
             "quotas": accounts.quotas.listed(),
         }
+
+    @property
+    def _is_up_to_date(self) -> bool:
+        return self._is_current and not self.replica.is_stalled and self.machine.config.num > 0
+
+    async def _long_poll(self, old: Callable[[], bool], wait_ms: int) -> None:
+        """Like `_wait_while`, but a stalled controller raises NotLeader instead of reporting "no change".
+
+        Otherwise a removed controller that still runs would keep its callers on old users and an old map for ever.
+        """
+        await self._wait_while(lambda: old() and not self.replica.is_stalled, wait_ms)
+        if wait_ms and old() and self.replica.is_stalled:
+            grace_ms = min(wait_ms // 2, int(1000 * ELECTION_SECONDS)) if self.replica.is_voter else 0
+            await self._wait_while(lambda: old() and self.replica.is_stalled, grace_ms)
+            if old() and self.replica.is_stalled:
+                raise NotLeader(self.replica.leader)
 
     async def _wait_while(self, old: Callable[[], bool], wait_ms: int) -> None:
         """Wait until `old()` is false, or for `wait_ms` at most. Raises Busy, Stopped, NotLeader."""
@@ -470,6 +503,8 @@ class ControllerServer:
             **self.process_facts(),
             "config_num": self.machine.config.num,
             "knows_level": LEVEL,
+            "users_version": self.machine.accounts.version,
+            "users_age_seconds": round(self._clock() - self._users_applied_at, 1),
             "strangers": self.strangers.status(),
             "in_doubt": self.machine.in_doubt,
             "has_map": self.machine.has_claims,
@@ -482,15 +517,18 @@ class ControllerServer:
         told["auto"] = sight.auto(self._balancer.status())
         return told
 
-    def _noticed(self) -> tuple[int, bytes, int, bool]:
-        """The versions of everything that clients wait for, and whether the users are loaded."""
+    def _noticed(self) -> tuple[int, bytes, int, bool, bool]:
+        """The versions of everything that clients wait for, and whether this replica can serve them."""
         machine = self.machine
-        return machine.config.num, machine.membership, machine.accounts.version, self._is_current
+        versions = machine.config.num, machine.membership, machine.accounts.version
+        return *versions, self._is_current, self.replica.is_stalled
 
     def _turned(self) -> None:
         known = self._noticed()
         if known != self._known or self.replica.node.stopped:
             self._tell_changes(self._known[0])
+            if known[2] != self._known[2]:
+                self._users_applied_at = self._clock()
             self._known = known
             self._news.set()
             self._news = asyncio.Event()

@@ -7,7 +7,7 @@ A *problem* is shown until it is solved. A *note* reports something that is over
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
 from enum import StrEnum, auto
 from typing import Any, Self
@@ -15,6 +15,7 @@ from typing import Any, Self
 TOLD_MS = 24 * 60 * 60 * 1000
 LATE_SECONDS = 10
 SHORT_WINDOW_SECONDS = 60
+USERS_DELAY_SECONDS = 2.0  # A change of the users normally reaches every replica within milliseconds.
 
 
 class Kind(StrEnum):
@@ -40,6 +41,7 @@ class Kind(StrEnum):
     NO_TLS = auto()
     NO_USERS = auto()
     NO_WRITES = auto()
+    OLD_USERS = auto()
     OTHER_DISK = auto()
     OTHER_MAP = auto()
     READ_ONLY = auto()
@@ -65,6 +67,23 @@ class Problem(str):
     def at(self, place: str) -> Problem:
         """The same line behind the name of the process that has the problem."""
         return Problem(self.kind, f"{place}{self}")
+
+
+def old_users(status: Mapping[str, Any], controllers: Iterable[Mapping[str, Any] | None]) -> list[Problem]:
+    """A line if a replica has missed a change of the users. Versions before 0.4 do not report what they have."""
+    own = status.get("users_version")
+    leaders = [each for each in controllers if each and each["role"] == "leader" and "users_version" in each]
+    leader = max(leaders, key=lambda each: each["term"], default=None)
+    if own is None or leader is None or own >= leader["users_version"]:
+        return []
+    if leader["users_age_seconds"] < USERS_DELAY_SECONDS:
+        return []
+    where = ", ".join(leader["members"]["voters"].values())
+    text = (
+        f" has an out-of-date copy of the users (version {own}, not {leader['users_version']}), so it may accept "
+        f"removed users and reject new ones. Make sure that it can reach the controllers at {where}, and read its log"
+    )
+    return [Problem(Kind.OLD_USERS, text)]
 
 
 def damage_problems(status: Mapping[str, Any]) -> list[Problem]:

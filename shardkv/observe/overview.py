@@ -22,6 +22,7 @@ from shardkv.observe.notes import (
     is_refused,
     map_problems,
     notes_of,
+    old_users,
     without_leader,
 )
 from shardkv.shardctrler.balance_memory import HOUR_MS
@@ -321,6 +322,7 @@ def problems(overview: Overview) -> list[Problem]:
                 own = [Problem(Kind.LOGIN, f" {logins[address]}. {LOGIN_ADVICE}")]
             elif address in said:
                 own = _of_replica(said[address], newest, has_leader)
+                own += old_users(said[address], overview.controllers.values())
             else:
                 how = how_to_return(address, said.values())
                 own = [Problem(Kind.SILENT, f" does not answer: {how}")]

@@ -23,8 +23,9 @@ from shardkv.observe.overview import Overview, ask_status, look
 from shardkv.process.identity import CannotStart
 from shardkv.process.options import ProcessOptions
 from shardkv.process.wiring import Server
-from shardkv.raft.disk import RealDirectory, Unreadable
+from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import RaftError, StorageError
+from shardkv.raft.interfaces import Directory
 from shardkv.raft.replica import Replica, all_addresses, voters
 from shardkv.server.access import Access, AccountsFollower
 from shardkv.server.hand_over import taker
@@ -99,7 +100,7 @@ class Listeners:
         self._stops.append(stop)
 
     async def open_page(
-        self, replica: Replica, authorizer: Access, dialer: TcpDialer, rng: Random, context: Context
+        self, server: Server, authorizer: Access, dialer: TcpDialer, rng: Random, context: Context
     ) -> None:
         """Raises CannotStart."""
         options = self._options
@@ -116,10 +117,10 @@ class Listeners:
                 "the web page at %s is WITHOUT TLS: anyone on the network path can read the tokens that users enter",
                 options.web,
             )
-        client = ControllerClient(options.peers or (options.address,), dialer, rng)
+        client = ControllerClient(server.controllers, dialer, rng)
 
         async def look_around() -> Overview:
-            return await look(client, dialer, list(voters(replica)), LOOK_SECONDS)
+            return await look(client, dialer, list(voters(server.replica)), LOOK_SECONDS)
 
         def why_closed(address: str) -> str:
             if options.tls is None or options.web_open or not authorizer.is_open:
@@ -238,9 +239,9 @@ def greeter_of(
 
 def authorizer_of(
     options: ProcessOptions,
-    directory: RealDirectory,
+    directory: Directory,
     server: Server,
-    dialer: TcpDialer,
+    dialer: Dialer,
     secrets: Secrets,
     rng: Random,
     audit: Audit,
@@ -277,8 +278,9 @@ def authorizer_of(
         known = b""  # the file is damaged: the controllers will send the users again
     follower = AccountsFollower(known, partial(directory.replace, ACCOUNTS), secured)
     follower.on_change = on_change
-    client = ControllerClient(options.controllers, dialer, rng)
+    client = ControllerClient(server.controllers, dialer, rng)
     client.member = server.claim
+    server.users_version = lambda: follower.accounts.version if follower.accounts is not None else None
     server.users_copy = partial(
         _sealed_copy, follower, plainly if with_tls else partial(seal, secrets, ACCOUNTS)
     )

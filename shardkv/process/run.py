@@ -256,13 +256,13 @@ async def _listen(
             return Here(login.name, dialer, partial(all_addresses, replica), server.handle, authorizer)
         return Lent(dialer) if login is None else TcpDialer(options.cluster, certificates, login)
 
-    gateway = Gateway(server.controllers, options.limits, dialer_of)  # type: ignore[union-attr]
+    gateway = Gateway(server.controllers, options.limits, dialer_of)
     if isinstance(server, ControllerServer):
         server.secrets = secrets
         backed_up = BackedUp(options.data)
         server.hear_backup = backed_up.hear
         metrics.watch_backups(backed_up)
-        asking = ControllerClient(server.controllers, dialer, rng)  # type: ignore[attr-defined]
+        asking = ControllerClient(server.controllers, dialer, rng)
         server.guard = Guards(
             server, dialer, lambda: look(asking, dialer, list(voters(replica)), GUARD_SECONDS)
         ).check
@@ -316,7 +316,7 @@ async def _listen(
         await listeners.open_main(listener, certificates.server if certificates is not None else None)
         await listeners.open_metrics(metrics)
         await listeners.open_page(
-            replica, authorizer, dialer, rng, certificates.browsers if certificates is not None else None
+            server, authorizer, dialer, rng, certificates.browsers if certificates is not None else None
         )
         background.append(asyncio.create_task(listeners.warn_if_open(replica, authorizer)))
         gc.freeze()  # these objects stay; scanning them in each full collection blocked the loop for 28 ms

@@ -97,8 +97,8 @@ async def open_server(
         server = ControllerServer(
             replica, identity.cluster, settings.initial_shards, world.dialer, settings.auto
         )
-        server.controllers = ControllerAddresses(settings.controllers)  # type: ignore[attr-defined]
-        controller_addresses.follow_own_membership(replica, server.controllers)  # type: ignore[attr-defined]
+        server.controllers = ControllerAddresses(settings.controllers)
+        controller_addresses.follow_own_membership(replica, server.controllers)
         return server, watching
     addresses = controller_addresses.load(world.directory, settings.controllers)
     follower = ControllerClient(addresses, world.dialer, world.rng)

@@ -468,6 +468,16 @@ async def other_machines_reach_a_process_without_a_login(desk: Desk) -> None:
     await desk.follow(line, nth=1)
 
 
+@row(Kind.OLD_USERS, users=True)
+async def a_replica_misses_a_change_of_the_users(desk: Desk) -> None:
+    replica = desk.of(1, 1)
+    desk.cut([replica], desk.world.of(0))
+    assert (await desk.type("admin", "user", "add", "ada", "--role", "admin")).exit_code == 0
+    line = await desk.sees(Kind.OLD_USERS)
+    assert replica.address in line and ", ".join(desk.world.controllers) in line
+    desk.world.network.heal()
+
+
 @row(Kind.NO_USERS)
 async def a_replica_cannot_ask_for_the_users(desk: Desk) -> None:
     async def keep(data: bytes) -> None: ...

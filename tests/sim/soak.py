@@ -32,7 +32,7 @@ from shardkv.shardctrler.balance_memory import OFF, ON
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import work as work_of_shards
 from shardkv.wire import pulse
-from tests.sim import loop
+from tests.sim import loop, stalling
 from tests.sim.expiring import Expiring
 from tests.sim.faults import Faults
 from tests.sim.holding import Holding
@@ -40,6 +40,7 @@ from tests.sim.loop import world_time
 from tests.sim.network import Weather, three_sites
 from tests.sim.pipelines import Pipelines
 from tests.sim.places import Settings
+from tests.sim.replacing import replace_everyone
 from tests.sim.transacting import Transacting
 from tests.sim.watching import Watching
 from tests.sim.workload import Workload
@@ -96,6 +97,7 @@ def settings_of(rng: Random) -> Settings:
         process_death=rng.choice([0.0, 0.5, 0.9]),
         hanging_disks=True,
         damage=True,
+        users=True,
     )
 
 
@@ -173,6 +175,14 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
         await _join(world, 1)  # all have left: the data waits with the last owners
     if rng.random() < 0.4:
         await _serve_while_a_taker_lacks_space(world, rng, work)
+    if rng.random() < 0.4 and world.settings.replicas >= 3:
+        await world.settle(SETTLE_SECONDS)
+        fault = rng.choice(stalling.FAULTS)
+        await stalling.stall_a_follower(world, rng, fault)
+        faults.counts[f"stalled follower: {fault}"] += 1
+    if rng.random() < 0.3:
+        await world.settle(SETTLE_SECONDS)
+        faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
     await world.settle(SETTLE_SECONDS)
     async with asyncio.timeout(SETTLE_SECONDS):
         await work.stop()

@@ -1,0 +1,185 @@
+"""Every controller and replica can be replaced, and a replica that cannot make progress loses its clients."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from shardkv.client.routing import STALE_SECONDS
+from shardkv.process import controller_addresses
+from shardkv.raft.protocol.space import Space
+from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
+from tests.sim import stalling
+from tests.sim.loop import world_time
+from tests.sim.places import CONTROLLER
+from tests.sim.replacing import change_users, replace, replace_everyone
+from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.quick
+
+
+async def replace_controllers(world: World) -> None:
+    for old in world.of(CONTROLLER):
+        await replace(world, old)
+        world.kill(old)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_everyone_is_replaced_one_by_one(size: int) -> None:
+    @in_world(controllers=size, replicas=size, users=True)
+    async def story(world: World) -> None:
+        await world.clerk().put("k", "v")
+        assert await replace_everyone(world, Random(size)) == 3 * size
+        await world.settle()
+        assert await world.clerk().get("k") == b"v"
+
+    story()
+
+
+@in_world(groups=(1,), users=True)
+async def test_followers_learn_new_controllers_and_keep_them_across_restarts(world: World) -> None:
+    await replace_controllers(world)
+    await asyncio.sleep(1.0)
+    for process in world.of(1):
+        assert sorted(process.group.controllers) == world.controllers
+        assert not set(process.configured) & set(world.controllers)
+    await world.crash_all()
+    await world.start_all()
+    await change_users(world)
+    await world.join(2)
+    await world.settle()
+
+
+@in_world(groups=(1,), controllers=1, users=True)
+async def test_a_removed_controller_that_still_runs_sends_its_callers_on(world: World) -> None:
+    """It would report "no change" for ever to those who know no other address."""
+    clerk = world.clerk()  # It has made no call yet.
+    for process in world.of(1):
+        world.kill(process)
+    await replace(world, world.of(CONTROLLER)[0])
+    await world.start_all()
+    await change_users(world)
+    await clerk.put("k", "v")
+
+
+@in_world(groups=(1,), users=True)
+async def test_a_replica_without_a_usable_file_asks_its_group_for_the_controllers(world: World) -> None:
+    was_down, has_bad_file, _ = world.of(1)
+    world.kill(was_down)
+    await replace_controllers(world)
+    await asyncio.sleep(1.0)
+    world.kill(has_bad_file)
+    has_bad_file.disk.flip(controller_addresses.FILE, 30, 1)
+    await world.start_all()
+    await change_users(world)
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, users=True)
+async def test_the_addresses_are_stored_once_the_disk_has_space_again(world: World) -> None:
+    (process,) = world.of(1)
+    process.disk.faults.full = True
+    await replace_controllers(world)
+    await asyncio.sleep(1.0)
+    assert process.server is not None and controller_addresses.FILE not in process.disk.files
+    process.disk.faults.full = False
+    await asyncio.sleep(2 * controller_addresses.RETRY_SECONDS)
+    await world.restart(process)
+    await change_users(world)
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_changed_option_comes_before_the_stored_addresses(world: World) -> None:
+    await replace_controllers(world)
+    await asyncio.sleep(1.0)
+    (process,) = world.of(1)
+    world.kill(process, power=False)
+    addresses = controller_addresses.load(process.disk.open(), ["other:1"])
+    assert list(addresses) == ["other:1"]
+    assert addresses.with_fallbacks() == ("other:1", *world.controllers)
+
+
+@in_world(groups=(1,))
+async def test_a_clerk_that_missed_the_replacement_asks_a_group_for_the_controllers(world: World) -> None:
+    clerk = world.clerk(timeout=10.0)
+    await clerk.put("k", "v")
+    began = world_time()
+    await replace_controllers(world)
+    for old in world.of(1)[:2]:
+        await replace(world, old)
+        world.kill(old)
+    leader, (last, *_) = await world.leader(1), world.of(1)
+    if leader is last:
+        leader.raft.node.transfer(world.of(1)[1].replica)
+        await asyncio.sleep(1.0)
+    assert world_time() - began < STALE_SECONDS, "the clerk has not refreshed by itself"
+    await clerk.put("k", "w")  # The only replica that it knows does not lead.
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_an_idle_clerk_follows_the_replacement_of_everything(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put("k", "v")
+    for gid in (CONTROLLER, 1):
+        (old,) = world.of(gid)
+        await replace(world, old)
+        await asyncio.sleep(2 * STALE_SECONDS)
+        world.kill(old)
+    assert await clerk.get("k") == b"v"
+
+
+def test_hints_are_bounded_and_never_displace_the_current_addresses() -> None:
+    addresses = ControllerAddresses(["first:1"])
+    addresses.update(["a:1", "b:1"], have_moved=True)
+    addresses.add_hints(f"hint:{port}" for port in range(1, 100))
+    assert list(addresses) == ["a:1", "b:1"]
+    assert len(addresses.with_fallbacks()) == 2 + MAX_HINTS + 1
+
+
+# ---- replicas that cannot make progress
+
+
+@pytest.mark.parametrize("fault", stalling.FAULTS)
+def test_clients_leave_a_stalled_follower(fault: str) -> None:
+    @in_world(groups=(1,), controllers=1)
+    async def story(world: World) -> None:
+        await stalling.stall_a_follower(world, Random(1), fault)
+
+    story()
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_stale_reads_work_without_a_leader_even_at_the_last_replica(world: World) -> None:
+    clerk = world.clerk(timeout=5.0)
+    await clerk.put("k", "v")
+    await world.converge(10.0)
+    for process in world.of(1)[1:]:
+        world.kill(process)
+    await asyncio.sleep(5.0)
+    began = world_time()
+    for _ in range(20):
+        assert await clerk.get("k", consistency="stale") == b"v"
+    assert world_time() - began < 1.0
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_a_replica_gets_reads_again_when_it_has_recovered(world: World) -> None:
+    clerk, leader = world.clerk(), await world.leader(1)
+    follower = next(each for each in world.of(1) if each is not leader)
+
+    async def reads_at_follower() -> int:
+        before = sum(load.reads for load in follower.group.machine.loads.values())
+        for _ in range(30):
+            await clerk.get("k", consistency="stale")
+            await asyncio.sleep(0.1)
+        return sum(load.reads for load in follower.group.machine.loads.values()) - before
+
+    world.set_space(follower, Space.FULL)
+    await asyncio.sleep(1.0)
+    await clerk.put("k", "v")
+    await asyncio.sleep(2.0)
+    assert follower.raft.is_stalled and await reads_at_follower() == 0
+    world.set_space(follower, Space.ENOUGH)
+    await world.converge(10.0)
+    assert await reads_at_follower() >= 5
