@@ -14,6 +14,7 @@ SERVER = {
     *("cryptography", "google_crc32c", "grpc", "grpc_health", "grpc_reflection", "prometheus_client"),
     *("rocksdict", "uvloop"),
 }
+EXTRAS = dict.fromkeys(CLI, "cli") | dict.fromkeys(SERVER, "server") | {"redis": "redis"}  # by package
 
 
 def main() -> None:
@@ -40,9 +41,9 @@ def main() -> None:
         run()
     except ModuleNotFoundError as error:
         missing = (error.name or "").split(".")[0]
-        if missing not in CLI | SERVER:
+        if missing not in EXTRAS:
             raise
-        extra = "cli" if missing in CLI else "server"
+        extra = EXTRAS[missing]
         sys.exit(f"shardkv: this command needs the package {missing}: run pip install 'shardkv[{extra}]'")
     except SystemExit as ended:
         if ended.code == NO_ANSWER:

@@ -274,7 +274,7 @@ def test_the_image_is_built_from_exact_versions() -> None:
         *extras["dependencies"],
         *(
             each
-            for name in ("cli", "server", "web", "backup")
+            for name in ("cli", "server", "web", "backup", "redis")
             for each in extras["optional-dependencies"][name]
         ),
     ]

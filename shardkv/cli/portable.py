@@ -1,13 +1,17 @@
-"""load, dump: keys and values from text files, and into them (`records.py` has the formats)."""
+"""The commands `load` and `dump`. The file formats and the Redis reader are in `shardkv/interchange/`."""
 
 from __future__ import annotations
 
 import codecs
 import math
 import os
+import shlex
+import signal
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -15,63 +19,114 @@ import click
 
 from shardkv.cli.common import INTERRUPTED, MOST, Failed, Place, explain, handled, output_of, timeout_option
 from shardkv.cli.data import KeyCount, argument, clerk_of
-from shardkv.cli.from_redis import Redis
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import on_terminal, print_json, say
-from shardkv.cli.records import HEADER, BadRecord, Record, as_csv, as_json, read_records
-from shardkv.client import BadRequest, BatchError, ShardClerk, ShardKVError
+from shardkv.cli.output import on_terminal, print_json, say, text
+from shardkv.client import BatchError, ShardClerk, ShardKVError
 from shardkv.client.requests import check_key, check_value
+from shardkv.interchange.files import (
+    FORMATS,
+    UnsupportedFormat,
+    compressed,
+    format_for,
+    read_records,
+    writer_for,
+)
+from shardkv.interchange.records import BadRecord, Columns, Record, Report
+from shardkv.resp import PREFIX as PROXY_PREFIX
 from shardkv.wire.frames import Limits
-from shardkv.wire.text_files import UnreadableText, lines_of
+from shardkv.wire.text_files import UnreadableText
+from shardkv.wire.ttl import MOST_MS
 
-BATCH_KEYS, BATCH_BYTES = 8192, 4 << 20  # that are sent together
-FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl", ".csv": "csv"}
+BATCH_KEYS, BATCH_BYTES = 8192, 4 << 20  # The most that is sent together.
 
 
-def _records_in(stream: BinaryIO, name: str, encoding: str | None, under: bytes) -> Iterator[Record]:
-    """The records of a file, with `under` before each key. Raises Failed, which names the line."""
+@contextmanager
+def _sigterm_interrupts() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that the command cleans up and says how far it has come."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        for record in read_records(lines_of(stream, name, encoding)):
-            try:
-                check_key(under + record.key if record.key else b"", Limits())
-                check_value(record.value, Limits())
-            except ShardKVError as error:
-                raise BadRecord(record.line, str(error)) from None
-            yield record.under(under)
-    except UnreadableText as error:
-        raise Failed(str(error)) from None
-    except BadRecord as error:
-        raise Failed(f"{name}, {error}") from None
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+# ---- load
+
+
+class Input:
+    """A file or a pipe to load."""
+
+    def __init__(
+        self, name: str, stream: BinaryIO, read: Callable[..., Iterator[Record]], under: bytes
+    ) -> None:
+        """`read` is `read_records` with the options of the command line."""
+        self.name = "standard input" if name == "-" else name
+        self._stream, self._read, self._under = stream, read, under
+        self._size = _size_of(stream)
+        self._longest_key = self._longest_value = 0
+
+    def records(self, limits: Limits, report: Report) -> Iterator[Record]:
+        """Raises Failed, which names the line."""
+        if self._size:
+            self._stream.seek(0)
+        try:
+            for record in self._read(self._stream, self.name, report=report):
+                try:
+                    check_key(self._under + record.key if record.key else b"", limits)
+                    check_value(record.value, limits)
+                except ShardKVError as error:
+                    raise BadRecord(record.line, str(error), record.unit) from None
+                yield record.under(self._under)
+        except UnreadableText as error:
+            raise Failed(str(error)) from None
+        except BadRecord as error:
+            raise Failed(f"{self.name}, {error}") from None
+
+    def check(self, limits: Limits) -> None:
+        """Read a file to its end. A pipe can be read only once, so it is not checked. Raises Failed."""
+        if not self._size:
+            return
+        with self.progress("checked", ", and nothing was loaded") as count:
+            for number, record in enumerate(self.records(limits, Report()), 1):
+                self._longest_key = max(self._longest_key, len(record.key))
+                self._longest_value = max(self._longest_value, len(record.value))
+                if number % BATCH_KEYS == 0:
+                    count(number, b"")
+
+    def exceeds(self, limits: Limits) -> bool:
+        """Whether `check` has seen a record that is too large."""
+        return self._longest_key > limits.key_bytes or self._longest_value > limits.value_bytes
+
+    def progress(self, done: str, advice: str = "") -> KeyCount:
+        count = KeyCount(done, advice)
+        count.of = (lambda: self._stream.tell() / self._size) if self._size else None
+        return count
 
 
 class Loading:
     """Loads the records of one source, batch by batch."""
 
-    def __init__(self, name: str, records: Iterator[Record], after: int | None) -> None:
-        """`after`: the line up to which they are skipped; None: the source has no lines, and can only be read from the beginning."""
-        self._name, self._records, self._after = name, records, after
-        self.keys = 0  # that were loaded
-        self._line = 0  # up to which all were
-        self._is_sending = False  # so some of the following may be there too
+    def __init__(
+        self, name: str, records: Iterator[Record], after: int | None, files: Sequence[str] = ()
+    ) -> None:
+        """`after` is the last line to skip, or None if the source can only be read from its beginning.
 
-    def batches(self, clerk: ShardClerk) -> Iterator[int]:
-        """Yields the number of keys after each batch."""
-        while batch := _next_batch(self._records, self._after or 0):
-            writes = clerk.batch()
-            for record in batch:
-                writes.put(record.key, record.value, ttl=record.ttl)
-            self._is_sending = True
-            writes.execute()
-            self._is_sending = False
-            self.keys, self._line = self.keys + len(batch), batch[-1].line
-            yield self.keys
+        `files` are the arguments with which to resume, if they differ from those of this command.
+        """
+        self._name, self._records, self._after, self._files = name, records, after, files
+        self._done = 0, after or 0  # The number of keys loaded, and the line up to which all are.
+        self._is_sending = False  # If so, some keys after that line may be loaded too.
 
     def load(self, clerk: ShardClerk, count: KeyCount) -> int:
-        """Returns the number of keys. Raises Failed, which says how far it came."""
+        """Returns the number of keys. Raises Failed, which says how to resume."""
         try:
             with count:
-                for keys in self.batches(clerk):
-                    count(keys, b"")
+                while batch := _next_batch(self._records, self._after or 0):
+                    self._send(clerk, batch)
+                    count(self._done[0], b"")
         except Failed as error:
             if error.kind == "Interrupted":
                 raise Failed(f"interrupted: {self._so_far()}", INTERRUPTED, "Interrupted") from None
@@ -79,16 +134,32 @@ class Loading:
         except ShardKVError as error:
             cause = error.__cause__ if isinstance(error, BatchError) else error
             assert isinstance(cause, ShardKVError)
-            text, status = explain(cause) or (str(cause), 1)
-            raise Failed(f"{text}; {self._so_far()}", status, type(cause).__name__) from None
-        return self.keys
+            message, status = explain(cause) or (str(cause), 1)
+            raise Failed(f"{message}; {self._so_far()}", status, type(cause).__name__) from None
+        return self._done[0]
+
+    def _send(self, clerk: ShardClerk, batch: list[Record]) -> None:
+        writes = clerk.batch()
+        for record in batch:
+            writes.put(record.key, record.value, ttl=record.ttl)
+        self._is_sending = True
+        writes.execute()
+        self._done = self._done[0] + len(batch), batch[-1].line
+        self._is_sending = False
 
     def _so_far(self) -> str:
-        if not self.keys:
-            return f"{'perhaps a part' if self._is_sending else 'nothing'} of {self._name} was loaded"
-        more = ", and perhaps some more" if self._is_sending else ""
-        way = "repeat the command" if self._after is None else f"`--after {self._line}` goes on behind them"
-        return f"{self.keys:,} keys of {self._name} were loaded{more}: {way}"
+        keys, line = self._done
+        if keys:
+            more = ", and perhaps some more" if self._is_sending else ""
+            loaded = f"{keys:,} keys of {self._name} were loaded{more}"
+        else:
+            loaded = f"{'perhaps a part' if self._is_sending else 'nothing'} of {self._name} was loaded"
+        if self._files:
+            rest = shlex.join(["--after", str(line), *self._files])
+            return f"{loaded}. Earlier files are complete: resume with `{rest}`"
+        if self._after is not None and line:
+            return f"{loaded}: `--after {line}` goes on behind them"
+        return f"{loaded}: repeat the command" if keys or self._is_sending else loaded
 
 
 def _next_batch(records: Iterator[Record], after: int) -> list[Record]:
@@ -111,13 +182,6 @@ def _size_of(stream: BinaryIO) -> int:
     return size
 
 
-def _bar(what: str, stream: BinaryIO, size: int) -> KeyCount:
-    """Shows how much of a file was read. `size`: 0 if it is unknown."""
-    count = KeyCount(what)
-    count.of = (lambda: stream.tell() / size) if size else None
-    return count
-
-
 def _encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     try:
         return name and codecs.lookup(name).name
@@ -128,6 +192,13 @@ def _encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | 
 @click.command()
 @click.argument("files", nargs=-1, metavar="[FILE]…")
 @click.option(
+    "--format", "form", type=click.Choice(FORMATS), help="The format of the files.  [default: by their content]"
+)
+@click.option("--key-column", metavar="NAME", help="The column or JSON field with the keys.  [default: key]")
+@click.option(
+    "--value-column", metavar="NAME", help="The column or JSON field with the values.  [default: value]"
+)
+@click.option(
     "--encoding", callback=_encoding, help="Of the files, unless their first bytes say it.  [default: utf-8]"
 )
 @click.option(
@@ -137,14 +208,23 @@ def _encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | 
     metavar="LINE",
     help="Skip the first file up to this line, or record of an array, to go on after an interruption.",
 )
-@click.option("--from", "source", metavar="URL", help="Copy this Redis instead: redis://HOST:PORT/DATABASE.")
+@click.option(
+    "--from",
+    "source",
+    metavar="URL",
+    help="Copy this Redis or Redis Cluster instead: redis://HOST:PORT/DATABASE, or any other URL of redis-py.",
+)
 @click.option("--under", default="", metavar="PREFIX", help="Put this before each key.")
 @controllers_option
 @timeout_option
 @output_of("keys, ok")
 @handled
+@_sigterm_interrupts()
 def load(
     files: tuple[str, ...],
+    form: str | None,
+    key_column: str | None,
+    value_column: str | None,
     encoding: str | None,
     after: int,
     source: str | None,
@@ -159,83 +239,97 @@ def load(
     {"key": "user/1", "value": "Ada", "ttl": 60}      key,value,ttl
                                                       user/1,Ada,60
 
-    Each FILE is checked before anything of it is loaded; standard input is not. Keys that exist get the new value. `ttl`
-    (seconds) may be left out.
+    It also reads gzip, and the output of `etcdctl get -w json` and `consul kv export`. With --key-column or
+    --value-column, other columns are ignored, except `ttl` and `encoding`.
 
-    From a Redis come the strings with their ttls. The command names the types that it leaves out, and then exits with 1.
+    Each FILE is checked before anything is loaded; a pipe is not. Existing keys get the new value. `ttl` is in
+    seconds, and optional.
+
+    From a Redis it copies the strings with their TTLs. If it has to leave keys out, it names them, and exits with 1.
 
     \b
     Examples:
       shardkv load users.csv
+      shardkv load --key-column id --value-column email users.csv.gz
       shardkv load --controllers 10.0.0.7:7400 < all.jsonl
       shardkv load --from redis://127.0.0.1:6379/0 --under redis/0/
     """
+    columns, report = Columns.chosen(key_column, value_column), Report()
     if source is not None:
         if files or after:
             raise click.UsageError("--from takes neither FILE nor --after")
-        return _copy(source, argument(under), controllers, timeout, output)
+        if form or columns.are_chosen:
+            raise click.UsageError("--format, --key-column and --value-column are for files, not for --from")
+        return _finish(_copy(source, argument(under), report, controllers, timeout), report, output)
     if any("://" in name for name in files):
         raise click.UsageError("FILE cannot be a URL: to copy a Redis, use --from redis://HOST:PORT/DATABASE")
     if not files and sys.stdin.isatty():
         raise click.UsageError("give FILE, or pipe the records into the command")
-    loaded = 0
+    read, loaded = partial(read_records, encoding=encoding, form=form, columns=columns), 0
     with ExitStack() as stack:
-        streams = [
-            ("standard input", sys.stdin.buffer)
-            if name == "-"
-            else (name, stack.enter_context(Path(name).open("rb")))
-            for name in files or ("-",)
-        ]
-        sizes = [_size_of(stream) for _, stream in streams]
-        for (name, stream), size in zip(streams, sizes, strict=True):
-            if size:
-                with _bar("checked", stream, size) as count:
-                    for number, _ in enumerate(_records_in(stream, name, encoding, argument(under)), 1):
-                        if number % BATCH_KEYS == 0:
-                            count(number, b"")
-                stream.seek(0)
+        inputs = []
+        for name in files or ("-",):
+            stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
+            inputs.append(Input(name, stream, read, argument(under)))
+        for each in inputs:  # This pass needs no cluster.
+            each.check(Limits())
         clerk = stack.enter_context(clerk_of(controllers, timeout))
-        for (name, stream), size in zip(streams, sizes, strict=True):
-            records = _records_in(stream, name, encoding, argument(under))
-            loaded += Loading(name, records, after).load(clerk, _bar("loaded", stream, size))
-            after = 0
-    _tell(loaded, output)
+        limits = Limits()
+        for each in inputs:
+            if each.exceeds(limits):
+                each.check(limits)  # It fails, and names the first line that is too large.
+        for at, each in enumerate(inputs):
+            loading = Loading(
+                each.name, each.records(limits, report), 0 if at else after, files[at:] if at else ()
+            )
+            loaded += loading.load(clerk, each.progress("loaded"))
+    _finish(loaded, report, output)
 
 
-def _tell(loaded: int, output: str) -> None:
+def _copy(url: str, under: bytes, report: Report, controllers: str | None, timeout: float) -> int:
+    """Copy the strings of a Redis, and return their number."""
+    from shardkv.interchange.from_redis import RedisFailure, RedisSource  # redis-py is optional.
+
+    @contextmanager
+    def failing() -> Iterator[None]:
+        try:
+            yield
+        except RedisFailure as error:
+            raise Failed(str(error)) from None
+
+    def records(limits: Limits) -> Iterator[Record]:
+        with failing():
+            yield from redis.records(limits, under)
+
+    with failing():
+        redis = RedisSource(url, report)
+    with closing(redis), clerk_of(controllers, timeout) as clerk:
+        loaded = Loading(redis.name, records(Limits()), None).load(clerk, KeyCount("loaded"))
+    expected = f"{PROXY_PREFIX}{redis.database}/"
+    where = f"by default, the Redis proxy looks for the keys of database {redis.database} under {expected}"
+    if under == expected.encode():
+        report.note(f"{where}, where they are now")
+    else:
+        report.note(f"{where}. To use them through it, copy with --under {expected}")
+    return loaded
+
+
+def _finish(loaded: int, report: Report, output: str) -> None:
+    for note in report.notes:
+        say(f"shardkv: {note}", err=True)
+    if report.left_out:
+        reasons = [
+            f"{count:,} {reason}, such as {text(report.examples[reason][:64]) or repr('')}"
+            for reason, count in report.left_out.items()
+        ]
+        raise Failed(f"{loaded:,} keys were loaded, and these were not: {'; '.join(reasons)}", kind="LeftOut")
     if output == "json":
         print_json({"ok": True, "keys": loaded})
     else:
         say(f"{loaded:,} keys were loaded")
 
 
-def _copy(url: str, under: bytes, controllers: str | None, timeout: float, output: str) -> None:
-    """Copy the strings of a Redis."""
-    redis = Redis(url)
-    records = (record.under(under) for record in redis.records())
-    with closing(redis), clerk_of(controllers, timeout) as clerk:
-        loaded = Loading(redis.name, records, None).load(clerk, KeyCount("loaded"))
-    if redis.left_out:
-        kinds = [
-            f"{count:,} of type {kind}, such as {redis.examples[kind]}"
-            for kind, count in redis.left_out.items()
-        ]
-        raise Failed(f"{loaded:,} keys were loaded, and these were not: {'; '.join(kinds)}", kind="LeftOut")
-    _tell(loaded, output)
-
-
-def _with_ttls(clerk: ShardClerk, prefix: bytes) -> Iterator[tuple[bytes, bytes, int | None]]:
-    """All pairs, each with its ttl in whole seconds."""
-    ttls = clerk.ttls(prefix=prefix)
-    try:
-        following = next(ttls, None)
-    except BadRequest:
-        following = None  # these servers are older than keys that expire
-    for key, value in clerk.scan(prefix=prefix):
-        while following is not None and following[0] < key:
-            following = next(ttls, None)
-        expires = following is not None and following[0] == key
-        yield key, value, math.ceil(following[1]) or 1 if expires and following else None
+# ---- dump
 
 
 @contextmanager
@@ -271,44 +365,61 @@ def _file(_: click.Context, __: click.Parameter, name: str | None) -> Path | Non
 @click.option(
     "--format",
     "form",
-    type=click.Choice(["jsonl", "csv"]),
-    help="JSON Lines or CSV. By default the name of FILE decides, else jsonl.",
+    type=click.Choice(FORMATS),
+    help="JSON Lines, CSV, or CSV with tabs. By default the name of FILE decides, else jsonl.",
 )
 @controllers_option
 @timeout_option
-@output_of("keys, ok")
+@output_of("keys, ok, skipped_locks")
 @handled
+@_sigterm_interrupts()
 def dump(
     file: Path | None, prefix: str, form: str | None, controllers: str | None, timeout: float, output: str
 ) -> None:
     """Write keys and values to FILE, as JSON Lines or CSV.
 
-    Without FILE, they go to standard output.
+    Without FILE, they go to standard output. A name that ends in .gz is compressed. TTLs are rounded up to whole
+    seconds. Locks, semaphores and registrations are skipped, because nobody would hold their copies.
 
     Each page of the keys has its own moment. `shardkv backup` copies a whole cluster at one moment, with users and quotas.
 
     \b
     Examples:
-      shardkv dump all.jsonl
+      shardkv dump all.jsonl.gz
       shardkv dump --prefix user/ users.csv
     """
-    if output == "json" and (file is None or str(file) == "-"):
+    name = "" if file is None or str(file) == "-" else str(file)
+    if output == "json" and not name:
         raise click.UsageError("-o json needs FILE, because the keys go to standard output")
-    form = form or FORMATS.get(file.suffix.lower() if file is not None else "", "jsonl")
-    line_of, keys = as_csv if form == "csv" else as_json, 0
-    is_shown = (file is None or str(file) == "-") and sys.stdout.isatty()
-    with clerk_of(controllers, timeout) as clerk, KeyCount("dumped") as count, _written(file) as stream:
-        if form == "csv":
-            stream.write(HEADER.encode())
-        for keys, pair in enumerate(_with_ttls(clerk, argument(prefix)), 1):
-            line = line_of(*pair).encode()
-            if is_shown:
-                click.echo(on_terminal(line), nl=False)
-            else:
-                stream.write(line)
+    try:
+        header, line_of = writer_for(form or format_for(name))
+    except UnsupportedFormat as error:
+        raise click.UsageError(str(error)) from None
+    is_shown = not name and sys.stdout.isatty()
+    keys = locks = 0
+    with (
+        clerk_of(controllers, timeout) as clerk,
+        KeyCount("dumped", ": repeat the command to get a complete dump") as count,
+        _written(file) as raw,
+        compressed(raw, name) as stream,
+    ):
+        write = (lambda line: click.echo(on_terminal(line), nl=False)) if is_shown else stream.write
+        write(header.encode())
+        for key, entry in clerk.scan_entries(prefix=argument(prefix)):
+            if entry.is_lock:
+                locks += 1
+                continue
+            ttl = None if entry.ttl is None else min(max(1, math.ceil(entry.ttl)), MOST_MS // 1000)
+            write(line_of(key, entry.value, ttl).encode())
+            keys += 1
             if keys % 1000 == 0:
                 count(keys, b"")
+    if locks:
+        say(
+            f"shardkv: skipped {locks:,} {'lock or registration' if locks == 1 else 'locks and registrations'}",
+            err=True,
+        )
     if output == "json":
-        print_json({"ok": True, "keys": keys})
-    elif file is not None and str(file) != "-":
+        print_json({"ok": True, "keys": keys, "skipped_locks": locks})
+    elif name:
         say(f"{keys:,} keys are in {file}")

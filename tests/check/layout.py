@@ -26,8 +26,9 @@ FLOORS: dict[str, set[str]] = {
     "process": {"storage", "state", "server", "observe", "web", "gateway"},
     "resp": set(),
     "load": set(),
+    "interchange": set(),
     "backup": {"storage", "state", "observe"},
-    "cli": {"storage", "state", "server", "observe", "process", "resp", "load", "backup"},
+    "cli": {"storage", "state", "server", "observe", "process", "resp", "load", "interchange", "backup"},
 }
 FOLDERS = {*TOWER, "raft/protocol", "bench/vs_etcd", *(f"shardkv/{floor}" for floor in FLOORS)}
 # The files beside the floors. Only clients import them, and `shardkv` itself loads a client when it is asked for one.
@@ -136,6 +137,7 @@ HOMES = {
     "obstore": ("shardkv/backup/",),
     "prometheus_client": ("shardkv/observe/",),
     "pytest": ("shardkv/testing.py",),
+    "redis": ("shardkv/interchange/from_redis.py",),
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": ("shardctrler/shard_map.py", "shardkv/storage/memory.py"),

@@ -1,104 +1,28 @@
-"""Keys and values go out to text files and come back, however people and their programs have saved the files."""
+"""`load` and `dump` against a cluster. `test_file_formats.py` has the formats."""
 
 from __future__ import annotations
 
+import gzip
 import io
 import json
 import random
+import re
+import signal
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
-from hypothesis import given
-from hypothesis import strategies as st
 
 from shardkv.cli import portable
 from shardkv.cli.main import main
-from shardkv.cli.records import HEADER, BadRecord, as_csv, as_json, read_records
 from shardkv.client import ShardClerk
-from shardkv.testing import ThrowawayCluster
-from shardkv.wire import text_files
-from shardkv.wire.text_files import UnreadableText, lines_of
-from tests.saved_files import FORMS, forms
-
-data = st.binary(min_size=1, max_size=9) | st.text("ab ,;\"'\n\r\0é{", min_size=1, max_size=9).map(str.encode)
-
-
-def read(saved: bytes, encoding: str | None = None) -> list[tuple[bytes, bytes, float | None]]:
-    records = read_records(lines_of(io.BytesIO(saved), "it", encoding))
-    return [(each.key, each.value, each.ttl) for each in records]
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("form", FORMS)
-@given(st.lists(st.tuples(data, data, st.none() | st.integers(1, 10_000))))
-def test_what_was_written_is_read_again(form: str, pairs: list[tuple[bytes, bytes, int | None]]) -> None:
-    as_lines = "".join(as_json(*pair) for pair in pairs)
-    as_table = HEADER + "".join(as_csv(*pair) for pair in pairs)
-    assert read(forms(as_lines)[form]) == pairs
-    if (
-        form != "with blanks behind each line" or as_table.count("\n") == len(pairs) + 1
-    ):  # else they are in values too
-        assert read(forms(as_table)[form]) == pairs
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    "text",
-    [
-        'key,value\na,"1,5"\nb,2\n',
-        "key;value\na;1,5\nb;2\n",
-        "VALUE\tKey \n1,5\ta\n\n\t\n2\tb\n",
-        'Our users\n\nsep=;\n"Key";"Value";"TTL";\na;1,5;;\nb;2;;\n',
-        'key, value\na, "1,5"\nb, 2\n',
-        '{"KEY": "a", "value": "1,5"}\n\n{"value": 2, "key": "b", "ttl": null}\n',
-        '[{"key": "a", "value": "1,5"}, {"key": "b", "value": "2"}]\n',
-        '[\n  {"key": "a",\n  "value": "1,5"},\n  {"key": "b", "value": "2"}\n]\n',
-    ],
-)
-def test_files_come_as_people_save_them(text: str) -> None:
-    assert read(text.encode()) == [(b"a", b"1,5", None), (b"b", b"2", None)]
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    ("text", "why"),
-    [
-        ("a,1\n", "line 1: expected JSON objects, or a line with the names"),
-        ("key,value\na,1\nb\n", "line 3: it has no value"),
-        ("value,key\n1,a\n2\n", "line 3: it has no key"),
-        ("key,value\na,1,5\n", "line 2: it has 3 cells, but the header has 2: quote"),
-        ('key,value\na,1\nb,"2\nc,3\n', "line 3: a quotation mark is wrong"),
-        ("key,value,note\n", "line 1: the column 'note' is not one of"),
-        ("key,value,key\n", "line 1: two columns have the name 'key'"),
-        ("key;value;ttl\na;1;1.800\n", "line 2: the ttl 1.800 may mean two numbers"),
-        ("key,value,ttl\na,1,soon\n", "line 2: the ttl 'soon' is not a number"),
-        ("key,value,ttl\na,1,0.5\n", "line 2: the ttl must be from 1 second"),
-        ("key,value,encoding\na,1,base64\n", "line 2: this is not base64"),
-        ('{"key": "a"}\n', "line 1: it has no value"),
-        ('{"key": "a", "value": "1", "vaule": ""}\n', "line 1: 'vaule' is not one of"),
-        ('{"key": "a", "value": "1", "ttl": true}\n', "line 1: the ttl 'True' is not a number"),
-        ('[{"key": "a", "value": "1"},\n{"key": "b"}]', "record 2: it has no value"),
-        ('[{"key": "a", "value": "1"},\n', "line 2: this is not JSON"),
-        ('{\n"key": "a"}\n', "line 1: this is not one JSON object on one line"),
-    ],
-)
-def test_an_error_names_the_line_and_the_cause(text: str, why: str) -> None:
-    with pytest.raises(BadRecord) as raised:
-        read(text.encode())
-    assert str(raised.value).startswith(why)
-
-
-@pytest.mark.quick
-def test_a_line_in_another_encoding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(text_files, "PIECE_BYTES", 16)
-    saved = "key,value\n1,a\n2,b\n3,c\n4,größe\n".encode("cp1252")
-    with pytest.raises(UnreadableText, match=r"^it, line 5: this is not UTF-8\. .* cp1252 for most of Windows"):
-        read(saved)
-    assert read(saved, "cp1252")[-1] == (b"4", "größe".encode(), None)
-    with pytest.raises(UnreadableText, match="it is a workbook or an archive, and no text: save it as CSV"):
-        read(b"PK\3\4\0\0")
+from shardkv.interchange.files import read_records
+from shardkv.interchange.records import Report
+from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv.wire.frames import Limits
 
 
 def run(cluster: ThrowawayCluster, *arguments: str, given: bytes | None = None) -> Result:
@@ -110,7 +34,7 @@ def test_a_dump_of_a_loaded_dump_is_the_same(
     shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
 ) -> None:
     shardkv_cluster.clear()  # of what other tests have left
-    chance, first, second = random.Random(1), tmp_path / "first.jsonl", tmp_path / "second.csv"
+    chance, first, second = random.Random(1), tmp_path / "first.jsonl", tmp_path / "second.tsv.gz"
     for number in range(300):
         shardkv_clerk.put(
             b"%d/%s" % (number, chance.randbytes(3)), chance.randbytes(9), ttl=None if number % 3 else 9e6
@@ -142,7 +66,9 @@ def test_a_bad_line_loads_nothing_and_an_interrupted_load_can_go_on(
     assert told.exit_code == 1 and "bad.jsonl, line 11: key '' has 0 bytes" in told.stderr
     assert shardkv_clerk.count() == 0
     # The end of a pipe cannot be checked before its beginning is loaded.
-    records = portable._records_in(bad.open("rb"), "a pipe", None, b"")
+    records = portable.Input("a pipe", io.BytesIO(bad.read_bytes()), read_records, b"").records(
+        Limits(), Report()
+    )
     with pytest.raises(portable.Failed, match=r"line 11.* 8 keys of a pipe were loaded: `--after 8` goes on"):
         portable.Loading("a pipe", records, 0).load(shardkv_clerk, portable.KeyCount("loaded"))
     assert shardkv_clerk.count() == 8
@@ -165,3 +91,87 @@ def test_whoever_interrupts_a_load_hears_that_the_next_keys_may_be_there_too(
         records = (portable.Record(line, b"k", b"v", None) for line in (1, 2))
         with pytest.raises(portable.Failed, match=f"interrupted: {said}"):
             portable.Loading("it", records, after).load(clerk, portable.KeyCount("loaded"))
+
+
+def test_the_name_of_a_dump_decides_its_format(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
+) -> None:
+    shardkv_clerk.put("a", "1")
+    line, table = b'{"key": "a", "value": "1"}\n', b"key,value,ttl,encoding\na,1,,\n"
+
+    def dumped(name: str, *options: str) -> bytes:
+        assert run(shardkv_cluster, "dump", "--prefix", "a", str(tmp_path / name), *options).exit_code == 0
+        return (tmp_path / name).read_bytes()
+
+    refused = run(shardkv_cluster, "dump", str(tmp_path / "a.xlsx"))
+    assert refused.exit_code == 2 and ".xlsx files cannot be written" in refused.stderr
+    assert not list(tmp_path.iterdir())
+    assert dumped("a.json") == dumped("a.bak") == gzip.decompress(dumped("a.gz")) == line
+    assert dumped("a.xlsx", "--format", "csv") == gzip.decompress(dumped("a.CSV.gz")) == table
+    assert dumped("a.tsv") == table.replace(b",", b"\t")
+
+
+def test_a_dump_keeps_the_ttls_of_keys_that_appear_meanwhile_and_skips_locks(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk
+) -> None:
+    with shardkv_clerk.batch() as batch:
+        for number in range(1500):
+            batch.put(f"a/{number:04}", "x" * 200)
+    command = [*SHARDKV, "dump", "--controllers", shardkv_cluster.controllers[0]]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as dump:
+        assert dump.stdout is not None and dump.stderr is not None
+        dump.stdout.readline()  # The pipe is too small for the first page, so the dump now waits for us.
+        shardkv_clerk.put("session", "Ada", ttl=1800)
+        with (
+            shardkv_clerk.lock("job"),
+            shardkv_clerk.semaphore("pool", 2),
+            shardkv_clerk.register("web", "here"),
+        ):
+            rows = [json.loads(line) for line in dump.stdout]
+        assert dump.stderr.read() == b"shardkv: skipped 3 locks and registrations\n"
+    (session,) = [row for row in rows if not row["key"].startswith("a/")]
+    assert dump.returncode == 0 and session["key"] == "session" and 1600 < session["ttl"] <= 1803
+
+
+def test_sigterm_says_how_to_resume(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
+) -> None:
+    first = tmp_path / "first.csv"
+    first.write_text("key,value\nfirst,1\n")
+    # The pipe and the reader's buffer hold less than the second batch, so the first is loaded when `write` returns.
+    lines = "".join(json.dumps({"key": f"k{number}", "value": "x" * 100_000}) + "\n" for number in range(70))
+    command = [
+        sys.executable,
+        "-m",
+        "shardkv",
+        "load",
+        "--controllers",
+        shardkv_cluster.controllers[0],
+        str(first),
+        "-",
+    ]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as load:
+        assert load.stdin is not None and load.stderr is not None
+        load.stdin.write(lines)
+        load.stdin.flush()
+        load.send_signal(signal.SIGTERM)
+        load.stdin.close()
+        message = load.stderr.read()
+    resume = re.search(r"resume with `(--after 42 -)`", message)
+    assert load.returncode == 130 and resume is not None, message
+    assert (
+        run(shardkv_cluster, "load", *resume[1].split(), given=lines.encode()).output == "28 keys were loaded\n"
+    )
+    assert shardkv_clerk.count(prefix="k") == 70
+
+
+def test_leased_keys_of_an_etcd_export_fail_the_command(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk
+) -> None:
+    export = b'{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="},{"key":"Yg==","value":"MQ==","lease":7}]}'
+    result = run(shardkv_cluster, "load", given=export)
+    assert (
+        result.exit_code == 1
+        and "1 with an etcd lease, whose TTL is not in the export, such as b" in result.stderr
+    )
+    assert shardkv_clerk.multi_get(["a", "b"]) == {"a": b"1", "b": None}

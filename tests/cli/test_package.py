@@ -67,6 +67,7 @@ def test_the_client_needs_the_base_dependencies_and_no_other_package() -> None:
         ("click", ["get", "k"], "cli"),
         ("rocksdict", ["serve", "--help"], "server"),
         ("grpc", ["serve", "controller", "--help"], "server"),
+        ("redis", ["load", "--from", "redis://127.0.0.1:1"], "redis"),
     ],
 )
 def test_a_missing_extra_is_named_in_one_line(missing: str, arguments: list[str], extra: str) -> None:
@@ -191,6 +192,9 @@ FOR = {
     "backup": """
         shardkv --controllers $HERE backup create file://$PWD/backups && shardkv backup verify file://$PWD/backups
         shardkv restore --help
+    """,
+    "redis": """
+        (shardkv load --from redis://127.0.0.1/zero 2>&1 || true) | grep "^shardkv: --from takes "
     """,
     "web": """
         shardkv up --detach --port 0 --web-port $WEB --groups 1 --replicas 1 --controllers 1

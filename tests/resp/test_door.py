@@ -8,12 +8,9 @@ from contextlib import suppress
 
 import pytest
 import redis
-from click.testing import CliRunner
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from shardkv.cli.from_redis import Redis
-from shardkv.cli.main import main
 from shardkv.process.local_cluster import DOOR, free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.address import split_address
@@ -325,33 +322,3 @@ def test_a_users_rights_hold_at_the_door(cluster, port):
             with using() as nobody, suppress(redis.exceptions.AuthenticationError):
                 nobody.get("mine")
                 break
-
-
-def test_a_redis_is_copied_with_its_times_and_what_is_no_string_is_named(cluster, client, port, monkeypatch):
-    client.mset({f"k{number}": b"\xff%d" % number for number in range(1500)})
-    client.expire("k7", 1000)
-    client.set("big", bytes(1 << 20))
-    ask = Redis.ask
-
-    def as_redis(self, commands):
-        answers = ask(self, commands)
-        return [
-            b"list" if command == [b"TYPE", b"k8"] else answer
-            for command, answer in zip(commands, answers, strict=True)
-        ]
-
-    monkeypatch.setattr(Redis, "ask", as_redis)
-    addresses = {"SHARDKV_CONTROLLERS": ",".join(cluster.controllers)}
-    command = ["load", "--from", f"redis://127.0.0.1:{port}/0", "--under", "copy/"]
-    told = CliRunner().invoke(main, command, env=addresses)
-    assert told.exit_code == 1
-    assert told.stderr == "shardkv: 1,500 keys were loaded, and these were not: 1 of type list, such as k8\n"
-    with cluster.clerk() as clerk:
-        copied = dict(clerk.scan(prefix="copy/"))
-        assert (
-            len(copied) == 1500
-            and copied[b"copy/k1499"] == b"\xff1499"
-            and copied[b"copy/big"] == bytes(1 << 20)
-        )
-        assert [key for key, _ in clerk.ttls(prefix="copy/")] == [b"copy/k7"]
-        clerk.delete_prefix("copy/")

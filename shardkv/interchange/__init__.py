@@ -1,0 +1,1 @@
+"""Import and export: the file formats and sources of `shardkv load` and `shardkv dump`."""

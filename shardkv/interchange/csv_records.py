@@ -1,0 +1,200 @@
+"""Records as CSV, in the dialects that spreadsheets save.
+
+    key,value,ttl,encoding
+    user/1,Ada,60,
+    cell/1,'=1+1,,escaped
+
+`ttl` is in seconds, and empty if the key does not expire. `encoding` applies to both key and value:
+
+    base64          both are in base64
+    escaped         a leading apostrophe is not part of the data: it keeps a spreadsheet from running a formula
+    escaped-base64  both of these, because base64 can begin with a plus sign
+
+A file may have other separators, a title above its header, capitals in the header, and blank lines. A row that
+could mean two things is an error.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator
+from itertools import islice
+
+from shardkv.interchange.records import BadRecord, Columns, Record, from_base64, parse_ttl, to_base64
+from shardkv.wire.text_files import MAX_BYTES
+
+COLUMNS = ("key", "value", "ttl", "encoding")
+SEPARATORS = ",;\t|"
+MAX_TITLE_LINES = 20
+ENCODINGS = ("text", "base64", "escaped", "escaped-base64")
+# Spreadsheets evaluate a cell that begins with one of these signs, some also in their full-width forms or after
+# white space. They drop a leading apostrophe.
+NEEDS_ESCAPE = re.compile(r"\s*[-=+@－＝＋＠]|['\t]")
+NEGATIVE_NUMBER = re.compile(r"-(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
+CHOOSE = "choose the columns with --key-column and --value-column"
+
+Lines = Iterator[tuple[int, str]]
+
+
+def read_csv(lines: Lines, columns: Columns, separators: str = SEPARATORS) -> Iterator[Record]:
+    """`lines` begins with a line that is not blank. Raises BadRecord."""
+    csv.field_size_limit(MAX_BYTES)
+    table = _find_header(lines, columns, separators)
+    rows = csv.reader(
+        (line for _, line in lines), delimiter=table.separator, skipinitialspace=table.is_padded, strict=True
+    )
+    while True:
+        number = table.line + 1 + rows.line_num  # where the row begins
+        try:
+            cells = next(rows, None)
+        except csv.Error as error:
+            raise BadRecord(number, f"a quotation mark is wrong, or has no counterpart: {error}") from None
+        if cells is None:
+            return
+        try:
+            record = table.record(table.line + rows.line_num, cells)
+        except ValueError as error:
+            raise BadRecord(number, str(error)) from None
+        if record is not None:
+            yield record
+
+
+def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
+    """Consume the lines up to and including the header."""
+    first, previous = 0, ""
+    for number, line in islice(lines, MAX_TITLE_LINES):
+        first = first or number
+        for separator in separators:
+            names = _names(_split(line, separator))
+            if columns.key in names and columns.value in names:
+                table = _Table(number, names, separator, separator != "\t" and f"{separator} " in line, columns)
+                if table.looks_like_data(previous):
+                    raise BadRecord(
+                        number - 1,
+                        "this row is above the header: move it below, or put a blank line after it if it is a title",
+                    )
+                return table
+        previous = line
+    hint = "" if columns.are_chosen else f". If they have other names, {CHOOSE}"
+    raise BadRecord(
+        first,
+        f"expected JSON objects, or a line with the names of the columns, like {columns.key},{columns.value}{hint}",
+    )
+
+
+def _split(line: str, separator: str) -> list[str]:
+    return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
+
+
+def _names(cells: list[str]) -> list[str]:
+    # Where files were concatenated, a header in the middle may still have its byte order mark.
+    return [cell.removeprefix("\ufeff").strip().strip('"').lower() for cell in cells]
+
+
+class _Table:
+    """A header, which turns the rows below it into records."""
+
+    def __init__(self, line: int, names: list[str], separator: str, is_padded: bool, columns: Columns) -> None:
+        """`is_padded`: blanks follow each separator, and belong to no cell. Raises BadRecord."""
+        self.line, self.separator, self.is_padded = line, separator, is_padded
+        self._names, self._columns = names, columns
+        if not columns.are_chosen and (unknown := [name for name in names if name and name not in COLUMNS]):
+            raise BadRecord(line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {CHOOSE}")
+        used = (columns.key, columns.value, "ttl", "encoding")
+        if twice := [name for name in used if names.count(name) > 1]:
+            raise BadRecord(line, f"two columns have the name {twice[0]!r}")
+        self._key, self._value = names.index(columns.key), names.index(columns.value)
+        self._ttl, self._encoding = (
+            names.index(name) if name in names and name not in columns[:2] else None for name in used[2:]
+        )
+        self._width = 1 + max(at for at, name in enumerate(names) if name)
+        # Cells after the last named column are always checked: an unquoted separator pushes data there.
+        self._unnamed = [] if columns.are_chosen else [at for at in range(self._width) if not names[at]]
+
+    def looks_like_data(self, line: str) -> bool:
+        """Whether a line has a key and a value. A separator that is followed by a blank is taken for prose."""
+        cells = _split(line, self.separator)
+        return (
+            max(self._key, self._value) < len(cells)
+            and bool(cells[self._key].strip() and cells[self._value].strip())
+            and (self.is_padded or f"{self.separator} " not in line)
+        )
+
+    def record(self, number: int, cells: list[str]) -> Record | None:
+        """The record in a row, or None if the row is blank or a repeated header. Raises ValueError."""
+        if not any(map(str.strip, cells)):
+            return None
+        self._check_unnamed(cells)
+        if max(self._key, self._value) >= len(cells):
+            raise ValueError(
+                f"it has no {self._columns.key if self._key >= len(cells) else self._columns.value}"
+            )
+        if self._is_repeated_header(cells):
+            return None
+        key, value = cells[self._key], cells[self._value]
+        encoding = _optional(cells, self._encoding).strip().lower() or "text"
+        if encoding not in ENCODINGS:
+            raise ValueError(f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}")
+        if encoding.startswith("escaped"):
+            key, value = key.removeprefix("'"), value.removeprefix("'")
+        decode = from_base64 if encoding.endswith("base64") else str.encode
+        return Record(number, decode(key), decode(value), parse_ttl(_optional(cells, self._ttl)))
+
+    def _check_unnamed(self, cells: list[str]) -> None:
+        quote = f"quote values that have a {self.separator!r}"
+        if any(map(str.strip, cells[len(self._names) :])):
+            raise ValueError(f"it has {len(cells)} cells, but the header has {len(self._names)}: {quote}")
+        for at in (*self._unnamed, *range(self._width, len(cells))):
+            if _optional(cells, at).strip():
+                advice = quote if at >= self._width else f"delete the column, or {CHOOSE}"
+                raise ValueError(f"cell {at + 1} is under a column without a name: {advice}")
+
+    def _is_repeated_header(self, cells: list[str]) -> bool:
+        """Raises ValueError if the row could be a header as well as a record."""
+        columns = self._columns
+        if _names([cells[self._key]])[0] not in (*self._names, *COLUMNS):  # the fast path
+            return False
+        names = _names(cells)
+        if columns.key not in names or columns.value not in names or columns.key == columns.value:
+            return False
+        named = [name for name in names if name]
+        if len(named) > 2 and names[: self._width] == self._names[: self._width]:
+            return True
+        if len(named) == 2 and self._encoding is not None and len(cells) >= self._width:
+            return False  # This is how a dump writes the key "key" with the value "value".
+        if not set(named) <= {*self._names, *COLUMNS}:
+            return False
+        raise ValueError(
+            "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
+        )
+
+
+def _optional(cells: list[str], at: int | None) -> str:
+    return cells[at] if at is not None and at < len(cells) else ""
+
+
+def csv_header(separator: str = ",") -> str:
+    return separator.join(COLUMNS) + "\n"
+
+
+def as_csv(key: bytes, value: bytes, ttl: int | None, separator: str = ",") -> str:
+    """One row of a dump."""
+    try:
+        cells = [key.decode(), value.decode()]
+    except UnicodeDecodeError:
+        cells = []
+    encodings, text = [], "".join(cells)
+    if "\r" in text or "\0" in text or not text.strip():  # Readers change these, or see a blank line.
+        cells, encodings = [to_base64(key), to_base64(value)], ["base64"]
+    escaped = [
+        f"'{cell}" if NEEDS_ESCAPE.match(cell) and not NEGATIVE_NUMBER.fullmatch(cell) else cell
+        for cell in cells
+    ]
+    if escaped != cells:
+        encodings.insert(0, "escaped")
+    line = io.StringIO()
+    row = [*escaped, "" if ttl is None else ttl, "-".join(encodings)]
+    csv.writer(line, delimiter=separator, lineterminator="\n").writerow(row)
+    return line.getvalue()

@@ -1,0 +1,53 @@
+"""Parses and serializes JSON without changing it: numbers keep their digits, and objects keep repeated names.
+
+`json.loads` converts numbers to floats, so 19.90 would come back as 19.9, and 1e400 as Infinity.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+from shardkv.wire.bounded_json import MAX_DEPTH
+
+TOO_DEEP = f"the JSON is nested more than {MAX_DEPTH} deep"
+
+
+class Number(NamedTuple):
+    """A number as it was written."""
+
+    text: str
+
+
+class Object(NamedTuple):
+    """The members of an object, in order."""
+
+    members: list[tuple[str, Any]]
+
+
+_decode = json.JSONDecoder(
+    parse_float=Number, parse_int=Number, parse_constant=Number, object_pairs_hook=Object
+).decode
+_encode = json.JSONEncoder(ensure_ascii=False).encode
+
+
+def parse(text: str) -> Any:
+    """Returns an Object, a Number, a list, a str, a bool or None. Raises ValueError."""
+    try:
+        return _decode(text)
+    except RecursionError:
+        raise ValueError(TOO_DEEP) from None
+
+
+def serialize(value: Any, depth: int = 1) -> str:
+    """A result of `parse` as JSON without white space. Raises ValueError."""
+    if isinstance(value, Number):
+        return value.text
+    if not isinstance(value, Object | list):
+        return _encode(value)
+    if depth > MAX_DEPTH:
+        raise ValueError(TOO_DEEP)
+    if isinstance(value, list):
+        return f"[{','.join([serialize(item, depth + 1) for item in value])}]"
+    members = [f"{_encode(name)}:{serialize(item, depth + 1)}" for name, item in value.members]
+    return f"{{{','.join(members)}}}"

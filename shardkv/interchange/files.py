@@ -1,0 +1,148 @@
+"""Chooses the format and the compression of a file.
+
+For writing, the file's name decides. For reading, its content does, because a pipe has no name, and version 0.3
+wrote uncompressed JSON Lines under any name that did not end in .csv.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from itertools import chain
+from pathlib import PurePath
+from typing import BinaryIO, cast
+
+from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv
+from shardkv.interchange.json_records import as_json, read_json
+from shardkv.interchange.records import BadRecord, Columns, Record, Report
+from shardkv.wire.text_files import UnreadableText, lines_of
+
+FORMATS = ("jsonl", "csv", "tsv")
+EXTENSIONS = {
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".json": "jsonl",
+    ".csv": "csv",
+    ".tsv": "tsv",
+    ".tab": "tsv",
+}
+FOREIGN_EXTENSIONS = {
+    *(".xls", ".xlsx", ".xlsm", ".xlsb", ".ods", ".numbers", ".pdf", ".doc", ".docx", ".html", ".htm"),
+    *(".xml", ".yaml", ".yml", ".toml", ".ini", ".properties", ".env", ".psv", ".sql"),
+    *(".parquet", ".avro", ".orc", ".arrow", ".feather", ".pkl", ".pickle", ".msgpack", ".bson"),
+    *(".sqlite", ".sqlite3", ".db", ".rdb", ".aof"),
+    *(".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4", ".7z", ".rar"),
+}
+GZIP_MAGIC = b"\x1f\x8b"
+HEAD_BYTES = 512  # Enough to recognize every format below.
+DECOMPRESS = "decompress it, or pipe it into the command"
+FOREIGN_CONTENT = {
+    rb"BZh[1-9]1AY": f"compressed with bzip2: {DECOMPRESS}",
+    rb"\xfd7zXZ\0": f"compressed with xz: {DECOMPRESS}",
+    rb"\x28\xb5\x2f\xfd": f"compressed with zstd: {DECOMPRESS}",
+    rb"(?s).{257}ustar(\0|  \0)": "a tar archive: unpack it",
+    rb"\xd0\xcf\x11\xe0": "a workbook: save it as CSV (UTF-8)",
+    rb"PAR1\x15": "a Parquet file: convert it to CSV or JSON Lines",
+    rb"SQLite format 3\0": "an SQLite database: export a table as CSV",
+    rb"REDIS[0-9]{4}\xfa": "a Redis snapshot: start a Redis with it, and use --from",
+}
+
+
+class UnsupportedFormat(ValueError):
+    """A file's name asks for a format that cannot be written."""
+
+
+def extension(name: str) -> str:
+    """The extension that names the format: ".csv" for both users.csv and users.CSV.gz."""
+    return PurePath(name.lower().removesuffix(".gz")).suffix
+
+
+# ---- reading
+
+
+def read_records(
+    stream: BinaryIO,
+    name: str,
+    encoding: str | None = None,
+    form: str | None = None,
+    columns: Columns | None = None,
+    report: Report | None = None,
+) -> Iterator[Record]:
+    """The records of a file. `form` is one of FORMATS, or None to detect it. Raises BadRecord, UnreadableText."""
+    columns = columns or Columns()
+    try:
+        lines = enumerate(lines_of(_decompressed(stream, name), name, encoding), 1)
+        first = next((each for each in lines if each[1].strip()), None)
+        if first is None:
+            return
+        if form == "jsonl" or (form is None and first[1].lstrip().startswith(("{", "["))):
+            records = read_json(first, lines, columns, report or Report())
+        else:
+            records = read_csv(chain([first], lines), columns, "\t" if form == "tsv" else SEPARATORS)
+        try:
+            yield from records
+        except BadRecord as error:
+            if form is None and extension(name) in FOREIGN_EXTENSIONS:
+                raise UnreadableText(
+                    f"{name}: {extension(name)} files are not supported: convert it to CSV or JSON Lines ({error})"
+                ) from None
+            raise
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise UnreadableText(f"{name} is a truncated or corrupt gzip file: {error}") from None
+
+
+def _decompressed(stream: BinaryIO, name: str) -> BinaryIO:
+    head = stream.read(HEAD_BYTES)
+    if head.startswith(GZIP_MAGIC):
+        stream = cast(BinaryIO, gzip.GzipFile(fileobj=_Rewound(head, stream), mode="rb"))
+        head = stream.read(HEAD_BYTES)
+    for pattern, what in FOREIGN_CONTENT.items():
+        if re.match(pattern, head):
+            raise UnreadableText(f"{name} is {what}")
+    return cast(BinaryIO, _Rewound(head, stream))
+
+
+class _Rewound(io.BufferedIOBase):
+    """A stream with the bytes that were already read put back in front. A pipe cannot seek."""
+
+    def __init__(self, head: bytes, rest: BinaryIO) -> None:
+        self._head, self._rest = head, rest
+
+    def read(self, size: int | None = -1) -> bytes:
+        assert size is not None and size >= 0, "a file may not fit into memory"
+        data, self._head = self._head[:size], self._head[size:]
+        return data + self._rest.read(size - len(data))
+
+
+# ---- writing
+
+
+def format_for(name: str) -> str:
+    """The format that a file's name asks for. Raises UnsupportedFormat."""
+    if extension(name) in FOREIGN_EXTENSIONS:
+        raise UnsupportedFormat(
+            f"{extension(name)} files cannot be written: end the name in .jsonl, .csv or .tsv "
+            "(and .gz to compress), or give --format"
+        )
+    return EXTENSIONS.get(extension(name), "jsonl")
+
+
+def writer_for(form: str) -> tuple[str, Callable[[bytes, bytes, int | None], str]]:
+    """The header of a format, and the function that makes a line from a key, a value and a TTL."""
+    if form == "jsonl":
+        return "", as_json
+    separator = "\t" if form == "tsv" else ","
+    return csv_header(separator), lambda key, value, ttl: as_csv(key, value, ttl, separator)
+
+
+@contextmanager
+def compressed(stream: BinaryIO, name: str) -> Iterator[BinaryIO]:
+    """`stream`, compressed if `name` ends in .gz."""
+    is_gzip = name.lower().endswith(".gz")
+    # An empty file name keeps the name of the temporary file out of the gzip header.
+    with gzip.GzipFile("", "wb", 6, stream) if is_gzip else nullcontext(stream) as output:
+        yield cast(BinaryIO, output)

@@ -1,0 +1,275 @@
+"""Reads all strings of a running Redis or Redis Cluster, with their TTLs: the source of `shardkv load --from`.
+
+It needs only read commands. In particular it does not use MULTI, which a read-only ACL user may not run.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+from typing import Any
+from urllib.parse import urlsplit
+
+from redis import ConnectionPool, Redis, RedisCluster
+from redis.backoff import NoBackoff
+from redis.connection import parse_url
+from redis.exceptions import (
+    AskError,
+    NoPermissionError,
+    RedisClusterException,
+    RedisError,
+    ResponseError,
+)
+from redis.retry import Retry
+
+from shardkv.interchange.records import Record, Report
+from shardkv.wire.address import check_typed
+from shardkv.wire.frames import Limits
+from shardkv.wire.ttl import LEAST_MS, MOST_MS
+
+PAGE_KEYS = 1000
+WINDOW_BYTES = 4 << 20  # The values that one pipeline requests.
+READ_ATTEMPTS = 3
+NO_TTL, NO_KEY = -1, -2  # Replies of PTTL.
+# The URL may override these. RESP2 works with every version of Redis.
+DEFAULT_OPTIONS = {"socket_timeout": 30.0, "socket_connect_timeout": 30.0, "protocol": 2}
+URL_FORMS = (
+    "--from takes redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… for TLS, or unix:///PATH; "
+    "in the password, write / as %2F, # as %23, ? as %3F and @ as %40"
+)
+RESHARDED = (
+    "slots of the cluster are moving or have moved, so keys may be missing. Copy again when they are stable"
+)
+
+
+class RedisFailure(Exception):
+    """The copy cannot start or continue. The message never contains a password."""
+
+
+def _parse(url: str) -> dict[str, Any]:
+    """The connection options in a URL. Raises RedisFailure."""
+    try:
+        parts = urlsplit(url)
+        options: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
+        if parts.scheme != "unix":
+            host, port = options.get("host", ""), options.setdefault("port", 6379)
+            check_typed(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+    except ValueError:
+        raise RedisFailure(URL_FORMS) from None
+    # redis-py reads a malformed database number as 0. An @ after the host is part of an unescaped password.
+    has_bad_path = parts.scheme != "unix" and not re.fullmatch(r"[0-9]*", parts.path.strip("/"))
+    if has_bad_path or "@" in parts.query + parts.fragment:
+        raise RedisFailure(URL_FORMS)
+    options.pop("decode_responses", None)  # An application's URL may have it, but a copy needs the bytes.
+    return DEFAULT_OPTIONS | options
+
+
+class RedisSource:
+    """One database of a Redis, or all primaries of a Redis Cluster. Its methods raise RedisFailure."""
+
+    def __init__(self, url: str, report: Report) -> None:
+        self._options, self._report = _parse(url), report
+        options = self._options
+        self.name = "redis at " + (options.get("path") or f"{options.get('host')}:{options.get('port')}")
+        self.database: int = options.get("db", 0)
+        self._open = ExitStack()
+        self._cluster: RedisCluster | None = None
+        self._denied, self._denial = 0, ""  # How many keys the ACL hides, and Redis's reply for one of them.
+        try:
+            with self._explained():
+                self._nodes = self._connect()
+        except RedisFailure:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._open.close()
+
+    def records(self, limits: Limits, prefix: bytes) -> Iterator[Record]:
+        """All strings that fit into `limits`, each with `prefix` before its key. The rest is in the report."""
+        numbers = count(1)
+        with self._explained():
+            slots = self._slots()
+            for node in self._nodes:
+                for keys in _pages(node):
+                    for window in self._windows(node, self._strings(node, keys), limits, len(prefix)):
+                        for key, value, ttl in self._read(node, window):
+                            yield Record(next(numbers), prefix + key, value, ttl)
+            # SCAN misses a key that moves to a node that was already scanned.
+            if slots != self._slots():
+                raise RedisFailure(f"{self.name}: {RESHARDED}")
+            if self._denied and next(numbers) == 1:
+                raise RedisFailure(f"{self.name}: the user may not read any string: {self._denial}")
+            if self._denied:
+                self._report.note(f"{self._denied:,} keys were not copied, because Redis's ACL denies them")
+            self._note_other_databases()
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except AskError:  # MOVED is a subclass.
+            raise RedisFailure(f"{self.name}: {RESHARDED}") from None
+        except (RedisError, RedisClusterException, OSError) as error:
+            raise RedisFailure(f"{self.name}: {error}") from None
+
+    # ---- the topology
+
+    def _connect(self) -> list[Redis]:
+        """The nodes to scan."""
+        node = self._client(self._options)
+        try:
+            mode = _mode(node)
+        except TypeError as error:  # redis-py passes unknown options of the URL on to a constructor.
+            reason = str(error).rpartition("() ")[2]
+            raise RedisFailure(f"{self.name}: an option in the URL is not valid: {reason}") from None
+        if mode == "sentinel":
+            raise RedisFailure(f"{self.name} is a Sentinel: give the URL of the primary or of a replica")
+        if mode != "cluster":
+            return [node]
+        if "path" in self._options:
+            raise RedisFailure(f"{self.name} is a node of a Redis Cluster: give its host and port")
+        options = {name: value for name, value in self._options.items() if name != "db"}
+        try:
+            self._cluster = RedisCluster(**options)
+        except (RedisError, RedisClusterException) as error:
+            raise RedisFailure(
+                f"{self.name} is a node of a Redis Cluster whose primaries cannot be listed. All slots must be "
+                f"assigned, and the user needs the commands CLUSTER SLOTS and COMMAND: {error}"
+            ) from None
+        self._open.callback(self._cluster.close)
+        primaries = self._cluster.get_primaries()  # type: ignore[no-untyped-call]
+        return [self._client(options | {"host": each.host, "port": each.port}) for each in primaries]
+
+    def _client(self, options: dict[str, Any]) -> Redis:
+        # No retries: a SCAN cursor means nothing to a server that has restarted or failed over.
+        pool = ConnectionPool(**options, retry=Retry(NoBackoff(), 0))
+        self._open.callback(pool.disconnect)
+        return Redis(connection_pool=pool)
+
+    def _slots(self) -> list[tuple[int, int, bytes]]:
+        """The slot ranges of a cluster, each with the ID of its primary. Fails while a slot is migrating."""
+        if self._cluster is None:
+            return []
+        for node in self._nodes:
+            with suppress(NoPermissionError):  # Then a migration shows only as a redirect or as a new owner.
+                if re.search(rb"\[[0-9]+-[<>]-", _call(node, "CLUSTER", "NODES")):
+                    raise RedisFailure(f"{self.name}: {RESHARDED}")
+        ranges = _call(self._nodes[0], "CLUSTER", "SLOTS")
+        return sorted((first, last, primary[2]) for first, last, primary, *_ in ranges)
+
+    def _note_other_databases(self) -> None:
+        if self._cluster is not None:
+            return
+        try:
+            keyspace: Any = self._nodes[0].info("keyspace")
+        except ResponseError:
+            self._report.note(f"only database {self.database} was copied. Listing the others needs INFO")
+            return
+        others = [
+            f"{name[2:]} ({facts['keys']:,} keys)"
+            for name, facts in keyspace.items()
+            if re.fullmatch(r"db[0-9]+", name) and int(name[2:]) != self.database
+        ]
+        if others:
+            self._report.note(
+                f"these databases were not copied: {', '.join(others)}. To copy one, put its number into the URL"
+            )
+
+    # ---- the keys
+
+    def _strings(self, node: Redis, keys: list[bytes]) -> list[bytes]:
+        strings = []
+        for key, (kind,) in self._for_each(node, keys, "TYPE"):
+            if kind == b"string":
+                strings.append(key)
+            elif kind != b"none":
+                self._report.leave_out(f"of type {kind.decode()}", key)
+        return strings
+
+    def _windows(self, node: Redis, keys: list[bytes], limits: Limits, added: int) -> Iterator[list[bytes]]:
+        """The keys that fit into `limits`, in batches that bound the memory. `added`: the length of the prefix."""
+        window, size = list[bytes](), 0
+        for key, (length,) in self._for_each(node, keys, "STRLEN"):
+            if not 0 < added + len(key) <= limits.key_bytes:
+                self._report.leave_out(f"whose key is empty or longer than {limits.key_bytes:,} bytes", key)
+            elif length > limits.value_bytes:
+                self._report.leave_out(f"whose value is larger than {limits.value_bytes:,} bytes", key)
+            else:
+                window.append(key)
+                size += length
+                if size > WINDOW_BYTES:
+                    yield window
+                    window, size = [], 0
+        if window:
+            yield window
+
+    def _read(self, node: Redis, keys: list[bytes]) -> Iterator[tuple[bytes, bytes, float | None]]:
+        """Each key that still exists, with its value and TTL.
+
+        A key is copied without a TTL only if it had none both before and after its value was read.
+        """
+        for _ in range(READ_ATTEMPTS):
+            changed = []
+            for key, (before, value, after) in self._for_each(node, keys, "PTTL", "GET", "PTTL"):
+                if value is None or after == NO_KEY:
+                    continue  # It has expired or was deleted.
+                if (before == NO_TTL) != (after == NO_TTL):
+                    changed.append(key)
+                elif after == NO_TTL:
+                    yield key, value, None
+                else:
+                    if after > MOST_MS:
+                        self._report.note("TTLs of more than 10 years were shortened to 10 years")
+                    yield key, value, min(max(after, LEAST_MS), MOST_MS) / 1000
+            keys = changed
+        for key in keys:
+            self._report.leave_out("whose TTL kept changing", key)
+
+    def _for_each(
+        self, node: Redis, keys: Sequence[bytes], *commands: str
+    ) -> Iterator[tuple[bytes, list[Any]]]:
+        """Run the commands on each key, in one pipeline. Skips the keys that the ACL denies."""
+        pipeline: Any = node.pipeline(transaction=False)
+        for key in keys:
+            for command in commands:
+                pipeline.execute_command(command, key)
+        replies = pipeline.execute(raise_on_error=False)
+        for at, key in enumerate(keys):
+            own = replies[at * len(commands) : (at + 1) * len(commands)]
+            error = next((reply for reply in own if isinstance(reply, Exception)), None)
+            if error is None:
+                yield key, own
+            elif isinstance(error, NoPermissionError):
+                self._denied, self._denial = self._denied + 1, str(error)
+            elif str(error).startswith("WRONGTYPE"):  # This error code has no exception class.
+                self._report.leave_out("whose type changed during the copy", key)
+            else:
+                raise error
+
+
+def _call(node: Any, *words: str) -> Any:
+    """The unparsed reply. redis-py parses that of a subcommand only if both words are passed as one."""
+    return node.execute_command(*words)
+
+
+def _mode(node: Redis) -> str:
+    """Returns "standalone", "cluster" or "sentinel". Every user may send HELLO, but only to Redis 6.2 or later."""
+    try:
+        reply = _call(node, "HELLO")
+    except ResponseError:
+        info: Any = node.info("server")
+        return str(info.get("redis_mode", "standalone"))
+    fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+    return str(fields.get(b"mode", b"standalone").decode())
+
+
+def _pages(node: Any) -> Iterator[list[bytes]]:
+    cursor = 0
+    while True:
+        cursor, keys = node.scan(cursor, count=PAGE_KEYS)
+        yield keys
+        if not cursor:
+            return

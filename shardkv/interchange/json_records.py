@@ -1,0 +1,153 @@
+"""Records as JSON Lines, or as one JSON array.
+
+    {"key": "user/1", "value": "Ada", "ttl": 60}
+
+`ttl` is in seconds, and absent if the key does not expire. Bytes that are not UTF-8 are written as
+{"base64": "…"}. A value that is not a string is stored as JSON, with every number as it was written.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+from shardkv.interchange import exports
+from shardkv.interchange.exact_json import Number, Object, parse, serialize
+from shardkv.interchange.records import BadRecord, Columns, Record, Report, from_base64, parse_ttl, to_base64
+from shardkv.wire.bounded_json import MAX_BYTES
+
+Lines = Iterator[tuple[int, str]]
+
+
+def read_json(first: tuple[int, str], rest: Lines, columns: Columns, report: Report) -> Iterator[Record]:
+    """`first` is the first line that is not blank. Raises BadRecord."""
+    number, line = first
+    if line.lstrip().startswith("["):
+        for position, item in enumerate(_document(first, rest), 1):
+            yield _record(position, "record", item, columns, report)
+        return
+    try:
+        head = _parse_line(number, line)
+    except BadRecord as error:
+        # Of all objects that span several lines, only a pretty-printed etcd export has a meaning.
+        try:
+            head = _document(first, rest)
+        except BadRecord:
+            raise error from None
+        if not exports.is_etcd_export(head):
+            raise
+    objects = chain([(number, head)], ((at, _parse_line(at, text)) for at, text in rest if text.strip()))
+    if exports.is_etcd_export(head):
+        yield from exports.etcd_records(_etcd_exports(objects), report)
+    else:
+        for number, item in objects:
+            yield _record(number, "line", item, columns, report)
+
+
+def _parse_line(number: int, line: str) -> Any:
+    try:
+        return parse(line)
+    except ValueError as error:
+        reason = f"this is not one JSON object on one line: {getattr(error, 'msg', error)}"
+        raise BadRecord(number, reason) from None
+
+
+def _document(first: tuple[int, str], rest: Lines) -> Any:
+    """Parse all lines as one document."""
+    text = io.StringIO()
+    for _, line in chain([first], rest):
+        if text.tell() + len(line) > MAX_BYTES:
+            reason = "an array may have 64 MB: write one object a line instead (`jq -c '.[]'` does)"
+            raise BadRecord(first[0], reason)
+        text.write(line)
+    try:
+        return parse(text.getvalue())
+    except ValueError as error:
+        number = first[0] - 1 + getattr(error, "lineno", 1)
+        raise BadRecord(number, f"this is not JSON: {getattr(error, 'msg', error)}") from None
+
+
+def _etcd_exports(objects: Iterable[tuple[int, Any]]) -> Iterator[Object]:
+    for number, item in objects:
+        if not exports.is_etcd_export(item):
+            raise BadRecord(number, "the file begins as an etcd export, but this line is not one")
+        yield item
+
+
+def _record(number: int, unit: str, item: Any, columns: Columns, report: Report) -> Record:
+    try:
+        fields = _fields(item)
+        if exports.is_consul_entry(fields) and columns[:2] == ("key", "value"):
+            return Record(number, _bytes(fields["key"]), exports.consul_value(fields, report), None, unit)
+        if not columns.are_chosen and (unknown := fields.keys() - {"key", "value", "ttl"}):
+            raise ValueError(
+                f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
+                "choose the fields with --key-column and --value-column"
+            )
+        key, value = fields.get(columns.key), fields.get(columns.value)
+        if key is None or value is None:
+            raise ValueError(f"it has no {columns.key if key is None else columns.value}")
+        if isinstance(key, Object | list) and not _is_base64(key):
+            raise ValueError(
+                "the key is an object or an array, so this looks like a table stored by column: "
+                'write one object a line (in pandas, to_json(orient="records", lines=True))'
+            )
+        ttl = None if "ttl" in columns[:2] else fields.get("ttl")
+        return Record(number, _bytes(key), _bytes(value), _ttl(ttl), unit)
+    except ValueError as error:
+        raise BadRecord(number, str(error), unit) from None
+
+
+def _fields(item: Any) -> dict[str, Any]:
+    """The members of a record by their names in lower case. Raises ValueError."""
+    if not isinstance(item, Object):
+        raise ValueError('expected an object like {"key": "a", "value": "1"}')
+    fields: dict[str, Any] = {}
+    for written, value in item.members:
+        name = written.strip().lower()
+        if name in fields:
+            raise ValueError(f"two fields have the name {name[:40]!r}")
+        fields[name] = value
+    return fields
+
+
+def _is_base64(value: Any) -> bool:
+    return isinstance(value, Object) and len(value.members) == 1 and value.members[0][0] == "base64"
+
+
+def _bytes(value: Any) -> bytes:
+    """Raises ValueError."""
+    if _is_base64(value):
+        return from_base64(value.members[0][1])
+    try:
+        return (value if isinstance(value, str) else serialize(value)).encode()
+    except UnicodeEncodeError:
+        raise ValueError('a string has an unpaired surrogate: write binary data as {"base64": "…"}') from None
+
+
+def _ttl(value: Any) -> float | None:
+    """Raises ValueError."""
+    if value is None:
+        return None
+    return parse_ttl(value if isinstance(value, str) else serialize(value), isinstance(value, Number))
+
+
+def as_json(key: bytes, value: bytes, ttl: int | None) -> str:
+    """One line of a dump."""
+    fields: dict[str, object] = {"key": _text_or_base64(key), "value": _text_or_base64(value)}
+    if ttl is not None:
+        fields["ttl"] = ttl
+    line = json.dumps(fields, ensure_ascii=False) + "\n"
+    if len(line) > MAX_BYTES:  # An escaped control character takes six bytes, and `load` limits a line.
+        line = json.dumps(fields | {"value": {"base64": to_base64(value)}}, ensure_ascii=False) + "\n"
+    return line
+
+
+def _text_or_base64(data: bytes) -> object:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return {"base64": to_base64(data)}

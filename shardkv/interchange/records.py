@@ -1,0 +1,97 @@
+"""What every source of `shardkv load` produces: records, errors, and a report of what it could not carry over."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections import Counter
+from typing import NamedTuple
+
+from shardkv.wire.ttl import LEAST_MS, MOST_MS
+
+# In a spreadsheet, 1.800 and 1,800 are either 1800 or 1.8, depending on the locale.
+AMBIGUOUS_NUMBER = re.compile(r"[1-9][0-9]{0,2}[.,][0-9]{3}")
+
+
+class Record(NamedTuple):
+    line: int  # the line on which it ends; in a JSON array, its position
+    key: bytes
+    value: bytes
+    ttl: float | None  # in seconds; None if the key does not expire
+    unit: str = "line"  # what `line` counts, for error messages: "line" or "record"
+
+    def under(self, prefix: bytes) -> Record:
+        """The same record with `prefix` before its key."""
+        return Record(self.line, prefix + self.key, self.value, self.ttl, self.unit) if prefix else self
+
+
+class BadRecord(ValueError):
+    """A record cannot be read. The message names the line and the cause."""
+
+    def __init__(self, line: int, reason: str, unit: str = "line") -> None:
+        super().__init__(f"{unit} {line}: {reason}")
+
+
+class Columns(NamedTuple):
+    """The CSV columns or JSON fields that hold the key and the value. Names are in lower case."""
+
+    key: str = "key"
+    value: str = "value"
+    are_chosen: bool = False  # The user named them, so other columns are ignored instead of rejected.
+
+    @classmethod
+    def chosen(cls, key: str | None, value: str | None) -> Columns:
+        if key is None and value is None:
+            return cls()
+        return cls((key or "key").strip().lower(), (value or "value").strip().lower(), True)
+
+
+class Report:
+    """What a source has that did not become a record."""
+
+    def __init__(self) -> None:
+        self.left_out: Counter[str] = Counter()  # Keys that were not loaded, by reason. They fail the command.
+        self.examples: dict[str, bytes] = {}  # One key for each reason.
+        self.notes: list[str] = []  # Facts for the user that do not fail the command.
+
+    def leave_out(self, reason: str, key: bytes) -> None:
+        """`reason` continues a count, as in "3 of type list"."""
+        self.left_out[reason] += 1
+        self.examples.setdefault(reason, key)
+
+    def note(self, text: str) -> None:
+        if text not in self.notes:
+            self.notes.append(text)
+
+
+def from_base64(text: object) -> bytes:
+    """Raises ValueError."""
+    try:
+        if isinstance(text, str):
+            return base64.b64decode(text, validate=True)
+    except ValueError:
+        pass
+    raise ValueError("this is not base64")
+
+
+def to_base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def parse_ttl(text: str, is_json_number: bool = False) -> float | None:
+    """The seconds in `text`, or None if it is blank. Raises ValueError."""
+    text = text.strip()
+    if not text:
+        return None
+    if not is_json_number and AMBIGUOUS_NUMBER.fullmatch(text):
+        whole = text.replace(".", "").replace(",", "")
+        raise ValueError(f"the ttl {text} may mean two numbers: write {whole}, or {text}0 for the fraction")
+    try:
+        ttl = float(text.replace(",", "."))
+    except ValueError:
+        raise ValueError(f"the ttl {text[:40]!r} is not a number of seconds") from None
+    if not LEAST_MS / 1000 <= ttl <= MOST_MS / 1000:
+        raise ValueError(
+            f"the ttl must be from 1 ms to 10 years, not {text[:40]}: leave it out if the key does not expire"
+        )
+    return ttl

@@ -1,0 +1,254 @@
+"""The file formats of `load` and `dump`: each file gives its exact data, or an error with the line and the cause."""
+
+from __future__ import annotations
+
+import bz2
+import csv
+import gzip
+import io
+import json
+import lzma
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from shardkv.interchange import json_records
+from shardkv.interchange.csv_records import as_csv, csv_header
+from shardkv.interchange.files import read_records
+from shardkv.interchange.json_records import as_json
+from shardkv.interchange.records import BadRecord, Columns, Report
+from shardkv.wire import text_files
+from shardkv.wire.text_files import UnreadableText
+from tests.saved_files import FORMS, forms
+
+pytestmark = pytest.mark.quick
+
+data = st.binary(min_size=1, max_size=9) | st.text("a1 ,;\"'\n\r\t\0é{=+-@", min_size=1, max_size=9).map(
+    str.encode
+)
+
+
+def read(
+    saved: bytes, encoding: str | None = None, name: str = "it", **options: Any
+) -> list[tuple[bytes, bytes, float | None]]:
+    records = read_records(io.BytesIO(saved), name, encoding, **options)
+    return [(each.key, each.value, each.ttl) for each in records]
+
+
+@pytest.mark.parametrize("form", FORMS)
+@given(st.lists(st.tuples(data, data, st.none() | st.integers(1, 10_000))))
+def test_what_was_written_is_read_again(form: str, pairs: list[tuple[bytes, bytes, int | None]]) -> None:
+    as_lines = "".join(as_json(*pair) for pair in pairs)
+    as_table = csv_header() + "".join(as_csv(*pair) for pair in pairs)
+    assert read(forms(as_lines)[form]) == pairs
+    if (
+        form != "with blanks behind each line" or as_table.count("\n") == len(pairs) + 1
+    ):  # else they are in values too
+        assert read(forms(as_table)[form]) == pairs
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'key,value\na,"1,5"\nb,2\n',
+        "key;value\na;1,5\nb;2\n",
+        "VALUE\tKey \n1,5\ta\n\n\t\n2\tb\n",
+        'Our users\n\nsep=;\n"Key";"Value";"TTL";\na;1,5;;\nb;2;;\n',
+        'key, value\na, "1,5"\nb, 2\n',
+        '{"KEY": "a", "value": "1,5"}\n\n{"value": 2, "key": "b", "ttl": null}\n',
+        '[{"key": "a", "value": "1,5"}, {"key": "b", "value": "2"}]\n',
+        '[\n  {"key": "a",\n  "value": "1,5"},\n  {"key": "b", "value": "2"}\n]\n',
+    ],
+)
+def test_files_come_as_people_save_them(text: str) -> None:
+    assert read(text.encode()) == [(b"a", b"1,5", None), (b"b", b"2", None)]
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("a,1\n", "line 1: expected JSON objects, or a line with the names"),
+        ("key,value\na,1\nb\n", "line 3: it has no value"),
+        ("value,key\n1,a\n2\n", "line 3: it has no key"),
+        ("key,value\na,1,5\n", "line 2: it has 3 cells, but the header has 2: quote"),
+        ('key,value\na,1\nb,"2\nc,3\n', "line 3: a quotation mark is wrong"),
+        ("key,value,note\n", "line 1: the column 'note' is not one of"),
+        ("key,value,key\n", "line 1: two columns have the name 'key'"),
+        ("key;value;ttl\na;1;1.800\n", "line 2: the ttl 1.800 may mean two numbers"),
+        ("key,value,ttl\na,1,soon\n", "line 2: the ttl 'soon' is not a number"),
+        ("key,value,ttl\na,1,0\n", "line 2: the ttl must be from 1 ms"),
+        ("key,value,encoding\na,1,base64\n", "line 2: this is not base64"),
+        ('{"key": "a"}\n', "line 1: it has no value"),
+        ('{"key": "a", "value": "1", "vaule": ""}\n', "line 1: 'vaule' is not one of"),
+        ('{"key": "a", "value": "1", "ttl": true}\n', "line 1: the ttl 'true' is not a number"),
+        ('[{"key": "a", "value": "1"},\n{"key": "b"}]', "record 2: it has no value"),
+        ('[{"key": "a", "value": "1"},\n', "line 2: this is not JSON"),
+        ('{\n"key": "a"}\n', "line 1: this is not one JSON object on one line"),
+        ("key,value,,\na,Hello, world,\n", "line 2: cell 3 is under a column without a name: quote"),
+        (",key,value\n0,a,1\n", "line 2: cell 1 is under a column without a name: delete"),
+        ("key,,value\na,1,5\n", "line 2: cell 2 is under a column without a name"),
+        ("key,value\na,1\nkey,value\n", "line 3: this row looks like a second header"),
+        ('key,value\na,1\n\ufeff"Key","Value"\n', "line 3: this row looks like a second header"),
+        ("key,value,ttl\na,1,\nvalue,key\n", "line 3: this row looks like a second header"),
+        ("key,value,ttl,encoding\nkey,value\n", "line 2: this row looks like a second header"),
+        ("a,1\nkey,value\nb,2\n", "line 1: this row is above the header"),
+        pytest.param("a," + "x" * 200_000, "line 1: expected JSON objects", id="a long line"),
+        ('{"key":{"0":"a"},"value":{"0":"1"}}', "line 1: the key is an object or an array"),
+        ('{"key":["a"],"value":["1"]}', "line 1: the key is an object or an array"),
+        ('{"key": "a", "value": "1", "Key": "b"}', "line 1: two fields have the name 'key'"),
+        ('{"key": "a", "value": {"base64": null}}', "line 1: this is not base64"),
+        ('{"key": "a", "value": "\\ud800"}', "line 1: a string has an unpaired surrogate"),
+        ('{"key": "a", "value": "1", "ttl": NaN}', "line 1: the ttl must be from"),
+        ('{"key": "a", "value": ' + "[" * 40 + "]" * 40 + "}", "line 1: the JSON is nested more"),
+        ('[{"key": "a", "flags": 0, "value": "a b"}]', "record 1: it has the fields of a Consul export"),
+        ('{"header": {}, "kvs": [{"key": "a b"}]}', "record 1: an etcd export has its keys and values in"),
+        ('{"header": {}}\n{"key": "a", "value": "1"}', "line 2: the file begins as an etcd export"),
+    ],
+)
+def test_an_error_names_the_line_and_the_cause(text: str, why: str) -> None:
+    with pytest.raises(BadRecord) as raised:
+        read(text.encode())
+    assert str(raised.value).startswith(why)
+
+
+def test_a_line_in_another_encoding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(text_files, "PIECE_BYTES", 16)
+    saved = "key,value\n1,a\n2,b\n3,c\n4,größe\n".encode("cp1252")
+    with pytest.raises(UnreadableText, match=r"^it, line 5: this is not UTF-8\. .* cp1252 for most of Windows"):
+        read(saved)
+    assert read(saved, "cp1252")[-1] == (b"4", "größe".encode(), None)
+    with pytest.raises(UnreadableText, match="it is a workbook or an archive, and no text: save it as CSV"):
+        read(b"PK\3\4\0\0")
+
+
+numbers = st.from_regex(r"-?(0|[1-9][0-9]{0,25})(\.[0-9]{1,25})?([eE][-+]?[0-9]{1,3})?", fullmatch=True)
+documents = st.recursive(
+    numbers | st.sampled_from(["true", "false", "NaN"]),
+    lambda inner: (
+        st.lists(inner, max_size=3).map(lambda items: f"[{','.join(items)}]")
+        | st.lists(inner, max_size=3).map(lambda items: "{" + ",".join(f'"é":{item}' for item in items) + "}")
+    ),
+    max_leaves=5,
+)
+
+
+@given(numbers, documents)
+@example("1.10", '{"amount":12345678901234567.89}')
+def test_json_numbers_keep_their_digits(key: str, value: str) -> None:
+    line = f'{{"key": {key}, "value": {value}}}'
+    assert read(line.encode()) == read(f"[{line}]".encode()) == [(key.encode(), value.encode(), None)]
+
+
+@pytest.mark.parametrize(
+    ("text", "ttl"),
+    [
+        ('{"key": "a", "value": "1", "ttl": 299.873}', 299.873),
+        ('{"key": "a", "value": "1", "ttl": 0.001}', 0.001),
+        ("key;value;ttl\na;1;0,250", 0.25),
+        ("key,value,ttl\na,1,1.8000", 1.8),
+    ],
+)
+def test_a_ttl_keeps_its_milliseconds(text: str, ttl: float) -> None:
+    assert read(text.encode()) == [(b"a", b"1", ttl)]
+
+
+@given(data, data, st.sampled_from(",\t"))
+@example(b"\xf8", b"\xfb", ",")  # Their base64 begins with a plus sign.
+@example(b"'=1", b" =1+1", ",")
+@example(b"key", b"value", ",")
+def test_a_csv_dump_has_no_formula(key: bytes, value: bytes, separator: str) -> None:
+    row = as_csv(key, value, None, separator)
+    for cell in next(csv.reader([row], delimiter=separator)):
+        assert not cell.lstrip().startswith(("=", "+", "@", "-")) or cell[1:].isdigit()
+    assert read((csv_header(separator) + row).encode()) == [(key, value, None)]
+
+
+def test_only_protected_cells_are_marked() -> None:
+    assert as_csv(b"a", b"=1+1", 5) == "a,'=1+1,5,escaped\n"
+    assert as_csv(b"-7", b"-1.5e3", None) == "-7,-1.5e3,,\n"
+    older_dump = b"key,value,ttl,encoding\n'a,=1+1,,\n+A==,+w==,,base64\n"
+    assert read(older_dump) == [(b"'a", b"=1+1", None), (b"\xf8", b"\xfb", None)]
+
+
+def test_concatenated_dumps_load() -> None:
+    dumps = csv_header() + as_csv(b"a", b"1", None) + csv_header() + as_csv(b"b", b"2", 9)
+    assert read(dumps.encode()) == [(b"a", b"1", None), (b"b", b"2", 9)]
+
+
+def test_a_value_whose_escapes_exceed_a_line_is_dumped_in_base64(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_records, "MAX_BYTES", 400)
+    line = as_json(b"a", bytes(100), 7)
+    assert len(line) < 400 and read(line.encode()) == [(b"a", bytes(100), 7)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ",ID,name,Email,ttl\n0,7,Ada,ada@example.org,60\n",
+        '{"id": 7, "name": "Ada", "email": "ada@example.org", "ttl": 60}\n',
+    ],
+)
+def test_columns_can_be_chosen(text: str) -> None:
+    assert read(text.encode(), columns=Columns.chosen("id", "EMAIL")) == [(b"7", b"ada@example.org", 60)]
+    with pytest.raises(BadRecord, match=r"line 1: .*mail"):
+        read(text.encode(), columns=Columns.chosen("id", "mail"))
+
+
+def test_chosen_columns_do_not_hide_an_unquoted_separator() -> None:
+    with pytest.raises(BadRecord, match="line 2: cell 3 is under a column without a name"):
+        read(b"id,price,\n7,1,50\n", columns=Columns.chosen("id", "price"))
+
+
+def test_the_content_decides_unless_a_format_is_given() -> None:
+    line, one = b'{"key": "a", "value": "1"}\n', [(b"a", b"1", None)]
+    assert read(line, name="older.xlsx") == read(line, name="older.tsv.gz") == one
+    assert read(b"[Report]\nkey,value\na,1\n", form="csv") == one
+    with pytest.raises(BadRecord, match="not one JSON object"):
+        read(b"key,value\na,1\n", form="jsonl")
+    with pytest.raises(UnreadableText, match=r"a\.yaml: \.yaml files are not supported"):
+        read(b"a: 1\n", name="a.yaml")
+
+
+def test_compressed_files_are_read_or_named() -> None:
+    table = b"key,value\n" + b"".join(b"%d,1\n" % number for number in range(1000))
+    packed = gzip.compress(table)
+    assert read(packed) == read(gzip.compress(table[:99]) + gzip.compress(table[99:])) == read(table)
+    for damaged in (packed[:-9], packed[:-8] + bytes(8), packed[:20] + bytes(9) + packed[29:]):
+        with pytest.raises(UnreadableText, match="truncated or corrupt gzip file"):
+            read(damaged)
+    for compress, name in ((bz2.compress, "bzip2"), (lzma.compress, "xz")):
+        with pytest.raises(UnreadableText, match=f"it is compressed with {name}"):
+            read(compress(table))
+
+
+def test_a_record_is_returned_before_the_following_lines_are_read() -> None:
+    stream = io.BytesIO(as_json(b"a", b"x" * (1 << 20), None).encode() * 8)
+    next(read_records(stream, "it"))
+    assert stream.tell() < 3 << 20
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_an_etcd_export_loads_without_its_leased_keys(indent: int | None) -> None:
+    header = {"cluster_id": 15118495548433857066, "revision": 5}
+    pairs = [
+        {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "/wA="},
+        {"key": "Yg==", "version": 1},
+        {"key": "Yw==", "value": "eA==", "lease": 4111120907227484938},
+    ]
+    report = Report()
+    export = json.dumps({"header": header, "kvs": pairs, "more": True, "count": 4}, indent=indent)
+    assert read(export.encode(), report=report) == [(b"a", b"\xff\0", None), (b"b", b"", None)]
+    assert list(report.examples.values()) == [b"c"] and "--limit" in report.notes[0]
+    assert read(json.dumps({"header": header}, indent=indent).encode()) == []
+
+
+def test_a_consul_export_loads() -> None:
+    entries = [{"key": "app/", "flags": 0, "value": ""}, {"key": "app/a", "flags": 42, "value": "/wA="}]
+    report = Report()
+    assert read(json.dumps(entries, indent="\t").encode(), report=report) == [
+        (b"app/", b"", None),
+        (b"app/a", b"\xff\0", None),
+    ]
+    assert "flags were not loaded" in report.notes[0]

@@ -1,0 +1,175 @@
+"""`load --from` against real Redis servers: standalone, with ACLs, with TLS, and as a cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from shardkv.client import ShardClerk
+from shardkv.interchange.from_redis import RedisFailure, RedisSource
+from shardkv.interchange.records import Report
+from shardkv.process.certificates import Authority
+from shardkv.testing import ThrowawayCluster
+from shardkv.wire.auth import NodeName
+from shardkv.wire.frames import Limits
+from tests.cli.test_load_and_dump import run
+from tests.real_redis import free_port, redis_server
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    with redis_server() as found:
+        yield found
+
+
+@pytest.fixture
+def client(port: int) -> Iterator[redis.Redis]:
+    with redis.Redis("127.0.0.1", port) as connected:
+        yield connected
+
+
+def copy(url: str, report: Report | None = None) -> dict[bytes, tuple[bytes, float | None]]:
+    with closing(RedisSource(url, report or Report())) as source:
+        return {each.key: (each.value, each.ttl) for each in source.records(Limits(), b"")}
+
+
+def test_strings_are_copied_and_everything_else_is_named(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, client: redis.Redis, port: int
+) -> None:
+    client.mset({f"k{number}": b"\xff%d" % number for number in range(1500)})
+    client.expire("k7", 1000)
+    client.mset({"big": bytes(1 << 20), "huge": bytes(2 << 20), "x" * 4095: "fits only without the prefix"})
+    client.rpush("queue", "a")
+    client.set("elsewhere", "1")
+    client.move("elsewhere", 3)
+    url = f"redis://127.0.0.1:{port}"
+    result = run(shardkv_cluster, "load", "--from", f"{url}/0?decode_responses=True", "--under", "copy/")
+    assert result.exit_code == 1
+    for part in (
+        "1,501 keys were loaded, and these were not: ",
+        "1 of type list, such as queue",
+        "1 whose value is larger than 1,048,576 bytes, such as huge",
+        "1 whose key is empty or longer than 4,096 bytes",
+        "these databases were not copied: 3 (1 keys)",
+        "copy with --under redis/0/",
+    ):
+        assert part in result.stderr
+    copied = dict(shardkv_clerk.scan(prefix="copy/"))
+    assert (
+        len(copied) == 1501 and copied[b"copy/k1499"] == b"\xff1499" and copied[b"copy/big"] == bytes(1 << 20)
+    )
+    assert [key for key, _ in shardkv_clerk.ttls(prefix="copy/")] == [b"copy/k7"]
+    result = run(shardkv_cluster, "load", "--from", f"{url}?db=3&protocol=3", "--under", "redis/3/")
+    assert result.exit_code == 0 and "under redis/3/, where they are now" in result.stderr
+    assert shardkv_clerk.get("redis/3/elsewhere") == b"1"
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])
+@pytest.mark.parametrize("change", ["DEL k", "SET k permanent", "SET k expiring EX 60"])
+@pytest.mark.parametrize("initial", ["SET k permanent", "SET k expiring EX 60"])
+def test_a_key_that_changes_between_two_commands_never_becomes_permanent(
+    client: redis.Redis, port: int, monkeypatch: pytest.MonkeyPatch, initial: str, change: str, position: int
+) -> None:
+    client.execute_command(*initial.split())
+    execute, changes = redis.client.Pipeline.execute, [change]
+
+    def interleaved(pipeline: Any, **options: Any) -> list[Any]:
+        if pipeline.command_stack and pipeline.command_stack[0][0][0] == "PTTL" and changes:
+            pipeline.command_stack.insert(position, (tuple(changes.pop().split()), {}))
+            replies = execute(pipeline, **options)
+            return replies[:position] + replies[position + 1 :]
+        return execute(pipeline, **options)
+
+    monkeypatch.setattr(redis.client.Pipeline, "execute", interleaved)
+    copied = copy(f"redis://127.0.0.1:{port}")
+    assert not changes
+    if change == "DEL k":
+        assert copied == {}
+    else:
+        value, ttl = copied[b"k"]
+        assert (ttl is None) == (value == b"permanent")
+
+
+def test_a_read_only_user_copies_its_prefix(client: redis.Redis, port: int) -> None:
+    client.mset({"app:1": "a", "app:2": "b", "other": "c"})
+    client.execute_command("ACL", "SETUSER", "app", "on", ">p@ss", "~app:*", "+@read")
+    url, report = f"redis://app:p%40ss@127.0.0.1:{port}", Report()
+    assert copy(url, report) == {b"app:1": (b"a", None), b"app:2": (b"b", None)}
+    assert not report.left_out and "1 keys were not copied, because Redis's ACL denies them" in report.notes
+    client.execute_command("ACL", "SETUSER", "app", "-get")
+    with pytest.raises(RedisFailure, match=r"may not read any string: .*'get'"):
+        copy(url)
+
+
+@pytest.mark.parametrize(
+    ("url", "reason"),
+    [
+        ("redis://app:hunter2@127.0.0.1:{}", "invalid username-password"),
+        ("redis://127.0.0.1:{}?colour=hunter2", "an option in the URL is not valid: .*'colour'"),
+        ("redis://127.0.0.1:{}/zero", "--from takes"),
+        ("redis://127.0.0.1:{}/99", "DB index is out of range"),
+        ("redis://127.0.0.1:{}#hunter2@127.0.0.1", "--from takes"),
+    ],
+)
+def test_a_bad_url_is_explained_without_its_password(port: int, url: str, reason: str) -> None:
+    with pytest.raises(RedisFailure, match=reason) as raised:
+        copy(url.format(port))
+    assert "hunter2" not in str(raised.value)
+
+
+def test_tls_with_a_private_ca_and_a_client_certificate(tmp_path: Path) -> None:
+    authority, secure = Authority(tmp_path), free_port()
+    authority.for_process(NodeName("redis"), ["127.0.0.1"], tmp_path / "node")
+    ca, cert, key = authority.certificate, tmp_path / "node.pem", tmp_path / "node.key"
+    options = ["--tls-port", secure, "--tls-ca-cert-file", ca, "--tls-cert-file", cert, "--tls-key-file", key]
+    with redis_server(*options) as port, redis.Redis("127.0.0.1", port) as client:
+        client.set("a", "1")
+        url = f"rediss://127.0.0.1:{secure}"
+        assert copy(f"{url}?ssl_ca_certs={ca}&ssl_certfile={cert}&ssl_keyfile={key}") == {b"a": (b"1", None)}
+        with pytest.raises(RedisFailure, match="certificate verify failed"):
+            copy(url)
+
+
+def test_a_cluster_is_copied_whole_or_the_copy_fails() -> None:
+    with ExitStack() as stack:
+        buses = [free_port(), free_port()]
+        ports = [
+            stack.enter_context(redis_server("--cluster-enabled", "yes", "--cluster-port", bus))
+            for bus in buses
+        ]
+        one, two = (stack.enter_context(redis.Redis("127.0.0.1", port, protocol=2)) for port in ports)
+        url = f"redis://127.0.0.1:{ports[0]}/0"
+        one.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 8191)
+        with pytest.raises(RedisFailure, match="All slots must be assigned"):
+            copy(url)
+        two.execute_command("CLUSTER", "ADDSLOTSRANGE", 8192, 16383)
+        one.execute_command("CLUSTER", "MEET", "127.0.0.1", ports[1], buses[1])
+        while not all(b"cluster_state:ok" in node.execute_command("CLUSTER", "INFO") for node in (one, two)):
+            time.sleep(0.05)
+        cluster = stack.enter_context(redis.RedisCluster("127.0.0.1", ports[0]))
+        for number in range(100):
+            cluster.set(f"user:{number}", number)
+        assert one.dbsize() and two.dbsize()
+        assert copy(url) == {b"user:%d" % number: (b"%d" % number, None) for number in range(100)}
+
+        for node in (one, two):
+            node.execute_command("ACL", "SETUSER", "app", "on", ">p", "~user:1*", "+@read")
+        limited = url.replace("//", "//app:p@")
+        with pytest.raises(RedisFailure, match="the user needs the commands CLUSTER SLOTS and COMMAND"):
+            copy(limited)
+        for node in (one, two):
+            node.execute_command("ACL", "SETUSER", "app", "+cluster|slots", "+command")
+        assert len(copy(limited)) == 11
+
+        source = stack.enter_context(closing(RedisSource(url, Report())))
+        records = source.records(Limits(), b"")
+        next(records)
+        one.execute_command("CLUSTER", "SETSLOT", 5, "MIGRATING", two.execute_command("CLUSTER", "MYID"))
+        with pytest.raises(RedisFailure, match="slots of the cluster are moving"):
+            list(records)
