@@ -9,10 +9,9 @@ Only `open.open_store` imports this file.
 from __future__ import annotations
 
 import asyncio
-import configparser
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,9 +20,10 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, NotFoundError, PreconditionError
 from obstore.store import S3Store
 
+from shardkv.backup.aws_config import find_credentials, find_endpoint, find_region
 from shardkv.backup.manifest import BackupError, Damaged, Missing
 from shardkv.backup.store import MAX_OBJECT_BYTES, Found, Store, is_ours
-from shardkv.wire.text_files import UnreadableText, read_text
+from shardkv.wire.address import without_login
 
 T = TypeVar("T")
 ATTEMPT_SECONDS = "60s"
@@ -33,6 +33,11 @@ PAUSE_SECONDS = 1.0
 MISSING = (NotFoundError, FileNotFoundError)  # obstore raises the one or the other
 EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
 FINAL = re.compile(r"status code: 4\d\d|InvalidCertificate")  # a repetition would not help
+# Replies by which a store asks for a retry, mostly with a 4xx status. obstore has no attribute for either code.
+RETRY_REQUESTED = re.compile(
+    r"status code: (408|429)\b|<Code>(RequestTimeout|IncompleteBody|SlowDown|Throttling|RequestLimitExceeded"
+    r"|PriorRequestNotComplete|OperationAborted|ConditionalRequestConflict)"
+)
 
 
 class ObjectStore(Store):
@@ -94,12 +99,15 @@ class ObjectStore(Store):
                 done = await work()
                 self._has_answered = True
                 return done
-            except (*MISSING, *EXISTS):
-                self._has_answered = True
-                raise
             except (BaseError, OSError) as error:
+                is_requested = bool(RETRY_REQUESTED.search(str(error)))
+                self._has_answered |= is_requested
+                # obstore reports every 409 as "already exists", also one that only asks for a retry.
+                if isinstance(error, (*MISSING, *EXISTS)) and not is_requested:
+                    self._has_answered = True
+                    raise
                 why = f"{self.url}: {name} was {what}: {cause_of(error)}"
-                may_end = isinstance(error, GenericError) and not FINAL.search(str(error))
+                may_end = is_requested or (isinstance(error, GenericError) and not FINAL.search(str(error)))
                 if not (may_end and self._has_answered) or loop.time() - began > OUTAGE_SECONDS:
                     raise BackupError(why) from None
             if not has_told:
@@ -131,7 +139,11 @@ def cause_of(error: Exception) -> str:
 def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
     """See `store.open_store`. Raises BackupError."""
     options: dict[str, Any] = find_credentials(os.environ, Path.home())
+    endpoint = find_endpoint(endpoint, os.environ, Path.home())
+    region = find_region(region, os.environ, Path.home())
     if endpoint:
+        if not re.match(r"https?://[^/\s]+\S*$", endpoint):
+            raise BackupError(f"the S3 endpoint {without_login(endpoint)!r} is not an http:// or https:// URL")
         # Self-hosted servers may have no TLS, and need the bucket in the path.
         options |= {"endpoint": endpoint, "virtual_hosted_style_request": False}
     if region:
@@ -140,87 +152,11 @@ def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
     # know no such option, but ignore variables that they do not know.
     os.environ.setdefault("AWS_DISABLE_BULK_DELETE", "true")
     client = {"allow_http": endpoint.startswith("http://"), "timeout": ATTEMPT_SECONDS}
+    hidden = os.environ.pop("AWS_ENDPOINT_URL_S3", None)  # obstore would prefer it to --endpoint.
     try:
         return ObjectStore(url, S3Store.from_url(url, **options, client_options=client, retry_config=RETRIES))
     except (BaseError, ValueError) as error:
         raise BackupError(f"{url}: {error}") from None
-
-
-# ---- credentials
-#
-# They lie where AWS's own tools look: in the environment, or in the files of a profile. obstore knows only the environment. Without
-# credentials there, it asks the metadata service of Amazon's machines, and elsewhere waits minutes for an answer. So this file
-# looks first, and says at once what is missing.
-
-
-# With one of these, obstore finds the credentials, or needs none.
-LEFT_TO_OBSTORE = (
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_METADATA_ENDPOINT",
-    "AWS_SKIP_SIGNATURE",
-)
-NAMES = {
-    "aws_access_key_id": "access_key_id",
-    "aws_secret_access_key": "secret_access_key",
-    "aws_session_token": "session_token",
-}
-WHAT_TO_DO = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
-
-
-def find_credentials(environment: Mapping[str, str], home: Path, system: Path = Path("/sys")) -> dict[str, str]:
-    """What obstore has to be told: the credentials and the region of a profile, if the environment has none. Raises BackupError."""
-    if any(environment.get(name) for name in LEFT_TO_OBSTORE):
-        return {}
-    profile = environment.get("AWS_PROFILE") or "default"
-    files = {
-        Path(environment.get("AWS_SHARED_CREDENTIALS_FILE") or home / ".aws/credentials"): profile,
-        Path(environment.get("AWS_CONFIG_FILE") or home / ".aws/config"): (
-            profile if profile == "default" else f"profile {profile}"
-        ),
-    }
-    found: dict[str, str] = {}
-    for path, section in files.items():
-        found = _section(path, section) | found  # the file with the credentials counts first
-    if all(found.get(name) for name in ("aws_access_key_id", "aws_secret_access_key")):
-        told = {ours: found[theirs] for theirs, ours in NAMES.items() if theirs in found}
-        return told | ({"region": found["region"]} if "region" in found else {})
-    if found and (environment.get("AWS_PROFILE") or found.keys() & {"role_arn", "credential_process"}):
-        raise BackupError(
-            f"the profile {profile} has no keys of its own: `aws configure export-credentials --profile {profile} --format env` "
-            "prints variables that shardkv understands"
-        )
-    if environment.get("AWS_PROFILE"):
-        raise BackupError(f"there is no profile {profile} in {' or '.join(map(str, files))}")
-    if _is_amazons(system):
-        return {}  # the machine's role has them
-    raise BackupError(f"there are no credentials for S3: {WHAT_TO_DO}")
-
-
-def _section(path: Path, name: str) -> dict[str, str]:
-    """Empty if the file or the section is missing. Values may have quotation marks and a comment behind them. Raises BackupError."""
-    parser = configparser.RawConfigParser(default_section="", inline_comment_prefixes=("#", ";"))
-    try:
-        if not path.exists():
-            return {}
-        parser.read_string(read_text(path), str(path))
-    except (UnreadableText, OSError) as error:
-        raise BackupError(str(error)) from None
-    except configparser.Error as error:
-        line = getattr(error, "lineno", None) or next((line for line, _ in getattr(error, "errors", ())), 0)
-        raise BackupError(f"{path}, line {line}: this is no line of a profile") from None
-    return {key: value.strip("\"'") for key, value in parser.items(name)} if parser.has_section(name) else {}
-
-
-def _is_amazons(system: Path) -> bool:
-    """Whether this machine is one of Amazon's, and so has a metadata service."""
-    signs = {"devices/virtual/dmi/id/sys_vendor": "Amazon", "hypervisor/uuid": "ec2"}
-    for name, sign in signs.items():
-        try:
-            if (system / name).read_text().startswith(sign):
-                return True
-        except OSError:
-            pass
-    return False
+    finally:
+        if hidden is not None:
+            os.environ["AWS_ENDPOINT_URL_S3"] = hidden

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -29,9 +29,14 @@ class Bucket(BaseHTTPRequestHandler):
     """The part of S3's API that every store has. It cannot delete many objects in one request."""
 
     kept: dict[str, bytes]
+    errors: list[tuple[int, str]]  # The status and the code of the replies to the next PUTs.
 
     def do_PUT(self) -> None:
         data = self.rfile.read(int(self.headers["Content-Length"]))
+        if self.errors:
+            status, code = self.errors.pop(0)
+            self._answer(status, f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode())
+            return
         self.kept[urlsplit(self.path).path] = data
         self._answer(200)
 
@@ -75,8 +80,15 @@ class Bucket(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serving(kept: dict[str, bytes], port: int = 0, tls: ssl.SSLContext | None = None) -> Iterator[int]:
-    server = ThreadingHTTPServer(("127.0.0.1", port), type("Ours", (Bucket,), {"kept": kept}))
+def serving(
+    kept: dict[str, bytes],
+    port: int = 0,
+    tls: ssl.SSLContext | None = None,
+    errors: Sequence[tuple[int, str]] = (),
+) -> Iterator[int]:
+    server = ThreadingHTTPServer(
+        ("127.0.0.1", port), type("Ours", (Bucket,), {"kept": kept, "errors": list(errors)})
+    )
     server.handle_error = lambda *arguments: None  # a client that refuses our certificate
     if tls is not None:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
@@ -141,6 +153,32 @@ def test_a_backup_waits_for_a_store_that_has_answered_before() -> None:
     asyncio.run(story(store_at(port), port))
     assert set(kept.values()) == {b"before", b"after"}
     assert len(told) == 1 and "onnection refused" in told[0], told
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        (429, "TooManyRequests"),
+        (408, ""),
+        (400, "RequestTimeout"),
+        (503, "SlowDown"),
+        (409, "ConditionalRequestConflict"),
+    ],
+)
+def test_a_request_is_repeated_when_the_store_asks_for_it(error: tuple[int, str]) -> None:
+    """This holds for the very first request too."""
+    kept, waits = dict[str, bytes](), list[str]()
+    with serving(kept, errors=[error] * 3) as port:
+        store = store_at(port)
+        store.on_wait = waits.append
+        assert asyncio.run(store.put_new(NAMES[0], b"data"))
+    assert list(kept.values()) == [b"data"] and len(waits) == 1
+
+
+@pytest.mark.parametrize("error", [(400, "InvalidArgument"), (403, "AccessDenied")])
+def test_any_other_client_error_is_final(error: tuple[int, str]) -> None:
+    with serving({}, errors=[error]) as port, pytest.raises(BackupError, match=error[1]):
+        asyncio.run(store_at(port).put(NAMES[0], b""))
 
 
 def test_an_error_names_its_cause_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,126 @@
+"""Finds the credentials, endpoint and region for S3 where AWS's own tools find them.
+
+obstore reads only the environment, not the profiles in `~/.aws`. Without credentials it asks the EC2 metadata
+service, and waits for minutes on any other machine. So this module looks first, and reports what is missing.
+"""
+
+from __future__ import annotations
+
+import configparser
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from shardkv.backup.manifest import BackupError
+from shardkv.wire.text_files import UnreadableText, read_text
+
+# With one of these, obstore finds the credentials, or needs none.
+LEFT_TO_OBSTORE = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_METADATA_ENDPOINT",
+    "AWS_SKIP_SIGNATURE",
+)
+NAMES = {
+    "aws_access_key_id": "access_key_id",
+    "aws_secret_access_key": "secret_access_key",
+    "aws_session_token": "session_token",
+}
+WHAT_TO_DO = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+
+
+def find_credentials(environment: Mapping[str, str], home: Path, system: Path = Path("/sys")) -> dict[str, str]:
+    """What obstore has to be told: the credentials and the region of a profile, if the environment has none. Raises BackupError."""
+    if any(environment.get(name) for name in LEFT_TO_OBSTORE):
+        return {}
+    profile, found = _profile_name(environment), _profile(environment, home)
+    if all(found.get(name) for name in ("aws_access_key_id", "aws_secret_access_key")):
+        told = {ours: found[theirs] for theirs, ours in NAMES.items() if theirs in found}
+        return told | ({"region": found["region"]} if "region" in found else {})
+    if found and (environment.get("AWS_PROFILE") or found.keys() & {"role_arn", "credential_process"}):
+        raise BackupError(
+            f"the profile {profile} has no keys of its own: `aws configure export-credentials --profile {profile} --format env` "
+            "prints variables that shardkv understands"
+        )
+    if environment.get("AWS_PROFILE"):
+        raise BackupError(
+            f"there is no profile {profile} in {' or '.join(map(str, _files(environment, home)))}"
+        )
+    if _is_amazons(system):
+        return {}  # the machine's role has them
+    raise BackupError(f"there are no credentials for S3: {WHAT_TO_DO}")
+
+
+def find_region(given: str, environment: Mapping[str, str], home: Path) -> str:
+    """The region from the option, the environment or the profile, in that order. Raises BackupError."""
+    named = given or environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")
+    return named or _profile(environment, home).get("region", "")
+
+
+def find_endpoint(given: str, environment: Mapping[str, str], home: Path) -> str:
+    """The endpoint from the option, the environment or the profile. Empty means Amazon. Raises BackupError."""
+    if given and given != environment.get("AWS_ENDPOINT_URL"):  # That variable is the option's default.
+        return given
+    for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
+        if environment.get(name):
+            return environment[name]
+    profile = _profile(environment, home)
+    ignored = environment.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+    if (ignored or profile.get("ignore_configured_endpoint_urls", "")).lower() == "true":
+        return ""
+    if name := profile.get("services", ""):
+        _, config = _files(environment, home)
+        services = _section(config, f"services {name}")
+        if not services:
+            raise BackupError(f"{config} has no section [services {name}], which the profile refers to")
+        if nested := re.search(r"(?m)^endpoint_url *= *(\S+)", services.get("s3", "")):
+            return nested[1].strip("\"'")
+    return profile.get("endpoint_url", "")
+
+
+def _profile_name(environment: Mapping[str, str]) -> str:
+    return environment.get("AWS_PROFILE") or environment.get("AWS_DEFAULT_PROFILE") or "default"
+
+
+def _files(environment: Mapping[str, str], home: Path) -> tuple[Path, Path]:
+    """The credentials file and the config file."""
+    credentials = environment.get("AWS_SHARED_CREDENTIALS_FILE") or home / ".aws/credentials"
+    config = environment.get("AWS_CONFIG_FILE") or home / ".aws/config"
+    return Path(os.path.expanduser(credentials)), Path(os.path.expanduser(config))
+
+
+def _profile(environment: Mapping[str, str], home: Path) -> dict[str, str]:
+    """The settings of the selected profile. The credentials file overrides the config file."""
+    name, (credentials, config) = _profile_name(environment), _files(environment, home)
+    default = _section(config, name) if name == "default" else {}
+    return default | _section(config, f"profile {name}") | _section(credentials, name)
+
+
+def _section(path: Path, name: str) -> dict[str, str]:
+    """Empty if the file or the section is missing. Values may have quotation marks and a comment behind them. Raises BackupError."""
+    parser = configparser.RawConfigParser(default_section="", inline_comment_prefixes=("#", ";"))
+    try:
+        if not os.path.exists(path):  # Also false if a sandbox hides the home directory.
+            return {}
+        parser.read_string(read_text(path), str(path))
+    except (UnreadableText, OSError) as error:
+        raise BackupError(str(error)) from None
+    except configparser.Error as error:
+        line = getattr(error, "lineno", None) or next((line for line, _ in getattr(error, "errors", ())), 0)
+        raise BackupError(f"{path}, line {line}: this is no line of a profile") from None
+    return {key: value.strip("\"'") for key, value in parser.items(name)} if parser.has_section(name) else {}
+
+
+def _is_amazons(system: Path) -> bool:
+    """Whether this machine is one of Amazon's, and so has a metadata service."""
+    signs = {"devices/virtual/dmi/id/sys_vendor": "Amazon", "hypervisor/uuid": "ec2"}
+    for name, sign in signs.items():
+        try:
+            if (system / name).read_text().startswith(sign):
+                return True
+        except OSError:
+            pass
+    return False
