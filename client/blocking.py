@@ -112,6 +112,8 @@ class ShardClerk(Transactions):
         self, key: Key, value: Key, *, ttl: float | None = None, timeout: float | None = None
     ) -> bool:
         """Set `key` to `value` if it is absent. Returns whether it was set. For `ttl` see `put`."""
+        if ttl is None:  # A subclass may override `cas` with its signature of 0.2, which has no `ttl`.
+            return self.cas(key, None, value, timeout=timeout)
         return self.cas(key, None, value, ttl=ttl, timeout=timeout)
 
     def incr(self, key: Key, by: int = 1, *, ttl: float | None = None, timeout: float | None = None) -> int:

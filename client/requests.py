@@ -344,7 +344,10 @@ class Writes:
         self._add(CAS_OP, key, frames.pack_cas(before, check_value(new, self._limits)), ttl)
 
     def put_if_absent(self, key: Key, value: Key, *, ttl: float | None = None) -> None:
-        self.cas(key, None, value, ttl=ttl)
+        if ttl is None:  # A subclass may override `cas` with its signature of 0.2, which has no `ttl`.
+            self.cas(key, None, value)
+        else:
+            self.cas(key, None, value, ttl=ttl)
 
     def incr(self, key: Key, by: int = 1, *, ttl: float | None = None) -> None:
         self._add(INCR, key, pack_step(by), ttl)

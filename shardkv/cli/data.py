@@ -123,11 +123,14 @@ def put(
 ) -> None:
     """Set KEY to VALUE. A dash as VALUE reads it from standard input.
 
+    To store a lone dash, pipe it in, as in the last example.
+
     \b
     Examples:
       shardkv put greeting hello
       shardkv put photo --file photo.jpg
       date | shardkv put now -
+      printf %s - | shardkv put dash -
     """
     content = value_of(value, file)
     with clerk_of(controllers, timeout) as clerk:
