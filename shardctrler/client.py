@@ -39,6 +39,7 @@ from shardkv.wire.calls import (
     retry_after,
 )
 from shardkv.wire.dialer import ask_with, way_with
+from shardkv.wire.resolver import no_answer
 from shardkv.wire.sealing import STATE, Sealing, plainly, sealed_verifier, unseal_by
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ class _Question:
                     if who == address:
                         raise answer
         except TimeoutError:
-            raise Unreachable(f"{address}: no answer within {timeout:.3g} s") from None
+            raise Unreachable(f"{address}: {no_answer(address)} within {timeout:.3g} s") from None
 
     def _hear(self, address: str, answer: bytes | Unreachable) -> None:
         self._out.discard(address)

@@ -21,6 +21,7 @@ from shardkv.wire.address import split_address
 from shardkv.wire.auth import LOGIN, Login, Who
 from shardkv.wire.calls import MAY_BE_LATE, Ask, Code, Dialer, Done, HandshakeFailed, Unreachable, refuse
 from shardkv.wire.handshake import Channel, Dialling, HandshakeRefused
+from shardkv.wire.resolver import connect, no_answer
 from shardkv.wire.stream import (
     ANSWER,
     ASK,
@@ -266,7 +267,10 @@ class Connection:
             for number in list(self._calls):
                 if stream.withdraw(number):
                     self.answered(
-                        number, Unreachable(f"{self.address}: cannot connect: no answer yet", has_left=False)
+                        number,
+                        Unreachable(
+                            f"{self.address}: cannot connect: {no_answer(self.address)} yet", has_left=False
+                        ),
                     )
 
     def _forget(self, number: int) -> Done | None:
@@ -278,7 +282,9 @@ class Connection:
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
         has_left = not any(each.withdraw(number) for each in (stream, *self._replaced) if each is not None)
-        self.answered(number, Unreachable(f"{self.address}: no answer within {timeout:.3g} s", has_left))
+        self.answered(
+            number, Unreachable(f"{self.address}: {no_answer(self.address)} within {timeout:.3g} s", has_left)
+        )
         if stream is not None and stream.silence.is_long(self._loop.time()):
             stream.abort()  # the stream is silent, although we asked: the next call dials again
 
@@ -303,7 +309,7 @@ class Connection:
     def _silence(self, error: OSError | TimeoutError) -> str:
         """What happened, for an error without a text."""
         if isinstance(error, TimeoutError):
-            return "no answer"
+            return no_answer(self.address)
         tls = " during the TLS handshake: it may not use TLS" if self._tls is not None else ""
         return f"the other end closed the connection{tls}"
 
@@ -318,7 +324,7 @@ class Connection:
             async with asyncio.timeout(seconds):
                 context = self._tls() if self._tls is not None else None
                 # TLS also checks that the certificate is for this host.
-                await self._loop.create_connection(lambda: stream, host, port, ssl=context)
+                await connect(lambda: stream, host, port, context)
         except (OSError, TimeoutError) as error:  # a refused certificate is an OSError too
             stream.unwatch()
             if self._tls is not None and isinstance(error, ssl.SSLError | ConnectionResetError):
@@ -340,7 +346,7 @@ class Connection:
     def _wait_no_longer(self, stream: _ClientStream) -> None:
         """Calls turn to another replica, and the attempt goes on. It may have connected in this moment."""
         if not stream.is_connected:
-            self.broke(stream, "cannot connect: no answer")
+            self.broke(stream, f"cannot connect: {no_answer(self.address)}")
 
     def reached(self, stream: _ClientStream) -> bool:
         """The attempt has connected. Whether it is used: a later one may have been quicker."""

@@ -126,7 +126,7 @@ def on_a_cable(story: Callable[[Cable, Connection, list[float]], Awaitable[None]
         cable, broke = Cable(), list[float]()
         loop = asyncio.get_running_loop()
         loop.create_connection = cable.dial  # type: ignore[method-assign]
-        connection = Connection("there:1", lambda: "c", lambda: broke.append(loop.time()))
+        connection = Connection("127.0.0.1:1", lambda: "c", lambda: broke.append(loop.time()))
         try:
             await story(cable, connection, broke)
         finally:

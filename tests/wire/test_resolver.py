@@ -1,0 +1,98 @@
+"""Host names: an unresponsive name server delays no call, no close and no exit."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from shardkv.wire import resolver
+
+# The lookup never returns, so the program only ends if nothing waits for it.
+SILENT_DNS = """
+import asyncio, socket, sys, threading
+socket.getaddrinfo = lambda *arguments, **options: threading.Event().wait()
+"""
+PROGRAMS = {
+    "blocking": """
+from shardkv import ShardClerk
+with ShardClerk(["kv.invalid:7400"], timeout=0.7) as clerk:
+    clerk.get("k")
+""",
+    "left open": """
+from shardkv import ShardClerk
+clerk = ShardClerk(["kv.invalid:7400"], timeout=0.7)
+clerk.get("k")
+""",
+    "asyncio": """
+from shardkv import AsyncShardClerk
+async def main():
+    async with AsyncShardClerk(["kv.invalid:7400"], timeout=0.7) as clerk:
+        await clerk.get("k")
+asyncio.run(main())
+""",
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_ends_and_names_the_cause_while_the_name_server_is_silent(name: str) -> None:
+    program = [sys.executable, "-c", SILENT_DNS + PROGRAMS[name]]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=60)
+    assert "Unavailable" in done.stderr and "no answer from the name server" in done.stderr, done.stderr
+
+
+def addresses(*hosts: str) -> list[tuple]:
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, 0)) for host in hosts]
+
+
+@pytest.mark.quick
+def test_retries_share_one_lookup_and_other_names_do_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies, asked = threading.Event(), list[str]()
+
+    def look_up(host: str, *_: object) -> list[tuple]:
+        asked.append(host)
+        if host == "slow.invalid":
+            replies.wait()
+        if host == "unknown.invalid":
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return addresses("127.0.0.1")
+
+    async def main() -> None:
+        for _ in range(50):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(resolver.resolve("slow.invalid"), 0.001)
+        assert await resolver.resolve("fast.invalid") == ["127.0.0.1"]
+        assert await resolver.resolve("::1") == ["::1"]
+        with pytest.raises(socket.gaierror):
+            await resolver.resolve("unknown.invalid")
+        replies.set()
+        for _ in range(2):  # The second call looks the name up again.
+            assert await resolver.resolve("slow.invalid") == ["127.0.0.1"]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    try:
+        asyncio.run(main())
+    finally:
+        replies.set()
+    assert sorted(asked) == ["fast.invalid", "slow.invalid", "slow.invalid", "unknown.invalid"]
+
+
+@pytest.mark.quick
+def test_the_next_address_is_tried_if_one_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    peers = list[str]()
+
+    class Client(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            peers.append(transport.get_extra_info("peername")[0])
+            transport.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as closed:
+        port = server.getsockname()[1]
+        closed.bind(("127.0.0.2", port))  # It does not listen, so it refuses connections.
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses("127.0.0.2", "127.0.0.1"))
+        asyncio.run(resolver.connect(Client, "two.invalid", port, None))
+    assert peers == ["127.0.0.1"]
