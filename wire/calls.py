@@ -164,6 +164,7 @@ TABLE = (
     Call("shard.pull", At.GROUP, Right.NODE),
     Call("shard.serves", At.GROUP, Right.NODE),
     Call("shard.settle", At.GROUP, Right.NODE),  # for transactions of silent clerks
+    Call("shard.waiters", At.GROUP, Right.NODE, may_be_late=True),  # Only from replicas of the same group.
     Call("kv.holdings", At.GROUP, Right.NODE),  # only from controllers
     Call("raft", At.BOTH, Right.NODE, post=True),  # mail, only from replicas of the same group
     Call("raft.members", At.BOTH, Right.OPERATOR),

@@ -199,6 +199,8 @@ class Access:
             return "processes of the cluster may not make this call"
         if method == MAIL and member.group != self._member.group:
             return f"{member} may send mail to its own group only, not to {self._member}"
+        if method == "shard.waiters" and member.group != self._member.group:
+            return f"{member} may only report blocked reads to its own group"
         if method == "node.secret" and member.group != CONTROLLERS:
             return f"{member} is not a controller, and only controllers renew the secret"
         if method in ("kv.holdings", "ctl.rebuild") and member.group != CONTROLLERS:

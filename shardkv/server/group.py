@@ -32,7 +32,7 @@ from shardkv.server.reports import Backlog, Reporter
 from shardkv.server.sizes import Size, Sizes
 from shardkv.server.ticks import Ticks
 from shardkv.server.views import ID_BYTES, Checks, Views, read_log
-from shardkv.server.waiters import Waiters, as_votes
+from shardkv.server.waiters import MAX_RETRY_SECONDS, Waiters, as_votes
 from shardkv.server.watching import Watches
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient
@@ -47,6 +47,7 @@ from shardkv.state.ownership import Event, Ownership, Pending, Row, State
 from shardkv.storage.engine import ViewGone
 from shardkv.wire import frames
 from shardkv.wire.calls import NOT_A_CONTROLLER, WITHOUT_SIZES, Code, Dialer, answer, busy_text, refuse
+from shardkv.wire.dialer import ask_with
 from shardkv.wire.fairness import OWNER, Lines
 from shardkv.wire.frames import (
     CAS_OP,
@@ -112,7 +113,7 @@ class GroupServer:
         self._rng = rng
         self._reads = Lines(MAX_READS)
         self._backlog = Backlog()
-        self._waiters = Waiters(lambda report: None)
+        self._waiters = Waiters(self._report_waiters)
         self._checks = Checks(self.machine)
         self._views = Views(self.machine, self._checks)
         self._sizes = Sizes(self.machine)
@@ -238,6 +239,10 @@ class GroupServer:
             raise MalformedFrame("a group may only ask for facts about a transaction here")
         return answer(await self.write(payload))
 
+    async def _on_waiters(self, payload: bytes) -> bytes:
+        self._waiters.on_report(payload, self._limits)
+        return answer(b"")
+
     async def _on_status(self, payload: bytes) -> bytes:
         """If the payload begins with WITHOUT_SIZES, the answer comes at once, and nothing is measured for it."""
         measures = not payload.startswith(WITHOUT_SIZES)
@@ -301,6 +306,7 @@ class GroupServer:
         "shard.pull": _on_pull,
         "shard.serves": _on_serves,
         "shard.settle": _on_settle,
+        "shard.waiters": _on_waiters,
         "kv.holdings": _on_holdings,
         "raft.members": _on_members,
         "node.secret": _on_secret,
@@ -423,6 +429,11 @@ class GroupServer:
     def _observe_waiters(self, frame: bytes, header: FrameHeader, reply: bytes) -> None:  # hot: runs per frame
         if self.machine.parts.by_shard or self._waiters:
             self._waiters.observe(frame, header, reply)
+
+    def _report_waiters(self, payload: bytes) -> None:
+        """Report blocked reads to the leader. If the report is lost or rejected, the next retry causes another."""
+        if not self.replica.is_leader and (leader := self.replica.leader_address):
+            ask_with(self._dialer)(leader, "shard.waiters", payload, MAX_RETRY_SECONDS, lambda reply: None)
 
     # ---- for other groups
 

@@ -32,7 +32,15 @@ ALLOWED = {
     Right.NODE: {NODE},
 }
 # An empty request is for no group at all; and our node is no controller.
-OWN_GROUP_ONLY = {"ctl.claim", "ctl.report", "ctl.admin", "node.secret", "ctl.rebuild", "kv.holdings"}
+OWN_GROUP_ONLY = {
+    "ctl.claim",
+    "ctl.report",
+    "ctl.admin",
+    "node.secret",
+    "ctl.rebuild",
+    "kv.holdings",
+    "shard.waiters",
+}
 
 
 @pytest.mark.quick

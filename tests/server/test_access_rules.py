@@ -201,6 +201,8 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (node(2), "ctl.claim", ctl.Claim(gid=2).SerializeToString(), True),
         (node(2), "ctl.claim", ctl.Claim(gid=1).SerializeToString(), False),
         (node(2), "ctl.claim", b"\xff", False),
+        (node(1), "shard.waiters", b"", True),
+        (node(2), "shard.waiters", b"", False),
         (node(0), "kv.holdings", b"", True),
         (node(2), "kv.holdings", b"", False),
         (caller("root"), "kv.holdings", b"", False),

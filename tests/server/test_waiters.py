@@ -40,8 +40,6 @@ async def test_every_blocked_call_is_served_within_a_few_commits(world: World) -
     looping, other = await warm_clerk(world), await warm_clerk(world)
     async with TransactionLoop(looping) as loop:
         for name, call in BLOCKED_CALLS.items():
-            if "any" in name:
-                continue
             for _ in range(3):
                 await loop.wait_for_commits(2)
                 assert await loop.commits_during(call(other)) <= MAX_COMMITS, name
@@ -54,6 +52,19 @@ async def test_a_range_with_a_locked_key_is_deleted(world: World) -> None:
     looping, other = await warm_clerk(world), await warm_clerk(world)
     async with TransactionLoop(looping) as loop:
         assert await loop.commits_during(other.delete_prefix(HIGH)) <= MAX_COMMITS
+
+
+@in_world()
+async def test_a_follower_gets_its_reads_served_by_reporting_them(world: World) -> None:
+    looping, other = await warm_clerk(world), await warm_clerk(world)
+    leaders = [(await world.leader(gid)).address for gid in (1, 2)]
+    world.network.isolate(world.host_of(other).name, leaders)
+    await other.get(HIGH, timeout=30)
+    async with TransactionLoop(looping) as loop:
+        for _ in range(5):
+            await loop.wait_for_commits(2)
+            assert int(await other.get(HIGH, timeout=30)) > 0
+    await loop.check_counters(looping)
 
 
 @in_world()

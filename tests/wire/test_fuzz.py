@@ -266,6 +266,7 @@ async def test_servers_answer_whatever_they_are_sent(world: World) -> None:
         "kv.any",
         "kv.stale",
         "shard.serves",
+        "shard.waiters",
         "ctl.query",
         "ctl.changes",
         "ctl.accounts",
