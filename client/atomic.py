@@ -14,6 +14,7 @@ import warnings
 from typing import Self, TypeVar
 
 from shardkv.client.errors import TransactionClosed, TransactionTooLarge
+from shardkv.client.limits import deciding, for_builders
 from shardkv.client.requests import Key, check_key, check_ttl, check_value, pack_step, with_ttl
 from shardkv.wire.frames import APPEND, DELETE, EXPIRE, INCR, PUT, Limits, Status
 from shardkv.wire.transactions import MAX_KEYS, Body, fingerprint
@@ -27,7 +28,7 @@ class Steps:
     """Collects the expectations and writes of a transaction in one step."""
 
     def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+        self._limits = for_builders(limits)
         self._expected: list[tuple[bytes, bytes | None]] = []
         self._writes: list[tuple[int, bytes, bytes]] = []
         self._is_closed = False
@@ -116,7 +117,7 @@ def check_body(limits: Limits, body: Body) -> Body:
         raise TransactionTooLarge(
             f"the transaction has {count} expectations and writes: it may have at most {MAX_KEYS}"
         )
-    if size > most_bytes:
+    if size > most_bytes and size > (most_bytes := MAX_VALUES * deciding(limits).value_bytes):
         raise TransactionTooLarge(f"the transaction has {size} bytes: it may have at most {most_bytes}")
     return body
 

@@ -38,6 +38,7 @@ from shardkv.client.errors import (
     in_doubt,
 )
 from shardkv.client.lane import Lane
+from shardkv.client.limits import LimitLearner
 from shardkv.client.locks import Keeper
 from shardkv.client.operations import (
     CONTROLLER,
@@ -61,7 +62,7 @@ from shardkv.client.requests import quoted
 from shardkv.client.routing import ReplicaChoice, Router
 from shardkv.client.watching import Saved, Watch, Watching
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import NO_GROUP, Gid, Shard, ShardId
+from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.wire.calls import Dialer, retry_after
 from shardkv.wire.dialer import ask_with, take_back_with, way_with
 from shardkv.wire.frames import ABANDON, GET, RANGE_BACK, Status
@@ -107,6 +108,7 @@ class ClerkCore:
         self._take_back_at = take_back_with(dialer)
         self._controller = ControllerClient(controllers, dialer, rng)
         self._router = Router(self._controller)
+        self.limits = LimitLearner(dialer, self._shard_map)
         self._clerk = rng.randbytes(16)
         self._sessions: dict[ShardId, Session] = {}
         self._turns = 0  # how many sessions there were
@@ -196,6 +198,7 @@ class ClerkCore:
         self._closed = True
         for watching in (self._watching, *self._in_line):
             await watching.close()
+        await self.limits.close()
         await self.keeper.close(CLOSE_SECONDS)
         await self._coordinator.close(CLOSE_SECONDS)
         if self._sweeping is not None:
@@ -461,6 +464,9 @@ class ClerkCore:
                 self._route(operation, self._outstanding[operation])
 
     def _route(self, operation: Operation, lane_kind: int) -> None:  # hot: runs per operation
+        if len(operation.value) > self.limits.max_operation_bytes and not operation.sent:
+            self._wait_for_limits(operation)
+            return
         if operation.kind >= RANGE_BACK:
             found = self._locate(operation) if lane_kind != PART_LANE else self._locate_part(operation)
             if found is None:
@@ -481,6 +487,19 @@ class ClerkCore:
             lane = Lane(self, gid, kind, self._ask, self._rng, replicas, self._processors.get(lane_kind))
             self._lanes[gid, lane_kind] = lane
         lane.enqueue(operation)
+
+    def _wait_for_limits(self, operation: Operation) -> None:
+        """Hold back an operation that is too large for the limits known so far, or fail it if they are current."""
+        if self.limits.is_refreshing():
+            operation.why = "the servers have not reported their size limits"
+            self._loop.call_later(NO_GROUP_PAUSE, self._route_all, [operation])
+        else:
+            self.ended(operation, self.limits.too_large())
+
+    async def _shard_map(self, timeout: float) -> Config:
+        """Raises AccessDenied, ControllerUnavailable."""
+        config = self._router.config
+        return config if config is not None and config.groups else await self._controller.query(None, timeout)
 
     def _load(self) -> None:
         """Load the first map. Operations that are submitted meanwhile wait for it."""

@@ -28,7 +28,7 @@ SCHEME = "shardkv://"
 TLS_FILES = ("cert", "key", "ca", "crl")
 OPTIONS = ("timeout", *(f"tls_{name}" for name in TLS_FILES), "user", "token_file", "secret_file")
 FILE_BYTES = 16 << 10
-LIMITS = Limits()
+LIMITS = Limits()  # As an argument, this very object means that the clerk learns the limits from the servers.
 
 
 class Clerk:

@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 from shardkv.client.core import ClerkCore
 from shardkv.client.endpoint import LIMITS, Clerk
 from shardkv.client.errors import ForkedClerk, OutcomeUnknown, ShardKVError
+from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_LANE, Make, Operation
 from shardkv.client.requests import DEFAULT_TIMEOUT, Ask, seconds
 from shardkv.client.transaction_bodies import Turns
@@ -51,6 +52,8 @@ class AsyncLink(Clerk):
         self._turns = Turns(asyncio.Lock)
         self._has_sockets, dialer = dialer is None, dialer or TcpDialer(tls=tls, login=login)
         self._core = ClerkCore(controllers, dialer, self._rng)
+        if limits is LIMITS:
+            self._limits = self._core.limits.for_tasks(timeout)
         if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
             self._core.heard.wall_clock = time.time
 
@@ -71,6 +74,13 @@ class AsyncLink(Clerk):
             with suppress(ForkedClerk):  # then they are the parent's
                 self._core.check_process()
                 asyncio.run_coroutine_threadsafe(self._core.close(), self._loop)
+
+    async def limits(self, *, timeout: float | None = None) -> Limits:
+        """The size limits of keys and values: those given to the constructor, or else the servers'."""
+        self._check()
+        if not isinstance(self._limits, LearnedLimits):
+            return self._limits
+        return await self._core.limits.learn(self._left(self._deadline(timeout)))
 
     def answered_by_group(self) -> dict[int, int]:
         """How many operations each group has answered for this clerk. Shows how even the load is; costs nothing."""

@@ -27,6 +27,7 @@ from weakref import ref
 from shardkv.client.core import ClerkCore
 from shardkv.client.endpoint import LIMITS, Clerk
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
+from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_LANE, Make, Operation
 from shardkv.client.requests import DEFAULT_TIMEOUT, Ask, seconds
 from shardkv.client.transaction_bodies import Turns
@@ -63,6 +64,8 @@ class Link(Clerk):
         self._core: ClerkCore = asyncio.run_coroutine_threadsafe(
             self._open(controllers, tls, login), self._loop
         ).result(_max_wait)
+        if limits is LIMITS:
+            self._limits = self._core.limits.for_threads(partial(_limits_of, ref(self)))
 
     async def _open(
         self, controllers: Sequence[str], tls: Tls | None, login: Login | Operator | None
@@ -102,6 +105,12 @@ class Link(Clerk):
             return None
         self._closed = True
         return asyncio.run_coroutine_threadsafe(self._core.close(), self._loop)
+
+    def limits(self, *, timeout: float | None = None) -> Limits:
+        """The size limits of keys and values: those given to the constructor, or else the servers'."""
+        if not isinstance(self._limits, LearnedLimits):
+            return self._limits
+        return self._on_loop(partial(self._core.limits.learn, self._left(self._deadline(timeout))))
 
     def answered_by_group(self) -> dict[int, int]:
         """How many operations each group has answered for this clerk. Shows how even the load is; costs nothing."""
@@ -234,6 +243,12 @@ class Link(Clerk):
 def acquired(lock: threading.Lock, timeout: float) -> bool:
     """Whether the lock was free in time. Then the caller has it."""
     return lock.acquire(timeout=timeout)
+
+
+def _limits_of(clerk: ref[Link]) -> Limits:
+    """The reference is weak, so that a clerk that nobody uses is still closed at once."""
+    found = clerk()
+    return LIMITS if found is None else found.limits()
 
 
 def _after_callers_of(clerk: ref[Link], send: Callable[[], None]) -> None:

@@ -32,6 +32,7 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     error_of,
 )
+from shardkv.client.limits import deciding, for_builders
 from shardkv.client.locks import AnyLock
 from shardkv.client.requests import (
     SCAN_PAGE,
@@ -100,8 +101,8 @@ class AsyncWriter:
     """The calls on a transaction that need no server."""
 
     def __init__(self, limits: Limits) -> None:
-        self._limits = limits
-        self._draft = Draft(self._limits.value_bytes)
+        self._limits = for_builders(limits)
+        self._draft = Draft(self._limits)
         self._owner: object = None
         self._has_ended = False
         self._required: set[bytes] = set()  # keys of locks
@@ -247,8 +248,8 @@ Pair = tuple[bytes, bytes]
 
 
 class Draft:
-    def __init__(self, max_value: int) -> None:
-        self._max_value = max_value
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
         self._read: dict[bytes, bytes | None] = {}  # keys that were looked up
         self._scanned: dict[bytes, bytes] = {}  # keys that were seen in a range
         self._pages: list[
@@ -321,15 +322,17 @@ class Draft:
             elif kind == DELETE:
                 value = None
             elif kind != EXPIRE:
-                after = (
-                    appended(value, argument, self._max_value)
-                    if kind == APPEND
-                    else counted_up(value, argument)
-                )
+                after = self._appended(value, argument) if kind == APPEND else counted_up(value, argument)
                 if isinstance(after, Status):
                     raise error_of(after)
                 value = after
         return value
+
+    def _appended(self, value: bytes | None, suffix: bytes) -> bytes | Status:
+        size, limits = len(value or b"") + len(suffix), self._limits
+        if size > limits.value_bytes:
+            limits = deciding(limits, value_bytes=size)
+        return appended(value, suffix, limits.value_bytes)
 
     def write(self, kind: int, key: bytes, value: bytes) -> None:
         if _replaces(kind, value):

@@ -22,6 +22,7 @@ from shardkv.cli.data import KeyCount, argument, clerk_of
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import on_terminal, print_json, say, text
 from shardkv.client import BatchError, ShardClerk, ShardKVError
+from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.requests import check_key, check_value
 from shardkv.interchange.files import (
     FORMATS,
@@ -272,9 +273,9 @@ def load(
             stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
             inputs.append(Input(name, stream, read, argument(under)))
         for each in inputs:  # This pass needs no cluster.
-            each.check(Limits())
+            each.check(HIGHEST_LIMITS)
         clerk = stack.enter_context(clerk_of(controllers, timeout))
-        limits = Limits()
+        limits = clerk.limits()
         for each in inputs:
             if each.exceeds(limits):
                 each.check(limits)  # It fails, and names the first line that is too large.
@@ -304,7 +305,7 @@ def _copy(url: str, under: bytes, report: Report, controllers: str | None, timeo
     with failing():
         redis = RedisSource(url, report)
     with closing(redis), clerk_of(controllers, timeout) as clerk:
-        loaded = Loading(redis.name, records(Limits()), None).load(clerk, KeyCount("loaded"))
+        loaded = Loading(redis.name, records(clerk.limits()), None).load(clerk, KeyCount("loaded"))
     expected = f"{PROXY_PREFIX}{redis.database}/"
     where = f"by default, the Redis proxy looks for the keys of database {redis.database} under {expected}"
     if under == expected.encode():

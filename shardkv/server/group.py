@@ -11,6 +11,7 @@ import hmac
 import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from dataclasses import asdict
 from math import inf
 from random import Random
 from typing import ClassVar
@@ -537,6 +538,7 @@ class GroupServer:
             "joined": machine.ownership.joins[1],
             "level": machine.level,
             "knows_level": LEVEL,
+            "limits": asdict(self._limits),
             "operations": sight.counter(machine.operations),
             "expiry_late_ms": machine.expiry.late_ms,
             "locks": machine.locks.held() if self.replica.is_leader and measures else 0,

@@ -7,8 +7,10 @@ test can lose a request or its answer, or let a frame arrive after later ones, a
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
 from random import Random
 
 from shardkv.raft.machine import STAMP
@@ -113,6 +115,8 @@ class OneGroup:
             )
         if method == "ctl.query":
             return answer(config_to_pb(self.config).SerializeToString())
+        if method == "kv.status":
+            return answer(json.dumps({"limits": asdict(self.limits)}).encode())
         if method == "kv.watch":
             return await self.watches.poll(payload)
         self.frames.append(payload)

@@ -35,7 +35,7 @@ from shardkv.client.transaction_bodies import Draft
 from shardkv.client.transactions import AsyncTransaction
 from shardkv.state.transactions import judge
 from shardkv.wire import frames
-from shardkv.wire.frames import APPEND, DELETE, PUT, Status
+from shardkv.wire.frames import APPEND, DELETE, PUT, Limits, Status
 from tests.client.one_group import DONE, LATE, OneGroup
 from tests.server.test_transactions import A, B, C, D, against_one_group
 
@@ -81,7 +81,7 @@ def test_a_transaction_sees_its_own_writes_and_commits_only_if_its_reads_still_h
     """`others` change keys before the commit. It fails if and only if the body would now see something else."""
 
     def run(state: dict[bytes, bytes]) -> tuple[Draft, list[object], dict[bytes, bytes]]:
-        draft, seen, model = Draft(100), list[object](), dict(state)
+        draft, seen, model = Draft(Limits(value_bytes=100)), list[object](), dict(state)
         for kind, key, value, limit in steps:
             if kind == -1:
                 if draft.needs(key):
@@ -123,7 +123,7 @@ def test_a_transaction_sees_its_own_writes_and_commits_only_if_its_reads_still_h
 
 def test_a_key_that_was_read_has_the_same_value_again() -> None:
     """This also holds if a page shows another value meanwhile. Then the commit fails."""
-    draft = Draft(100)
+    draft = Draft(Limits(value_bytes=100))
     draft.take(b"a", b"old")
     draft.saw_page(b"a", b"b", [(b"a", b"new")])
     assert draft.value(b"a") == b"old"

@@ -1,0 +1,167 @@
+"""Learns the size limits of keys and values from the servers.
+
+A clerk starts with the default limits, and asks the groups only when a key or value exceeds the limits that it
+knows. So ordinary calls cost nothing, and a raised limit takes effect without a new clerk. The servers enforce
+their limits in any case, including lowered ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import astuple
+from math import inf
+
+from shardkv.client.errors import PermissionDenied, ShardKVError, Unavailable, ValueTooLarge
+from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.bounded_json import parse_json
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, parse
+from shardkv.wire.frames import Limits
+
+DEFAULT_LIMITS = Limits()
+HIGHEST_LIMITS = Limits(65_535, 16 << 20, 64 << 20)  # The most that a server can be configured to accept.
+FRESH_SECONDS = 30.0  # For this long, the clerk rejects oversized data without asking the servers again.
+RETRY_SECONDS = (
+    0.25  # The backoff after a round without a reply, and the wait for more replies after the first.
+)
+
+
+class LearnedLimits(Limits):
+    """The limits as far as a clerk knows them. `LimitLearner` updates them in place.
+
+    `recheck` is called for data that exceeds them, and returns the limits that decide.
+    """
+
+    __slots__ = ("for_builders", "recheck")
+    recheck: Callable[[], Limits]
+    for_builders: Limits
+
+
+def deciding(limits: Limits, key_bytes: int = 0, value_bytes: int = 0) -> Limits:
+    """The limits that decide about data that exceeds `limits`. Raises Unavailable, PermissionDenied."""
+    could_fit = key_bytes <= HIGHEST_LIMITS.key_bytes and value_bytes <= HIGHEST_LIMITS.value_bytes
+    return limits.recheck() if could_fit and isinstance(limits, LearnedLimits) else limits
+
+
+def for_builders(limits: Limits) -> Limits:
+    """The limits for batches and transactions, which reject an oversized write when it is added."""
+    return limits.for_builders if isinstance(limits, LearnedLimits) else limits
+
+
+class LimitLearner:
+    """Asks the groups for their limits. It runs on the event loop of a clerk's core."""
+
+    def __init__(self, dialer: Dialer, config: Callable[[float], Awaitable[Config]]) -> None:
+        """`config` returns the shard map within a timeout."""
+        self._dialer, self._config = dialer, config
+        self._loop = asyncio.get_running_loop()
+        self._known = DEFAULT_LIMITS
+        self._views: list[LearnedLimits] = []
+        self._learned_at = -inf
+        self._refreshing: asyncio.Task[None] | None = None
+        self._timeout = 0.0
+        self.max_operation_bytes = inf
+        """A larger operation must not be sent: its frame could be rejected with all other operations in it."""
+
+    def for_threads(self, wait: Callable[[], Limits]) -> Limits:
+        """Limits for a blocking clerk. `wait` runs `learn` and blocks until it returns."""
+        return self._view(wait)
+
+    def for_tasks(self, timeout: float) -> Limits:
+        """Limits for an async clerk, whose checks cannot wait for the servers.
+
+        While the limits are unknown, a single call goes ahead, and the servers decide. A batch or a transaction
+        has to decide at once, so it uses the limits known so far.
+        """
+        self._timeout = timeout
+
+        def known() -> Limits:
+            self.is_refreshing()
+            return self._known
+
+        return self._view(lambda: HIGHEST_LIMITS if self.is_refreshing() else self._known, self._view(known))
+
+    def _view(self, recheck: Callable[[], Limits], builders: Limits | None = None) -> LearnedLimits:
+        view = LearnedLimits()
+        object.__setattr__(view, "recheck", recheck)
+        object.__setattr__(view, "for_builders", builders or view)
+        self._views.append(view)
+        self._adopt(self._known)
+        return view
+
+    def _adopt(self, limits: Limits) -> None:
+        self._known = limits
+        for view in self._views:
+            Limits.__init__(view, *astuple(limits))
+        if self._timeout:  # Only an async clerk submits operations that it has not checked.
+            self.max_operation_bytes = limits.frame_bytes * 3 // 4
+
+    def is_refreshing(self) -> bool:
+        """Whether the limits are unknown or stale. If so, they are now being requested in the background."""
+        if self._loop.time() - self._learned_at < FRESH_SECONDS:
+            return False
+        if self._refreshing is None or self._refreshing.done():
+            self._refreshing = self._loop.create_task(self._refresh())
+        return True
+
+    def too_large(self) -> ValueTooLarge:
+        return ValueTooLarge(f"a value may have at most {self._known.value_bytes} bytes")
+
+    async def _refresh(self) -> None:
+        try:
+            await self.learn(self._timeout)
+        except ShardKVError:
+            return  # The operations that wait for the limits start the next attempt, until they time out.
+
+    async def close(self) -> None:
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+            await asyncio.gather(self._refreshing, return_exceptions=True)
+        self._learned_at = inf  # No further refresh starts.
+
+    async def learn(self, timeout: float) -> Limits:
+        """The highest limits of any group. Raises Unavailable, PermissionDenied."""
+        deadline = self._loop.time() + timeout
+        while self._loop.time() - self._learned_at >= FRESH_SECONDS:
+            try:
+                config = await self._config(deadline - self._loop.time())
+            except AccessDenied as error:
+                raise PermissionDenied(str(error)) from None
+            except ControllerUnavailable as error:
+                raise Unavailable(f"cannot learn the size limits: {error}") from None
+            addresses = [address for group in config.groups.values() for address in group.addresses]
+            if found := await self._ask_all(addresses, deadline):
+                self._adopt(Limits(*map(max, zip(*map(astuple, found), strict=True))))
+                self._learned_at = self._loop.time()
+            elif self._loop.time() + RETRY_SECONDS >= deadline:
+                reason = "no replica of any group replied in time" if addresses else "no group has joined"
+                raise Unavailable(f"cannot learn the size limits: {reason}")
+            else:
+                await asyncio.sleep(RETRY_SECONDS)
+        return self._known
+
+    async def _ask_all(self, addresses: Sequence[str], deadline: float) -> list[Limits]:
+        """The replies of the replicas. An unreachable one delays the result only briefly."""
+        tasks = [self._loop.create_task(self._ask(each, deadline - self._loop.time())) for each in addresses]
+        try:
+            for reply in asyncio.as_completed(tasks):
+                if await reply is not None:
+                    await asyncio.wait(tasks, timeout=RETRY_SECONDS)
+                    break
+            return [limits for task in tasks if task.done() and (limits := task.result()) is not None]
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _ask(self, address: str, timeout: float) -> Limits | None:
+        try:
+            code, body = parse(await self._dialer.call(address, "kv.status", WITHOUT_SIZES, timeout))
+            if code is not Code.OK:
+                return None
+            found = parse_json(body).get("limits")  # Versions before 0.4 do not report their limits.
+        except (Unreachable, ValueError):
+            return None
+        if not found:
+            return DEFAULT_LIMITS
+        return Limits(found["key_bytes"], found["value_bytes"], found["frame_bytes"])

@@ -1,0 +1,116 @@
+"""Clerks learn the size limits of keys and values from the servers."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
+from shardkv.client.limits import FRESH_SECONDS
+from shardkv.testing import ClusterFailed, ThrowawayCluster
+from shardkv.wire.frames import Limits
+from tests.client.one_group import OneGroup
+from tests.sim import loop
+from tests.sim.world import World, in_world
+
+MIB = 1 << 20
+RAISED = Limits(8192, 9 * MIB, 36 * MIB)
+
+
+@pytest.fixture(scope="module")
+def raised() -> Iterator[ThrowawayCluster]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SHARDKV_GROUP_MAX_KEY_BYTES", str(RAISED.key_bytes))
+        patch.setenv("SHARDKV_GROUP_MAX_VALUE_BYTES", str(RAISED.value_bytes))
+        with ThrowawayCluster() as cluster:
+            patch.undo()
+            yield cluster
+
+
+def test_a_blocking_clerk_learns_raised_limits_in_any_call(raised: ThrowawayCluster) -> None:
+    large = bytes(2 * MIB)
+    with ShardClerk(raised.controllers) as clerk:
+        clerk.put("k" * 5000, "1")
+        assert clerk.limits() == RAISED
+        with pytest.raises(ValueTooLarge, match=f"at most {9 * MIB}"):
+            clerk.put("k", bytes(9 * MIB + 1))
+        with pytest.raises(KeyTooLarge, match="1 to 8192"):
+            clerk.get("k" * 8193)
+    with ShardClerk(raised.controllers) as clerk, clerk.batch() as batch:
+        batch.put("batch", large)
+    with ShardClerk(raised.controllers) as clerk:
+        assert clerk.atomic().expect("batch", large).put("atomic", large).commit()
+    with ShardClerk(raised.controllers) as clerk:
+        with clerk.transaction() as transaction:
+            transaction.append("atomic", "!")
+            assert transaction.get("atomic") == large + b"!"
+        assert clerk.get("atomic") == large + b"!"
+    gc.disable()
+    try:
+        unused = weakref.ref(ShardClerk(raised.controllers))
+        assert unused() is None, "no reference cycle keeps the sockets of a clerk open"
+    finally:
+        gc.enable()
+
+
+def test_limits_that_were_given_stay(raised: ThrowawayCluster) -> None:
+    with ShardClerk(raised.controllers, limits=Limits()) as clerk, pytest.raises(ValueTooLarge):
+        clerk.put("k", bytes(2 * MIB))
+
+
+def test_a_cluster_with_raised_limits_loads_its_own_dump(raised: ThrowawayCluster, tmp_path: Path) -> None:
+    raised.clear()
+    key, value = "k" * 5000, "é" * MIB
+    with ShardClerk(raised.controllers) as clerk:
+        clerk.put(key, value)
+        for name in ("all.jsonl.gz", "all.csv"):
+            raised.run("dump", str(tmp_path / name))
+            clerk.delete(key)
+            raised.run("load", str(tmp_path / name))
+            assert clerk.get(key) == value.encode()
+        (tmp_path / "bad.csv").write_text(f"key,value\nfirst,1\n{'k' * 9000},1\n")
+        with pytest.raises(ClusterFailed, match=r"line 3: .* 1 to 8192"):
+            raised.run("load", str(tmp_path / "bad.csv"))
+        assert clerk.get("first") is None
+
+
+@pytest.mark.quick
+def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
+    async def scenario() -> None:
+        group = OneGroup()
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+            # A frame with the large value would be rejected whole, with the other write in it.
+            large, small = clerk.put("k", bytes(9 * MIB)), clerk.put("other", "1")
+            results = await asyncio.gather(small, large, return_exceptions=True)
+            assert results[0] is None and isinstance(results[1], ValueTooLarge)
+            assert max(map(len, group.frames)) < MIB
+
+            group.limits = RAISED
+            await asyncio.sleep(FRESH_SECONDS)
+            await asyncio.gather(clerk.put("k", bytes(9 * MIB - 1)), clerk.append("k", "!"))
+            assert group.value(b"k") == bytes(9 * MIB - 1) + b"!"
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(2)) as clerk:
+            assert await clerk.limits() == RAISED
+            async with clerk.batch() as batch:
+                batch.put("batch", bytes(2 * MIB))
+            assert group.value(b"batch") == bytes(2 * MIB)
+
+    loop.run(scenario(), 1000)
+
+
+@pytest.mark.quick
+@in_world(groups=(1,))
+async def test_one_replica_is_enough_to_learn_the_limits(world: World) -> None:
+    *others, last = world.of(1)
+    for process in others:
+        await world.crash(process)
+    assert await world.clerk().limits(timeout=1) == Limits()
+    await world.crash(last)
+    with pytest.raises(Unavailable, match="no replica of any group replied"):
+        await world.clerk().limits(timeout=1)
