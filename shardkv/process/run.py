@@ -36,6 +36,7 @@ from shardkv.observe.health import CONTROLLER, KV, Health
 from shardkv.observe.logs import configure
 from shardkv.observe.metrics import Metrics
 from shardkv.observe.overview import look
+from shardkv.process.address_space import fit_address_space
 from shardkv.process.grpc_server import GrpcServer
 from shardkv.process.guards import Guards
 from shardkv.process.identity import CannotStart, Identity, claim, learn_cluster, open_data
@@ -366,6 +367,7 @@ def run(options: ProcessOptions) -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     try:
+        fit_address_space(options.gid == CONTROLLER_GROUP)
         most = UNLIMITED if most == resource.RLIM_INFINITY else most
         options = replace(options, descriptors=Descriptors.divide(most))
         _run(serve(options))

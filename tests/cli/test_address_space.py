@@ -1,0 +1,51 @@
+"""Under `ulimit -v`, a cluster works or says what it lacks."""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from bench.live import LiveCluster
+from shardkv import ShardClerk
+from shardkv.process.address_space import MIN_CONTROLLER_BYTES, MIN_GROUP_BYTES
+from shardkv.testing import SHARDKV
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")
+
+
+@pytest.mark.parametrize("role", ["controller", "group"])
+def test_a_replica_names_a_limit_that_is_too_low(role: str, tmp_path: Path) -> None:
+    needed = MIN_CONTROLLER_BYTES if role == "controller" else MIN_GROUP_BYTES
+    line = [*SHARDKV, "serve", role, "--id", "1", "--peers", "127.0.0.1:1", "--data", str(tmp_path / "data")]
+    line += ["--gid", "1", "--controllers", "127.0.0.1:1"] if role == "group" else []
+    limited = ["sh", "-c", f'ulimit -v {(needed >> 10) - 1024}; exec "$@"', "sh", *line]
+    done = subprocess.run(limited, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1 and "Traceback" not in done.stderr
+    assert "ulimit -v" in done.stderr and f"needs at least {needed >> 20} MiB" in done.stderr
+
+
+@pytest.mark.long
+def test_a_cluster_takes_large_writes_at_the_lowest_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Limited(subprocess.Popen):
+        def __init__(self, line: list[str], *arguments, **options) -> None:
+            limit = f'ulimit -v {MIN_GROUP_BYTES >> 10}; exec "$@"'
+            super().__init__(["sh", "-c", limit, "sh", *line], *arguments, **options)
+
+    monkeypatch.setattr(subprocess, "Popen", Limited)
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as live:
+        controller, group = live.cluster().processes
+        assert resource.prlimit(group.pid, resource.RLIMIT_AS)[0] == MIN_GROUP_BYTES
+        with ShardClerk([controller.address], timeout=60) as clerk:
+            for round in range(15):
+                with clerk.batch() as batch:
+                    for number in range(40):
+                        batch.put(f"{round}/{number}", os.urandom(200_000))
+            assert clerk.count() == 600
+        peak_kib = int(re.findall(r"VmPeak:\s+(\d+)", Path(f"/proc/{group.pid}/status").read_text())[0])
+        assert peak_kib << 10 < 0.8 * MIN_GROUP_BYTES, "the limit leaves room for heavier loads"
