@@ -83,6 +83,12 @@ class Engine(Protocol):
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Free the disk space of a deleted range, in the background."""
 
+    def take_deleted(self, start: bytes, end: bytes) -> list[Range]:
+        """Ranges for `free_space` that cover all keys in [start, end) that were deleted since the last call."""
+
+    async def free_space(self, step: Range, free_bytes: int) -> bool:
+        """Free the disk space of deleted keys in a range now. Returns False if that needs more than `free_bytes`."""
+
     async def flush(self) -> Index: ...
 
     def scrub_progress(self) -> dict[str, Any]:

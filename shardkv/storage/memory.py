@@ -63,6 +63,12 @@ class MemoryEngine(InMemoryMachine):
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Does nothing: the memory is already free."""
 
+    def take_deleted(self, start: bytes, end: bytes) -> list[Range]:
+        return []
+
+    async def free_space(self, step: Range, free_bytes: int) -> bool:
+        return True
+
     def scrub_progress(self) -> dict[str, Any]:
         return {}
 

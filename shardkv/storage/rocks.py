@@ -49,6 +49,7 @@ from shardkv.raft.snapshot import SnapshotSink
 from shardkv.storage.checkpoint import CheckpointSink, CheckpointSource, Received
 from shardkv.storage.deleted import FEW_MARKS, Crossing, Crowded, Gaps, Runs
 from shardkv.storage.engine import Range, View
+from shardkv.storage.reclaim import DeletedSpans, compact, steps
 from shardkv.storage.sums import Scrub, Sums
 from shardkv.storage.tables import (
     APPLIED,
@@ -150,6 +151,7 @@ class RocksEngine:
         """Forget what was known about the contents of the previous database."""
         self._writer = Writer(self._db, self._failed)
         self._gaps, self._runs = Gaps(), Runs()
+        self._deleted = DeletedSpans()
         self._crossing = Crossing(self._gaps, self._first, self._last)
         self._estimates = Estimates(self._db, self._ends)
 
@@ -373,8 +375,10 @@ class RocksEngine:
         self._writer.write(batch)
         if self._gaps.borders:
             self._gaps.fill(changes)
-        if (gone or deleted) and self._runs.note(gone, len(deleted)):
-            self._submit(partial(self._shorten, *self._runs.take()))
+        if gone or deleted:
+            self._deleted.note(gone, deleted)
+            if self._runs.note(gone, len(deleted)):
+                self._submit(partial(self._shorten, *self._runs.take()))
         if self._options.scratch:
             self._writer.finish()  # the restore goes on with this database on another thread
         self._applied = applied
@@ -438,6 +442,28 @@ class RocksEngine:
                 self._db.compact_range(start, end, options)
         self._check_background()
         self.note_files()
+
+    def take_deleted(self, start: bytes, end: bytes) -> list[Range]:
+        try:
+            return [step for span in self._deleted.take(start, end) for step in steps(self._db, *span)]
+        except Exception as error:
+            raise self._failed(error) from None
+
+    async def free_space(self, step: Range, free_bytes: int) -> bool:
+        self._writer.finish()
+
+        def run() -> bool:
+            try:
+                is_done = compact(self._db, step, free_bytes, self._pace)
+                self._check_background()
+                self.note_files()
+            except Interrupted:
+                return False
+            except Exception as error:
+                raise self._failed(error) from None
+            return is_done
+
+        return await asyncio.get_running_loop().run_in_executor(self._background, run)
 
     def _check_background(self) -> None:
         """Check for faults in compactions. rocksdict hides them, but RocksDB counts them, and refuses writes after one."""

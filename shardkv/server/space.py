@@ -1,0 +1,113 @@
+"""What a replica of a group does while disks are nearly full. `raft/protocol/space.py` defines LOW and FULL."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from shardkv.raft.errors import OutcomeUnknown
+from shardkv.raft.protocol.space import Space
+from shardkv.raft.replica import WATCH_SECONDS, Replica
+from shardkv.state import layout
+from shardkv.storage.engine import Engine, Range
+from shardkv.wire.bounded_json import parse_json
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, parse
+
+log = logging.getLogger(__name__)
+
+STATUS_TIMEOUT_SECONDS = 1.0
+
+
+class Reclaimer:
+    """Frees the space of deleted keys while this replica's disk is LOW or FULL."""
+
+    def __init__(self, replica: Replica, engine: Engine) -> None:
+        self._replica, self._engine = replica, engine
+        self._is_running = False
+        self._postponed: set[Range] = set()  # Steps that did not fit on the disk …
+        self._postponed_at = 0  # … when it had this many free bytes.
+
+    def start(self) -> None:
+        """Call this regularly while the disk is low on space."""
+        if not self._is_running:
+            self._is_running = True
+            self._replica.node.spawn(self._run())
+
+    async def _run(self) -> None:
+        node, clock = self._replica.node, asyncio.get_running_loop().time
+        pending: list[Range] = []  # A stack: new deletes do not wait for a long pass over older ones.
+        try:
+            while not node.stopped:
+                is_low = node.space is not Space.ENOUGH
+                new = self._engine.take_deleted(*layout.data_range(b"", b"")) if is_low else []
+                if is_low and (new or node.free_bytes > 2 * self._postponed_at):
+                    pending[:0], self._postponed = sorted(self._postponed), set()
+                pending = [step for step in pending if step not in new] + new[::-1]
+                if not pending:
+                    return
+                step, began, free_bytes = pending.pop(), clock(), node.free_bytes
+                if not await self._engine.free_space(step, free_bytes):
+                    if not self._postponed:
+                        log.warning("cannot compact deleted keys with %d free bytes: delete more", free_bytes)
+                    self._postponed.add(step)
+                    self._postponed_at = free_bytes
+                # Leave half of the disk's time to clients, and let the next step see the new free space.
+                await asyncio.sleep(max(clock() - began, WATCH_SECONDS))
+        finally:
+            self._is_running = False
+
+
+class FullQuorum:
+    """Detects at the leader that FULL followers leave no quorum, so that no entry can commit.
+
+    Raft's replies say only that a follower is low on space. While one does, the leader polls their statuses.
+    """
+
+    def __init__(self, replica: Replica, dialer: Dialer) -> None:
+        self._replica, self._dialer = replica, dialer
+        self._is_polling = False
+        self.blocks_commits = False
+
+    def turned(self) -> None:  # hot: runs several times per frame
+        if not self._is_polling and self._replica.has_low_follower:
+            self._is_polling = True
+            self._replica.node.spawn(self._poll())
+
+    async def _poll(self) -> None:
+        replica = self._replica
+        try:
+            while replica.has_low_follower:
+                members, own = replica.members, str(replica.id)
+                others = {**members["voters"], **members["outgoing"]}
+                others.pop(own, None)
+                spaces = dict(
+                    zip(others, await asyncio.gather(*map(self._space, others.values())), strict=True)
+                )
+                is_blocked = any(_is_blocked(members[part], spaces) for part in ("voters", "outgoing"))
+                if is_blocked and not self.blocks_commits:
+                    # A client sends nothing more while its frames are unanswered, so it would never learn the cause.
+                    replica.fail_pending(OutcomeUnknown("the disks of too many replicas are full"))
+                self.blocks_commits = is_blocked
+                await asyncio.sleep(WATCH_SECONDS)
+        finally:
+            self._is_polling = self.blocks_commits = False
+
+    async def _space(self, address: str) -> str | None:
+        """ENOUGH, LOW or FULL; None if the replica is unreachable."""
+        try:
+            reply = await self._dialer.call(address, "kv.status", WITHOUT_SIZES, STATUS_TIMEOUT_SECONDS)
+            code, body = parse(reply)
+            status: Any = parse_json(body) if code is Code.OK else {}
+            return str(status.get("space") or status.get("room"))
+        except Unreachable:
+            return None
+        except (ValueError, AttributeError):
+            return ""
+
+
+def _is_blocked(voters: Mapping[str, str], spaces: Mapping[str, str | None]) -> bool:
+    """Whether some voters are FULL, and the remaining reachable ones are no majority. `spaces` lacks the leader."""
+    unable = [spaces[node] for node in voters if spaces.get(node, "") in ("FULL", None)]
+    return "FULL" in unable and 2 * len(unable) >= len(voters)
