@@ -16,6 +16,7 @@ from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.overview import STATUS_SECONDS, Overview, ask_status, held_up
 from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.machine import ANYONE
 from shardkv.shardctrler.refusals import Refusal, Refused
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
@@ -166,6 +167,7 @@ class Guards:
                 return f"{address} refuses: {body.decode(errors='replace') or code.name}"
             status = parse_json(body)
             there, leader = status["gid"], status["leader"]
+            incarnation = int(status["incarnation"], 16) if status.get("joined") else 0
         except HandshakeFailed as error:
             why = f"a replica of group {gid} is running, but the login between it and the controllers fails ({error})"
             raise Refused(Refusal.UNSAFE, f"{why}. {LOGIN_ADVICE}") from None
@@ -176,7 +178,18 @@ class Guards:
         if there != gid:
             why = f"{address} is a replica of group {there}, not of group {gid}: correct the address"
             raise Refused(Refusal.UNSAFE, why)
+        if incarnation and not self._has_joined_here(gid, incarnation):
+            why = (
+                f"group {gid} at {address} follows another map: it left before `shardkv admin rebuild-map`, or is of "
+                "another cluster. It could not take over any shard. Stop it, move its directories away, start it on "
+                "empty ones, and join it then"
+            )
+            raise Refused(Refusal.UNSAFE, why)
         return None if leader else f"{address} knows no leader"
+
+    def _has_joined_here(self, gid: Gid, incarnation: int) -> bool:
+        claims = self._server.machine.claims()
+        return any(claim.gid == gid and claim.incarnation in (incarnation, ANYONE) for claim in claims)
 
     # ---- access control
 

@@ -1,0 +1,71 @@
+"""A group that left before `rebuild-map` follows the old map. Joining it on its old disks makes no key unavailable."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.sim.console import Console
+from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.quick
+KEYS = [bytes([10 + 20 * n]) for n in range(12)]
+
+
+async def rebuilt_without_group_2(world: World) -> tuple[Console, str]:
+    """Returns the console, and the addresses of group 2, which is stopped."""
+    console, clerk = Console(world), world.clerk()
+    for key in KEYS:
+        await clerk.put(key, b"old")
+    await world.leave(2)
+    await world.settle()
+    await asyncio.sleep(5)
+    for process in world.of(2):
+        world.kill(process)
+    await world.lose_group(0)
+    await asyncio.sleep(15)
+    done = await console.type("admin", "rebuild-map", "--yes")
+    assert done.exit_code == 0, done.output
+    await world.settle()
+    return console, ",".join(process.address for process in world.of(2))
+
+
+async def start_group_2(world: World) -> None:
+    for process in world.of(2):
+        await world.start(process)
+    await asyncio.sleep(5)
+
+
+async def check_keys(world: World) -> None:
+    clerk = world.clerk()
+    for key in KEYS:
+        assert await clerk.get(key) == b"old"
+        await clerk.put(key, b"old")
+    assert await clerk.count() == len(KEYS)
+
+
+@in_world(groups=(1, 2))
+async def test_the_join_is_rejected_until_the_group_has_empty_disks(world: World) -> None:
+    console, addresses = await rebuilt_without_group_2(world)
+    await start_group_2(world)
+    rejected = await console.type("admin", "join", "2", addresses)
+    assert rejected.exit_code == 1 and "follows another map" in rejected.output, rejected.output
+    await check_keys(world)
+    await world.lose_group(2)
+    done = await console.type("admin", "join", "2", addresses, "--wait")
+    assert done.exit_code == 0, done.output
+    await check_keys(world)
+
+
+@in_world(groups=(1, 2))
+async def test_keys_stay_available_if_the_group_starts_only_after_the_join(world: World) -> None:
+    console, addresses = await rebuilt_without_group_2(world)
+    done = await console.type("admin", "join", "2", addresses)
+    assert done.exit_code == 0, done.output
+    await start_group_2(world)
+    await check_keys(world)
+    assert "follows another map" in (await console.type("status")).output
+    await world.lose_group(2)
+    await world.settle()
+    await check_keys(world)
