@@ -21,6 +21,7 @@ from shardkv.wire.dialer import Way
 
 REFRESH_SECONDS = 0.02  # between two questions about changes, at least
 NEWS_SECONDS = 1.0  # the controllers wait this long for a change before they answer that there is none
+MAX_REJECTIONS = 3  # After this many without a hint, the client tries the shard's previous owner.
 LOOK_BACK_SECONDS = 0.5  # between two searches for previous owners, at least
 MAX_EPOCHS = 64  # looked up in one such search, and remembered
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
@@ -35,6 +36,7 @@ class Router:
         self._addresses: dict[Gid, tuple[str, ...]] = {}  # including groups that have left
         self._overrides: dict[ShardId, Gid] = {}
         self._refreshing: asyncio.Task[None] | None = None
+        self._rejections: dict[ShardId, int] = {}
         self._looking_back: asyncio.Task[None] | None = None
         self._moved_by: dict[int, Change] = {}  # configurations that moved shards to silent groups, by number
         self._timer: asyncio.TimerHandle | None = None
@@ -100,7 +102,15 @@ class Router:
             self._overrides[shard] = hint
         else:
             self._overrides.pop(shard, None)
+            self._count_rejection(shard)
         self.refresh()
+
+    def _count_rejection(self, shard: ShardId) -> None:
+        """The owner may never learn of its shard, if it follows another map. Then the previous owner still serves it."""
+        self._rejections[shard] = self._rejections.get(shard, 0) + 1
+        if self._rejections[shard] >= MAX_REJECTIONS and self.config is not None and shard in self.config.by_id:
+            self.look_back(self.config.by_id[shard].gid, {*self._rejections})
+            self._rejections.clear()
 
     def forget(self, gid: Gid) -> None:
         """Drop all hints that point to this group: the group that gave a hint may serve the shard by now.

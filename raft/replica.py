@@ -115,6 +115,7 @@ class Replica:
         self.changes: list[object] = []  # to which `reconfigure` leads the group now, once for each caller
         self.on_turn: list[Callable[[], None]] = []  # called when leadership or state may have changed
         self.encoder: CommandEncoder | None = None
+        self.on_low_space: Callable[[], None] = lambda: None  # Called regularly while the disk is LOW or FULL.
         self._clock = ReplicatedClock(clock_ms, asyncio.get_running_loop().time)
         self._compact_bytes, self._rng = compact_bytes, rng
         self._due_bytes = self._some_size()
@@ -175,6 +176,15 @@ class Replica:
         peers = _progress(self.core.role).values()
         is_low = self.core.low_on_space or any(peer.low_on_space for peer in peers)
         return not is_low or has_space(self.core)
+
+    @property
+    def has_low_follower(self) -> bool:
+        """Whether this replica leads, and a follower says that its disk is LOW or FULL."""
+        return any(peer.low_on_space for peer in _progress(self.core.role).values())
+
+    @property
+    def id(self) -> NodeId:
+        return self.core.id
 
     @property
     def members(self) -> dict[str, dict[str, str]]:
@@ -374,7 +384,7 @@ class Replica:
         if self.node.stopped:
             self._fail_everything(Stopped("this replica has stopped"))
         elif self._pending and not self.core.is_leader:
-            self._fail_pending(OutcomeUnknown("leadership was lost with the entry in flight"))
+            self.fail_pending(OutcomeUnknown("leadership was lost with the entry in flight"))
         self._stall.update(self.core, self.machine.applied.index, self._now())
         if (self._tickets or self._unapplied) and self.is_stalled:
             # The tickets stay, because the core still releases or fails each of them.
@@ -412,14 +422,15 @@ class Replica:
                     future.set_result(None)
             self._unapplied = [waiting for waiting in self._unapplied if waiting[0] > applied]
 
-    def _fail_pending(self, error: Exception) -> None:
+    def fail_pending(self, error: Exception) -> None:
+        """End all calls of `propose` with this error. Their entries stay in the log."""
         pending, self._pending = self._pending, {}
         for _, future in pending.values():
             if not future.done():
                 future.set_exception(error)
 
     def _fail_everything(self, error: Exception) -> None:
-        self._fail_pending(error)
+        self.fail_pending(error)
         waiting = [*self._tickets.values(), *(future for _, future in self._unapplied)]
         self._tickets.clear()
         self._unapplied.clear()
@@ -721,6 +732,8 @@ def _note(replica: Replica, free_bytes: int, space: Space) -> None:
         level = logging.WARNING if space > node.space else logging.INFO
         log.log(level, "replica %d: disk space %s, %d bytes are free", replica.core.id, space.name, free_bytes)
     node.note_space(space, free_bytes)
+    if space is not Space.ENOUGH and not node.stopped:
+        replica.on_low_space()
     role = replica.core.role
     if space is Space.ENOUGH or not isinstance(role, Leader) or role.transfer_to != NOBODY:
         return

@@ -157,9 +157,9 @@ class Errands:
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
-        need_level: Callable[[], None],
+        need_level: Callable[[], bool],
     ) -> None:
-        """`need_level`: called if the newest level of the state should begin (`levels.py`)."""
+        """`need_level`: called if the newest level of the state should begin; see `Levels.rises_soon`."""
         self._replica, self._machine = replica, machine
         self._controller, self._rng, self._need_level = controller, rng, need_level
         self._errands: dict[Errand, asyncio.Task[None]] = {}
@@ -325,7 +325,8 @@ class Errands:
                     "or run `shardkv admin abort-restore`"
                 )
             self._waits(shard, epoch, f"{_named(row.peer)} {why}")
-            if await self._has_lost(row):
+            # The lost group may have had the newest level, whose fencing tokens only that level can exceed.
+            if await self._has_lost(row) and not self._need_level():
                 await self._replica.propose(commands.empty(shard, epoch))
                 return True
             if body is not None:

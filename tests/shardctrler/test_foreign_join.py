@@ -6,7 +6,10 @@ import asyncio
 
 import pytest
 
+from shardkv.process.guards import Guards
+from shardkv.shardctrler.server import ControllerServer
 from tests.sim.console import Console
+from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.quick
@@ -49,6 +52,10 @@ async def check_keys(world: World) -> None:
 async def test_the_join_is_rejected_until_the_group_has_empty_disks(world: World) -> None:
     console, addresses = await rebuilt_without_group_2(world)
     await start_group_2(world)
+    dialer = SimDialer(world.network, "guards:1")
+    for process in world.of(0):
+        assert isinstance(process.server, ControllerServer)
+        process.server.guard = Guards(process.server, dialer, world.overview).check
     rejected = await console.type("admin", "join", "2", addresses)
     assert rejected.exit_code == 1 and "follows another map" in rejected.output, rejected.output
     await check_keys(world)
