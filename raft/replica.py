@@ -656,6 +656,7 @@ def status(replica: Replica) -> dict[str, object]:
         "term": core.term,
         "members": replica.members,
         "disks": replica.disks,
+        "lost_replicas": sorted(core.membership.gone),  # `shardkv recover` has removed them.
         "commit_index": core.commit_index,
         "applied_index": replica.machine.applied.index,
         "last_index": core.log.last_index,

@@ -42,6 +42,7 @@ class Kind(StrEnum):
     NO_USERS = auto()
     NO_WRITES = auto()
     OLD_USERS = auto()
+    ONE_REPLICA = auto()
     OTHER_DISK = auto()
     OTHER_MAP = auto()
     READ_ONLY = auto()
@@ -131,6 +132,20 @@ def without_leader(name: str, gid: int, replicas: Mapping[str, Mapping[str, Any]
         f"data. Only if that is lost for good, stop the replica at {keeper}, which has the newest log, run "
         f"`shardkv recover DATA --writes-may-be-lost --address {keeper}` on its directory, and start it again",
     )
+
+
+def last_replica(name: str, gid: int, said: Collection[Mapping[str, Any]]) -> list[Problem]:
+    """A warning if `shardkv recover` has left the group with one voter."""
+    leaders = [status for status in said if status["role"] == "leader"]
+    leader = max(leaders, key=lambda status: int(status["term"]), default=None)
+    if leader is None or not leader.get("lost_replicas") or len(leader["members"]["voters"]) > 1:
+        return []
+    text = (
+        f"{name} has only one replica left since `shardkv recover`, so the loss of one more disk loses its data. "
+        "Start new replicas on empty directories with --join, and add each: "
+        f"`shardkv admin member add {gid} {leader['lost_replicas'][0]}=HOST:PORT`"
+    )
+    return [Problem(Kind.ONE_REPLICA, text)]
 
 
 def how_to_return(address: str, said: Collection[Mapping[str, Any]]) -> str:

@@ -20,6 +20,7 @@ from shardkv.observe.notes import (
     go_on_without,
     how_to_return,
     is_refused,
+    last_replica,
     map_problems,
     notes_of,
     old_users,
@@ -314,7 +315,7 @@ def problems(overview: Overview) -> list[Problem]:
         elif any(status.get("read_only") for status in said.values()):
             text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
             found.append(Problem(Kind.READ_ONLY, f"{name} {text}"))
-        found += _wrong_clocks(name, said)
+        found += last_replica(name, gid, said.values()) + _wrong_clocks(name, said)
         newest = max((status["commit_index"] for status in said.values()), default=0)
         has_leader = any(status["role"] == "leader" for status in said.values())
         for address in replicas:

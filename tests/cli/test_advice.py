@@ -196,6 +196,16 @@ async def two_of_three_disks_are_lost(desk: Desk) -> None:
     await desk.world.recover(keeper)
 
 
+@row(Kind.ONE_REPLICA)
+async def a_recovered_replica_is_alone(desk: Desk) -> None:
+    await desk.world.recover(desk.of(2, 2))
+    line = await desk.sees(Kind.ONE_REPLICA)
+    new = desk.of(2, 1)
+    new.joining = True
+    await desk.world.start(new)
+    await desk.follow(line, **{"HOST:PORT": new.address})
+
+
 @row(Kind.GIVEN_UP)
 async def a_replica_comes_back_after_the_others_went_on_alone(desk: Desk) -> None:
     await desk.world.recover(desk.of(2, 2))
