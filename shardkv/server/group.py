@@ -31,6 +31,7 @@ from shardkv.server.hand_over import PACE, Errands, Pace
 from shardkv.server.reading import Reader
 from shardkv.server.reports import Backlog, Reporter
 from shardkv.server.sizes import Size, Sizes
+from shardkv.server.space import FullQuorum, Reclaimer
 from shardkv.server.ticks import Ticks
 from shardkv.server.views import ID_BYTES, Checks, Views, read_log
 from shardkv.server.waiters import MAX_RETRY_SECONDS, Waiters, as_votes
@@ -133,7 +134,7 @@ class GroupServer:
         self._reader = Reader(
             self.machine, replica.looking, replica.wall_ms, self._log_after, self._levels.rises_soon
         )
-        self.errands = Errands(replica, self.machine, controller, dialer, rng, self._levels.need)
+        self.errands = Errands(replica, self.machine, controller, dialer, rng, self._levels.rises_soon)
         self.reporter = Reporter(replica, self.machine, controller)
         self.resolver = Resolver(replica, self.machine, controller, dialer, rng)
         self._undecided = Undecided(self.machine, self.resolver, replica.now_ms)
@@ -144,6 +145,8 @@ class GroupServer:
         self.machine.now_ms = replica.wall_ms
         self._frame_head = commands.frame_head(limits.value_bytes)
         self._seen = (False, -1)
+        self._full_quorum = FullQuorum(replica, dialer)
+        replica.on_low_space = Reclaimer(replica, self.machine.engine).start
         replica.on_turn.append(self._turned)
 
     def _turned(self) -> None:  # hot: runs several times per frame
@@ -164,6 +167,7 @@ class GroupServer:
                 self._levels.need()
         if self.watches.calls:
             self.watches.turned()
+        self._full_quorum.turned()
 
     def claim(self) -> ctl.Claim:
         """Our last join, by which the controllers show that they have the history that we follow."""
@@ -321,11 +325,13 @@ class GroupServer:
             header = frames.check_frame(frame, frames.WRITE, self._limits)
         has_space = self.replica.has_space or not self.replica.is_leader  # see `_level`
         version = FRAME_VERSIONS[self._level]
-        if header.plain and header.version <= version and (has_space or frames.only_deletes(frame)):
+        is_full = self._full_quorum.blocks_commits and self.replica.is_leader
+        fits = not is_full and (has_space or frames.only_deletes(frame))
+        if header.plain and header.version <= version and fits:
             return await self._propose(frame, header)
         if header.version > version:
             self._levels.need()
-        admission = Admission(frame, header, self._limits, has_space, version)
+        admission = Admission(frame, header, self._limits, has_space, version, is_full)
         taken = admission.frame
         answered = await self._propose(taken, header) if taken is not None else None
         return admission.reply(self.machine.clock_ms, answered, self._not_served)
@@ -577,12 +583,20 @@ class Admission:
     """Separates the accepted operations of a frame from the refused ones. `check_frame` must have accepted the frame."""
 
     def __init__(
-        self, frame: bytes, header: FrameHeader, limits: Limits, has_space: bool, version: int = VERSION
+        self,
+        frame: bytes,
+        header: FrameHeader,
+        limits: Limits,
+        has_space: bool,
+        version: int = VERSION,
+        is_full: bool = False,
     ) -> None:
-        """`version`: the newest one of frames that all replicas know."""
+        """`version`: the newest one of frames that all replicas know. `is_full`: not even deletes can commit."""
         sections = list(frames.unpack_sections(frame))
         self._shards = [section.shard for section in sections]
-        self._statuses = [_judge(section, header.kind, limits, has_space, version) for section in sections]
+        self._statuses = [
+            _judge(section, header.kind, limits, has_space, version, is_full) for section in sections
+        ]
         self._takes_all = not any(map(any, self._statuses))
         self.frame: bytes | None = None
         """The frame with the accepted operations; None if all are refused."""
@@ -617,7 +631,9 @@ class Admission:
         return frames.pack_reply(clock_ms, sections)
 
 
-def _judge(section: Section, frame_kind: int, limits: Limits, has_space: bool, version: int) -> bytes:
+def _judge(
+    section: Section, frame_kind: int, limits: Limits, has_space: bool, version: int, is_full: bool
+) -> bytes:
     """A status for each operation: `TAKEN`, or the reason for the refusal."""
     statuses = bytearray()
     refused: set[bytes] = set()  # keys with a refused write
@@ -636,7 +652,9 @@ def _judge(section: Section, frame_kind: int, limits: Limits, has_space: bool, v
             statuses.append(Status.KEY_SIZE)
         elif len(value) > limits.value_bytes and _value_bytes(kind, value) > limits.value_bytes:
             statuses.append(Status.VALUE_SIZE)
-        elif not has_space and kind not in GROWS_NOTHING:
+        elif is_full and kind in (frames.ABANDON, frames.SETTLE):
+            statuses.append(frames.busy_kind(MOST_AWAY_SECONDS))  # The client must not give up on these.
+        elif is_full or (not has_space and kind not in GROWS_NOTHING):
             statuses.append(Status.OUT_OF_SPACE)
         elif kind in NAMES_KEYS and _has_long_key(kind, value, limits):
             statuses.append(Status.KEY_SIZE)

@@ -157,7 +157,7 @@ class Errands:
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
-        need_level: Callable[[], object],
+        need_level: Callable[[], bool],
     ) -> None:
         """`need_level`: called if the newest level of the state should begin; see `Levels.rises_soon`."""
         self._replica, self._machine = replica, machine

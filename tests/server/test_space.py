@@ -84,6 +84,44 @@ async def test_one_full_replica_holds_nobody_up_and_catches_up_later(world: Worl
     await wait_for(lambda: full.raft.machine.applied.index >= leader.raft.core.commit_index)
 
 
+@pytest.mark.parametrize("third", ["full", "down"])
+def test_a_group_that_cannot_commit_for_lack_of_space_says_so(third: str) -> None:
+    @in_world(groups=(1,))
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        await clerk.put(b"kept", b"1")
+        leader = await world.leader(1)
+        second, last = (process for process in world.of(1) if process is not leader)
+
+        async def write(n: int) -> None:
+            """Some writes are in flight when the disks fill up. They must not block the client for good."""
+            with pytest.raises((OutOfSpace, OutcomeUnknown), match="full"):
+                while True:
+                    await (
+                        clerk.put(b"%d" % n, b"x", timeout=30) if n % 2 else clerk.delete(b"%d" % n, timeout=30)
+                    )
+                    await asyncio.sleep(0.01 * n)
+
+        writing = asyncio.gather(*map(write, range(1, 9)))
+        world.set_space(second, Space.FULL)
+        world.set_space(last, Space.FULL) if third == "full" else world.kill(last)
+        await writing
+        for each in (clerk, world.clerk()):
+            for _ in range(5):
+                with pytest.raises(OutOfSpace):
+                    await each.delete(b"kept")
+                with pytest.raises(OutOfSpace):
+                    await each.put(b"new", b"2")
+                await asyncio.sleep(1)
+        assert await clerk.get(b"kept") == b"1"
+        world.set_space(second, Space.ENOUGH)
+        await asyncio.sleep(3)
+        await clerk.put(b"1", b"again")
+        assert await clerk.multi_get([b"1", b"kept", b"new"]) == {b"1": b"again", b"kept": b"1", b"new": None}
+
+    scenario()
+
+
 @in_world(groups=(1, 2))
 async def test_shards_leave_a_group_without_space_but_do_not_come(world: World) -> None:
     clerk = world.clerk()
@@ -146,6 +184,21 @@ def test_real_disks_fill_up_and_get_space_again(monkeypatch: pytest.MonkeyPatch)
             if max(applied) - min(applied) < 10:
                 return
         raise AssertionError(f"the replicas do not come together again: {applied}")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system takes root")
+def test_deletes_free_real_disks_without_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHARDKV_GROUP_RESERVE_MB", "30")
+    with OnSmallDisks() as cluster, cluster.clerk() as clerk:
+        for n in range(100):
+            clerk.put(f"big/{n}", os.urandom(100_000))
+        cluster.cluster().stop_all()  # Stopping writes the values to tables.
+        cluster.up()
+        for disk in cluster.disks:
+            fill(disk, disk / "somebody-elses-file", leave=27 << 20)
+        refused(clerk)
+        clerk.delete_prefix("big/")
+        taken(clerk)
 
 
 def fill(disk: Path, file: Path, leave: int) -> None:

@@ -25,7 +25,7 @@ def filled(directory: Path) -> RocksEngine:
 
 
 def reclaim(engine: RocksEngine, free_bytes: int) -> bool:
-    return all([asyncio.run(engine.free_space(step, free_bytes)) for step in engine.take_deleted(b"d", b"e")])
+    return all(asyncio.run(engine.free_space(step, free_bytes)) for step in engine.take_deleted(b"d", b"e"))
 
 
 def size(directory: Path) -> int:
