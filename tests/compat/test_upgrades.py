@@ -1,22 +1,17 @@
-"""Rolling upgrades (`docs/formats.md`): clients and servers of the last release and of this one work together.
-
-The old code comes out of the history of this repository.
-"""
+"""Rolling upgrades (`docs/formats.md`): clients and servers of each earlier release work with ours."""
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from bench.live import LiveCluster
-from shardkv import DeadlineExceeded
+from shardkv import ShardKVError
+from shardkv.state.machine import LEVEL
 from tests.check.sources import ROOT
-
-RELEASE = "0bab198"
+from tests.compat.releases import COMMITS, code_of, run_with
 
 # Every kind of operation, by one clerk. The keys lie in all shards.
 PROGRAM = """
@@ -44,36 +39,41 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
 """
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The code of the last release."""
-    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, timeout=60)
-    if archive.returncode:
-        pytest.skip(f"this checkout lacks the history with {RELEASE}: `git fetch --unshallow` brings it")
-    directory = tmp_path_factory.mktemp("old")
-    subprocess.run(["tar", "-x"], cwd=directory, input=archive.stdout, check=True, timeout=60)
-    # Once for all processes, which start at the same time:
-    compile_all = [
-        sys.executable,
-        "-m",
-        "compileall",
-        "-q",
-        *("wire", "raft", "shardctrler", "client", "shardkv"),
-    ]
-    subprocess.run(compile_all, cwd=directory, check=True, timeout=60)
-    return directory
+# What 0.3 added: TTLs, also in a transaction over groups, locks and watches.
+PROGRAM_OF_0_3 = """
+import sys
+from shardkv import Change, ShardClerk
+
+low, high = b"\\1ttl/" + sys.argv[2].encode(), b"\\xfettl/" + sys.argv[2].encode()
+with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
+    clerk.put(low, b"1", ttl=1000)
+    assert clerk.incr(low) == 2 and 900 < clerk.ttl(low) <= 1000
+    fences = []
+    for _ in range(2):
+        with clerk.lock("job") as lock, clerk.transaction() as transaction:
+            transaction.require(lock)
+            transaction.put(low, transaction.get(low) + b"0", ttl=2000)
+            transaction.put(high, b"2", ttl=3000)
+            fences.append(lock.fence)
+    assert fences[0] < fences[1] and 1900 < clerk.ttl(low) <= 2000 and 2900 < clerk.ttl(high) <= 3000
+    changes = clerk.watch(high)
+    assert next(each for each in changes if isinstance(each, Change)).value == b"2"
+    clerk.expire(high, 0.2)
+    assert next(each for each in changes if isinstance(each, Change) and each.value is None).key == high
+    changes.close()
+"""
 
 
-def work(cluster: LiveCluster, name: str, code: Path = ROOT) -> None:
+def work(cluster: LiveCluster, name: str, code: Path = ROOT, program: str = PROGRAM) -> None:
     """Run the program with that code."""
-    done = subprocess.run(
-        [sys.executable, "-P", "-c", PROGRAM, ",".join(cluster.controllers), name],
-        env=os.environ | {"PYTHONPATH": str(code)},
-        capture_output=True,
-        text=True,
-        timeout=300,
-    )
+    done = run_with(code, [sys.executable, "-P", "-c", program, ",".join(cluster.controllers), name])
     assert done.returncode == 0, done.stderr
+
+
+def levels(cluster: LiveCluster) -> set[int]:
+    """The levels of the groups' leaders."""
+    replicas = [each for group in cluster.json("admin", "status")["groups"].values() for each in group.values()]
+    return {each.get("level", 0) for each in replicas if each["role"] == "leader"}
 
 
 def upgrade(cluster: LiveCluster, indices: set[int]) -> None:
@@ -83,32 +83,43 @@ def upgrade(cluster: LiveCluster, indices: set[int]) -> None:
     cluster.up()
 
 
-def test_old_clients_and_old_replicas_work_with_new_ones(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("release", COMMITS)
+def test_old_clients_and_old_replicas_work_with_new_ones(
+    release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = code_of(release, tmp_path_factory)
+    programs = [PROGRAM] if release == "0.2" else [PROGRAM, PROGRAM_OF_0_3]
+
+    def work_with_both_clients(name: str) -> None:
+        for program in programs:
+            work(cluster, f"old {name}", old, program)
+            work(cluster, f"new {name}", ROOT, program)
+
     monkeypatch.setenv("PYTHONPATH", str(old))
     with LiveCluster(shards=4) as cluster:
-        work(cluster, "before", old)
+        for program in programs:
+            work(cluster, "before", old, program)
 
         monkeypatch.delenv("PYTHONPATH")
+        before = levels(cluster)
         upgrade(cluster, {0})
-        for leader in ("1", "2"):  # a new replica, and an old one
+        for leader in ("2", "1"):  # an old replica, and a new one
             for gid in ("0", "1", "2"):
                 cluster.run("admin", "transfer-leader", gid, leader)
-            work(cluster, f"old {leader}", old)
-            work(cluster, f"new {leader}")
+            work_with_both_clients(f"leader {leader}")
+            if release == "0.2":
+                with cluster.clerk(timeout=3.0) as clerk:
+                    clerk.put(b"\0", "1")
+                    with pytest.raises(ShardKVError, match="upgrade all servers first"):
+                        clerk.put(b"\0", "2", ttl=1000)  # the old replicas would stop there
+                    assert clerk.get(b"\0") == b"1"
         shard = cluster.json("admin", "query")["shards"][0]
         cluster.run("admin", "move", str(shard["id"]), str(3 - shard["gid"]), "--wait")
-        for gid in ("1", "2"):
-            cluster.run("admin", "transfer-leader", gid, "1")
-        with cluster.clerk(timeout=5.0) as clerk:
-            clerk.put(b"\0", "1")  # now the clerk knows the leader, and asks no old replica
-            with pytest.raises(DeadlineExceeded, match="without keys that expire"):
-                clerk.put(b"\0", "1", ttl=1000)  # the old replicas would stop there
         cluster.run("admin", "check")  # all replicas hold the same
+        assert levels(cluster) == before
 
         upgrade(cluster, {1, 2})
-        with cluster.clerk() as clerk:
-            clerk.put(b"\0", "1", ttl=1000)
-            clerk.put(b"\xff", "1", ttl=1)
-        work(cluster, "old after", old)
-        work(cluster, "new after")
+        work_with_both_clients("after")
+        work(cluster, "last", ROOT, PROGRAM_OF_0_3)
+        assert levels(cluster) == {LEVEL}
         cluster.run("admin", "check")

@@ -1,0 +1,124 @@
+"""A directory whose level has risen is refused by older versions, and any other can go back to them."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from bench.live import LiveCluster
+from shardkv.process.identity import Identity
+from shardkv.process.level_guard import LevelGuard, check_recorded_level
+from shardkv.process.options import IDENTITY
+from shardkv.process.wiring import store_of
+from shardkv.raft.disk import RealDirectory
+from shardkv.raft.errors import StorageError
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, Kind
+from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.state import commands
+from shardkv.state.machine import LEVEL
+from tests.compat.releases import COMMITS, code_of, run_with
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_a_group_can_go_back_until_its_level_rises(
+    release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = code_of(release, tmp_path_factory)
+
+    def restart(with_old_code: bool) -> None:
+        plan = cluster.cluster()
+        plan.stop([process for process in plan.processes if process.role == "group"])
+        with monkeypatch.context() as patch:
+            if with_old_code:
+                patch.setenv("PYTHONPATH", str(old))
+            plan.start_all()
+
+    monkeypatch.setenv("PYTHONPATH", str(old))
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster, cluster.clerk() as clerk:
+        monkeypatch.delenv("PYTHONPATH")
+        for with_old_code in (False, True, False):
+            restart(with_old_code)
+            clerk.incr("restarts")
+        assert clerk.get("restarts") == b"3"
+
+        clerk.put("account", "trial", ttl=3600)
+        plan = cluster.cluster()
+        (group,) = [process for process in plan.processes if process.role == "group"]
+        while cluster.json("admin", "status")["groups"]["1"][group.address]["level"] < LEVEL:
+            clerk.put("account", "trial", ttl=3600)
+        plan.kill(group)  # So the level is only in the log.
+        refused = run_with(old, plan.command(group))
+        assert refused.returncode == 1 and "start the version that wrote it" in refused.stderr
+        assert refused.stderr.count("\n") == 1, "it has logged nothing, so it has not begun to serve"
+        plan.start(group)
+        assert (clerk.ttl("account") or 0) > 3000
+
+
+def test_older_versions_refuse_the_directories_of_a_new_cluster(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
+        cluster.run("put", "account", "trial", "--ttl", "3600")
+        plan = cluster.cluster()
+        plan.stop_all()
+        for process in plan.processes:
+            refused = run_with(code_of("0.2", tmp_path_factory), plan.command(process))
+            assert refused.returncode == 1 and "start the version that wrote it" in refused.stderr
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("gid", "ephemeral"), [(0, False), (1, False), (1, True)])
+@pytest.mark.parametrize(("had", "arrives", "recorded"), [(0, 0, 0), (0, 2, 2), (2, 2, 0), (2, 3, 3)])
+def test_a_level_is_recorded_before_its_snapshot_is_installed(
+    gid: int, ephemeral: bool, had: int, arrives: int, recorded: int, tmp_path: Path
+) -> None:
+    identity = Identity("cluster", gid, 1, "rocksdb", 1, {})
+
+    def machine_at(level: int, directory: RealDirectory, entries: int) -> Any:
+        machine = store_of(directory, gid, ephemeral).open()
+        rise = commands.rise(level) if gid else pb.AdminRequest(level=level).SerializeToString()
+        data = STAMP.pack(1, 1) + rise
+        machine.apply([Entry(index=n + 1, term=1, kind=Kind.COMMAND, data=data) for n in range(entries)])
+        return machine
+
+    async def transfer(here: RealDirectory, there: RealDirectory) -> None:
+        leader, follower = machine_at(arrives, there, 2), machine_at(had, here, 1)
+        await here.replace(IDENTITY, identity.encode())
+        replica: Any = SimpleNamespace(machine=follower, node=SimpleNamespace())
+        LevelGuard(here.path, identity, replica)
+        source = await leader.open_snapshot()
+        sink = follower.open_sink(source.meta)
+        offset = 0
+        while offset < source.size:
+            chunk = await source.read(offset, source.size - offset)
+            await sink.write(chunk)
+            offset += len(chunk)
+        await sink.finish()
+        assert Identity.decode(here.read(IDENTITY)).level == recorded
+        follower.install(source.meta, sink)
+        assert follower.level == arrives
+        for each in (source, leader, follower):
+            each.close()
+
+    directories = RealDirectory(tmp_path / "follower"), RealDirectory(tmp_path / "leader")
+    try:
+        asyncio.run(transfer(*directories))
+    finally:
+        for directory in directories:
+            directory.close()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("gid", "newest"), [(0, controller_state.LEVEL), (1, LEVEL)])
+def test_this_version_refuses_the_level_of_a_later_one(gid: int, newest: int) -> None:
+    identity = Identity("cluster", gid, 1, "rocksdb", 1, {}, newest)
+    check_recorded_level(Identity.decode(identity.encode()))
+    with pytest.raises(StorageError, match="start the newer version"):
+        check_recorded_level(Identity.decode(replace(identity, level=newest + 1).encode()))
