@@ -1,0 +1,21 @@
+"""Error texts for a feature that is used before all servers have been upgraded."""
+
+from __future__ import annotations
+
+import re
+
+UPGRADE_FIRST = "upgrade all servers first"
+NOT_YET_REASON = (
+    f"a replica of the group does not answer, or runs a version without keys that expire: {UPGRADE_FIRST}"
+)
+
+# How released servers reject what they do not know. They send no code for it. The controllers' replies are part
+# of their replicated state, so even this version cannot reword them.
+_FROM_OLDER_SERVER = re.compile(r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first")
+
+
+def with_upgrade_hint(text: str) -> str:
+    """Add the remedy to an error text that comes from a server which is too old for the request."""
+    if UPGRADE_FIRST in text or not _FROM_OLDER_SERVER.search(text):
+        return text
+    return f"{text.replace(': upgrade them first', '')}: {UPGRADE_FIRST}"
