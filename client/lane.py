@@ -44,6 +44,7 @@ from shardkv.wire.frames import (
     busy_seconds,
 )
 from shardkv.wire.short_ttls import UNKNOWN_VERSION, has_short_ttl, round_up_frame
+from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 
 NO_SHARD = 0
 FRAME_OPERATIONS = 1024
@@ -83,7 +84,7 @@ ROUND_UP_SECONDS = 10.0  # After a server of 0.3 has rejected short TTLs, the la
 # Why a server does not do an operation now. The lane sends it again a little later.
 DELAYED: dict[int, str] = {
     Status.LOCKED: "a transaction over several groups holds the key",
-    Status.NOT_YET: "a replica of the group does not answer, or runs a version without keys that expire",
+    Status.NOT_YET: NOT_YET_REASON,
 }
 
 Settle = Callable[[], None]  # what an answer means for its operations
@@ -617,7 +618,9 @@ class Lane:
                 self._round_up_until = self._clock() + ROUND_UP_SECONDS
                 self._again(operations, f"{address} does not support TTLs under 1 s", at_once=True)
             case Code.BAD_REQUEST:
-                self._refuse(operations, BadRequest, f"{address} refused the request: {text}")
+                self._refuse(
+                    operations, BadRequest, f"{address} refused the request: {with_upgrade_hint(text)}"
+                )
             case Code.OUT_OF_SPACE:
                 self._refuse(operations, OutOfSpace, f"{address}: {text}")
             case Code.DENIED:
