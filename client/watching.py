@@ -28,6 +28,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire import backoff
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse, retry_after
 from shardkv.wire.frames import MalformedFrame
+from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.watches import (
     WATCHER_BYTES,
     News,
@@ -470,5 +471,5 @@ def _joined(ranges: Iterable[Span]) -> list[Span]:
 
 def _why_useless(text: str) -> str:
     if "has no call" in text:
-        return "the servers run a version without watches: upgrade them first"
+        return f"the servers run a version without watches: {UPGRADE_FIRST}"
     return text

@@ -219,7 +219,7 @@ def test_servers_without_watches_are_named_in_one_line() -> None:
     async def story() -> None:
         async with AsyncShardClerk(["c:1"], dialer=OldGroup()) as clerk:
             with pytest.raises(
-                BadRequest, match="the servers run a version without watches: upgrade them first"
+                BadRequest, match="the servers run a version without watches: upgrade all servers first"
             ):
                 await anext(clerk.watch("a/"))
 
