@@ -66,6 +66,7 @@ from shardkv.wire.ttl import (
     pack_with_ttl,
     unpack_left,
 )
+from shardkv.wire.upgrades import NOT_YET_REASON
 
 # ---- transactions that this process's group cannot do alone
 
@@ -151,7 +152,7 @@ REFUSED = {
     Status.LOCKED: (grpc.StatusCode.UNAVAILABLE, "a transaction holds this key for a moment: try again"),
     Status.NOT_YET: (
         grpc.StatusCode.UNAVAILABLE,
-        "a replica of the group does not answer, or runs a version without keys that expire: try again",
+        f"{NOT_YET_REASON}, or try again",
     ),
     Status.SESSION_EXPIRED: (
         grpc.StatusCode.FAILED_PRECONDITION,
