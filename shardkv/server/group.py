@@ -80,6 +80,7 @@ from shardkv.wire.transactions import (
     unpack,
 )
 from shardkv.wire.ttl import unpack_with_ttl
+from shardkv.wire.upgrades import NOT_YET_REASON
 from shardkv.wire.waiting import shared
 
 log = logging.getLogger(__name__)
@@ -345,7 +346,7 @@ class GroupServer:
         """Call this before something with ttls is logged that is no client's frame. Raises Busy."""
         if not self._level:
             self._levels.need()
-            raise Busy("some replica of this group may not know keys that expire")
+            raise Busy(NOT_YET_REASON)
 
     async def _propose(self, frame: bytes, header: frames.FrameHeader) -> bytes:
         clock, delays, size = asyncio.get_running_loop().time, self.reporter.delays, 0
