@@ -53,6 +53,7 @@ from shardkv.storage.engine import Engine
 from shardkv.wire.backoff import longer, spread
 from shardkv.wire.calls import Dialer
 from shardkv.wire.frames import MalformedFrame
+from shardkv.wire.upgrades import UPGRADE_FIRST
 
 log = logging.getLogger(__name__)
 
@@ -315,10 +316,7 @@ class Errands:
                 why = "has taken the shard back, by a configuration that this group has not learned yet"
             elif reply.needs_level > request.level:
                 self._need_level()
-                why = (
-                    "has keys that expire, which some replica here may not know: "
-                    "let all replicas of this group run the new version"
-                )
+                why = f"has keys that expire, which some replica here may not know: {UPGRADE_FIRST}"
             elif reply.restoring:
                 why = (
                     "keeps it until a restore ends. If the restore was interrupted, repeat `shardkv restore`, "
