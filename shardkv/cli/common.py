@@ -24,6 +24,7 @@ from shardkv.cli.output import escaped, print_json, printed_json
 from shardkv.process.secret_file import BadSecretFile
 from shardkv.wire.address import without_login
 from shardkv.wire.tls import BadCertificate
+from shardkv.wire.upgrades import with_upgrade_hint
 
 T = TypeVar("T")
 REFUSED, USAGE, UNREACHABLE, INTERRUPTED = 1, 2, 3, 130
@@ -130,13 +131,13 @@ def explain(error: Exception) -> tuple[str, int] | None:
         case AccessDenied():
             return f"PermissionDenied: {error}", REFUSED
         case AdminRefused():
-            return f"refused ({error.kind}): {error}", REFUSED
+            return with_upgrade_hint(f"refused ({error.kind}): {error}"), REFUSED
         case Interrupted():
             return str(error), INTERRUPTED
         case BackupError() | ClusterError():
-            return str(error), REFUSED
+            return with_upgrade_hint(str(error)), REFUSED
         case BadQuery() | ShardKVError() | BadCertificate() | BadSecretFile():
-            return f"{type(error).__name__}: {error}", REFUSED
+            return with_upgrade_hint(f"{type(error).__name__}: {error}"), REFUSED
         case BrokenPipeError():
             return None  # the reader of the output has gone: click ends the command silently
         case OSError() if error.errno in OF_THE_MACHINE:
