@@ -30,6 +30,7 @@ class Kind(StrEnum):
     DISK_HANGS = auto()
     DISK_LOST = auto()
     GIVEN_UP = auto()
+    GUESSABLE_SECRET = auto()
     LOGIN = auto()
     LOST_GROUP = auto()
     LOST_MAP = auto()

@@ -358,7 +358,10 @@ def _of_replica(status: Mapping[str, Any], newest: int, has_leader: bool) -> lis
 
 
 def _exposed(overview: Overview) -> list[Problem]:
-    """One line each for processes that other machines can reach without TLS, and without access control."""
+    """One line each for processes that other machines can reach without TLS, or without access control.
+
+    A third line is for processes with a guessable secret.
+    """
     lacking: dict[str, list[str]] = {}
     for _, _, replicas in _by_name(overview):
         for address, status in replicas.items():
@@ -374,6 +377,11 @@ def _exposed(overview: Overview) -> list[Problem]:
             Kind.NO_ACCESS_CONTROL,
             "is open to other machines without access control: create an admin (`shardkv admin user add "
             "NAME --role admin`), and run `shardkv admin access enable`",
+        ),
+        "strong secret": Problem(
+            Kind.GUESSABLE_SECRET,
+            "accepts a secret that is easy to guess, and whoever guesses it has the rights of an admin: "
+            "replace it with `shardkv admin access renew-secret`",
         ),
     }
     return [

@@ -21,6 +21,7 @@ from shardkv.client import OutcomeUnknown
 from shardkv.observe import overview
 from shardkv.observe.notes import Kind, Problem
 from shardkv.process.listeners import Listeners
+from shardkv.process.secret_file import fresh_secret
 from shardkv.raft.damage import OFTEN
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
@@ -28,6 +29,7 @@ from shardkv.server.access import Access, AccountsFollower
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.acceptor import Descriptors
 from shardkv.wire.auth import Member
+from shardkv.wire.calls import answer
 from shardkv.wire.frames import Limits
 from shardkv.wire.secrets import Secrets
 from shardkv.wire.tls import TlsFiles
@@ -476,6 +478,21 @@ async def other_machines_reach_a_process_without_a_login(desk: Desk) -> None:
     line = await desk.sees(Kind.NO_ACCESS_CONTROL)
     await desk.follow(line, nth=0, NAME="ada")
     await desk.follow(line, nth=1)
+
+
+@row(Kind.GUESSABLE_SECRET)
+async def a_process_accepts_a_guessable_secret(desk: Desk) -> None:
+    """Simulated processes have no secret files. `tests/cluster/test_weak_secret.py` renews real ones."""
+    secrets = Secrets(["a" * 32])
+
+    async def renew() -> bytes:
+        secrets.replace([fresh_secret()])
+        return answer(b"")
+
+    for controller in desk.world.of(0):
+        controller.server.renew_secret = renew
+    desk.told_by(desk.of(1, 1), lacks=lambda: ["strong secret"] if secrets.any_guessable else [])
+    await desk.follow(await desk.sees(Kind.GUESSABLE_SECRET))
 
 
 @row(Kind.OLD_USERS, users=True)
