@@ -7,7 +7,7 @@ WORKDIR /src
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY deploy/requirements.txt deploy/requirements.txt
 RUN python3 -m venv /opt/shardkv && /opt/shardkv/bin/pip install --quiet --require-hashes -r deploy/requirements.txt
-COPY pyproject.toml README.md ./
+COPY pyproject.toml README.md LICENSE ./
 COPY wire wire
 COPY raft raft
 COPY shardctrler shardctrler

@@ -2,7 +2,7 @@
 # Run a command: docker compose -f deploy/compose.yaml run --rm shardkv put hello world
 x-replica: &replica
   image: shardkv
-  build: {context: .., dockerfile: Dockerfile}
+  pull_policy: never  # controller-1 builds the image for all services.
   restart: on-failure
   stop_grace_period: 15s
   healthcheck:
@@ -36,6 +36,7 @@ x-group: &group
 services:
   controller-1:
     <<: *controller
+    build: {context: .., dockerfile: Dockerfile}
     command: serve controller --id 1
     ports: ["127.0.0.1:7500:7500"]
     volumes: ["controller-1:/var/lib/shardkv"]
@@ -75,8 +76,12 @@ services:
   # Lets the groups join. If they have joined already, this does nothing.
   join:
     image: shardkv
+    pull_policy: never
     restart: on-failure:20
-    environment: {SHARDKV_CONTROLLERS: "controller-1:7400,controller-2:7400,controller-3:7400"}
+    environment:
+      SHARDKV_CONTROLLERS: controller-1:7400,controller-2:7400,controller-3:7400
+      SHARDKV_SECRET_FILE: /run/secrets/shardkv
+    secrets: [shardkv]
     command: >-
       admin join 1 group-1-1:7400,group-1-2:7400,group-1-3:7400
       2 group-2-1:7400,group-2-2:7400,group-2-3:7400 --wait --if-new
@@ -86,6 +91,7 @@ services:
   # For commands that you run yourself.
   shardkv:
     image: shardkv
+    pull_policy: never
     profiles: [tools]
     environment: {SHARDKV_CONTROLLERS: "controller-1:7400,controller-2:7400,controller-3:7400"}
 

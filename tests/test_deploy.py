@@ -75,6 +75,12 @@ def shell(script: str, **environment: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+def environment_of(container: dict[str, Any]) -> dict[str, str]:
+    """The variables that Kubernetes gives this container in the namespace `prod`."""
+    fields = {"metadata.namespace": "prod"}
+    return {each["name"]: fields[each["valueFrom"]["fieldRef"]["fieldPath"]] for each in container["env"]}
+
+
 def kubernetes() -> list[dict[str, Any]]:
     return [
         document
@@ -96,9 +102,11 @@ def test_kubernetes_starts_every_replica_with_its_number_and_peers_that_the_serv
         assert service["spec"]["selector"] == found["spec"]["template"]["metadata"]["labels"]
         (container,) = found["spec"]["template"]["spec"]["containers"]
         for ordinal in range(count):
-            options = parsed(shell(container["args"][0], HOSTNAME=f"{name}-{ordinal}"))
+            options = parsed(
+                shell(container["args"][0], HOSTNAME=f"{name}-{ordinal}", **environment_of(container))
+            )
             assert options["replica"] == ordinal + 1
-            assert options["peers"] == tuple(f"{name}-{n}.{name}:7400" for n in range(count))
+            assert options["peers"] == tuple(f"{name}-{n}.{name}.prod.svc:7400" for n in range(count))
             ports = {port["name"]: port["containerPort"] for port in container["ports"]}
             assert options["listen"] == f"0.0.0.0:{ports['shardkv']}"
             assert options["metrics"].endswith(str(ports["metrics"]))
@@ -109,8 +117,12 @@ def test_kubernetes_starts_every_replica_with_its_number_and_peers_that_the_serv
         assert container["readinessProbe"]["grpc"]["port"] == 7400
     (job,) = [d for d in documents if d["kind"] == "Job"]
     (container,) = job["spec"]["template"]["spec"]["containers"]
-    joined = parsed(shell(container["args"][0]))
-    assert joined["if_new"] and joined["groups"][0] == "1"
+    joined = parsed(shell(container["args"][0], **environment_of(container)))
+    assert joined["if_new"] and joined["groups"] == ("1", ",".join(options["peers"]))
+    assert joined["controllers"].split(",") == list(options["controllers"])
+    assert job["spec"]["ttlSecondsAfterFinished"] <= 60, "a Job that stays cannot take the next image"
+    (mount,) = container["volumeMounts"]
+    assert f"--secret-file {mount['mountPath']}/secret" in container["args"][0], "access control may be on"
     assert len([d for d in documents if d["kind"] == "PodDisruptionBudget"]) == len(sets)
 
 
@@ -185,6 +197,10 @@ def test_compose_starts_nine_replicas_that_know_each_other() -> None:
         if str(service.get("command", "")).startswith("serve")
     }
     assert len(replicas) == 9
+    assert [name for name, service in services.items() if "build" in service] == ["controller-1"]
+    assert {(service["image"], service["pull_policy"]) for service in services.values()} == {
+        ("shardkv", "never")
+    }
     for name, service in replicas.items():
         environment = {key: str(value) for key, value in service["environment"].items()}
         options = parsed(shlex.split(service["command"]), environment)
@@ -257,6 +273,8 @@ def test_the_image_has_what_it_is_built_from() -> None:
         assert f"!{path}" in (ROOT / ".dockerignore").read_text().splitlines(), path
     packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     assert {package.partition(".")[0] for package in packages} <= set(" ".join(copied).split())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert {project["readme"], *project["license-files"]} <= set(" ".join(copied).split())
     assert re.search(r"^USER shardkv$", text, re.M)
 
 

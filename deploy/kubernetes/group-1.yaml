@@ -43,12 +43,15 @@ spec:
       containers:
         - name: shardkv
           image: shardkv
+          env:
+            # Clients get the addresses below from the cluster, so they must resolve in every namespace.
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           command: ["/bin/sh", "-c"]
           args:
             - >-
               exec shardkv serve group --gid 1 --id $((${HOSTNAME##*-} + 1))
-              --peers shardkv-group-1-0.shardkv-group-1:7400,shardkv-group-1-1.shardkv-group-1:7400,shardkv-group-1-2.shardkv-group-1:7400
-              --controllers shardkv-controller-0.shardkv-controller:7400,shardkv-controller-1.shardkv-controller:7400,shardkv-controller-2.shardkv-controller:7400
+              --peers shardkv-group-1-0.shardkv-group-1.${NAMESPACE}.svc:7400,shardkv-group-1-1.shardkv-group-1.${NAMESPACE}.svc:7400,shardkv-group-1-2.shardkv-group-1.${NAMESPACE}.svc:7400
+              --controllers shardkv-controller-0.shardkv-controller.${NAMESPACE}.svc:7400,shardkv-controller-1.shardkv-controller.${NAMESPACE}.svc:7400,shardkv-controller-2.shardkv-controller.${NAMESPACE}.svc:7400
               --listen 0.0.0.0:7400 --metrics 0.0.0.0:7600
               --cluster kubernetes --data /var/lib/shardkv/data
               --secret-file /run/shardkv/secret --log-format json
