@@ -182,7 +182,8 @@ def access() -> None:
 @click.option(
     "--force",
     is_flag=True,
-    help="Enable access control even if a process does not answer or could not log in to the others.",
+    help="Enable access control even if a process does not answer, could not log in to the others, "
+    "or cannot write its secret file to renew the secret.",
 )
 @controllers_option
 @timeout_option

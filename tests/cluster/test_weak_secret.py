@@ -51,14 +51,16 @@ def test_a_login_through_a_forwarded_port_names_the_cause_and_the_cure(live: Liv
     assert "through a forwarded port" in error and "or use TLS" in error
 
 
-def test_access_control_is_enabled_although_the_secret_cannot_be_renewed(live: LiveCluster) -> None:
+def test_access_control_needs_force_if_the_secret_cannot_be_renewed(live: LiveCluster) -> None:
     before = read_secrets(live.secret_file)
     for process in live.cluster().processes:
         # Permissions do not stop root, but a directory in place of the temporary file stops everybody.
         live.secret_file.with_name(f"secret.{process.pid}.tmp").mkdir()
     live.run("admin", "user", "add", "root", "--role", "admin")
-    done = attempt(live, "admin", "access", "enable")
-    assert "cannot write its secret file" in done.stderr, done
-    assert done.returncode == 1
+    refused = attempt(live, "admin", "access", "enable").stderr
+    assert "cannot write its secret file" in refused and "--force" in refused
+    assert not live.json("admin", "user", "list")["enabled"]
+    forced = attempt(live, "admin", "access", "enable", "--force")
+    assert forced.returncode == 1 and "access control is on, but" in forced.stderr
     assert live.json("admin", "user", "list")["enabled"]
     assert read_secrets(live.secret_file) == before
