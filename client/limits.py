@@ -38,6 +38,19 @@ class LearnedLimits(Limits):
     for_builders: Limits
 
 
+class AssumedLimits(Limits):
+    """Limits that had to decide before the servers confirmed them."""
+
+    __slots__ = ()
+
+
+def advice(limits: Limits) -> str:
+    """The end of the error message for data that exceeds these limits."""
+    if isinstance(limits, AssumedLimits):
+        return ". If the servers allow more, call `await clerk.limits()` before the batch or transaction"
+    return ""
+
+
 def deciding(limits: Limits, key_bytes: int = 0, value_bytes: int = 0) -> Limits:
     """The limits that decide about data that exceeds `limits`. Raises Unavailable, PermissionDenied."""
     could_fit = key_bytes <= HIGHEST_LIMITS.key_bytes and value_bytes <= HIGHEST_LIMITS.value_bytes
@@ -77,8 +90,7 @@ class LimitLearner:
         self._timeout = timeout
 
         def known() -> Limits:
-            self.is_refreshing()
-            return self._known
+            return AssumedLimits(*astuple(self._known)) if self.is_refreshing() else self._known
 
         return self._view(lambda: HIGHEST_LIMITS if self.is_refreshing() else self._known, self._view(known))
 

@@ -18,7 +18,7 @@ from shardkv.client.errors import (
     ValueTooLarge,
     not_all_done,
 )
-from shardkv.client.limits import deciding, for_builders
+from shardkv.client.limits import advice, deciding, for_builders
 from shardkv.wire import frames
 from shardkv.wire.address import check_typed
 from shardkv.wire.frames import (
@@ -78,9 +78,10 @@ def check_key(key: Key, limits: Limits) -> bytes:  # hot: runs per operation
     """Raises KeyTooLarge for an empty or overlong key, TypeError."""
     data = key if type(key) is bytes else to_bytes(key)
     if not 0 < len(data) <= limits.key_bytes:
-        allowed = (deciding(limits, key_bytes=len(data)) if data else limits).key_bytes
-        if not 0 < len(data) <= allowed:
-            raise KeyTooLarge(f"key {quoted(data)} has {len(data)} bytes: a key must have 1 to {allowed}")
+        limits = deciding(limits, key_bytes=len(data)) if data else limits
+        if not 0 < len(data) <= limits.key_bytes:
+            rule = f"a key must have 1 to {limits.key_bytes}{advice(limits)}"
+            raise KeyTooLarge(f"key {quoted(data)} has {len(data)} bytes: {rule}")
     return data
 
 
@@ -88,9 +89,10 @@ def check_value(value: Key, limits: Limits) -> bytes:  # hot: runs per operation
     """Raises ValueTooLarge, TypeError."""
     data = value if type(value) is bytes else to_bytes(value)
     if len(data) > limits.value_bytes:
-        allowed = deciding(limits, value_bytes=len(data)).value_bytes
-        if len(data) > allowed:
-            raise ValueTooLarge(f"the value has {len(data)} bytes: a value may have at most {allowed}")
+        limits = deciding(limits, value_bytes=len(data))
+        if len(data) > limits.value_bytes:
+            rule = f"a value may have at most {limits.value_bytes}{advice(limits)}"
+            raise ValueTooLarge(f"the value has {len(data)} bytes: {rule}")
     return data
 
 

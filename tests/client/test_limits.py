@@ -96,6 +96,8 @@ def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
             await asyncio.gather(clerk.put("k", bytes(9 * MIB - 1)), clerk.append("k", "!"))
             assert group.value(b"k") == bytes(9 * MIB - 1) + b"!"
         async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(2)) as clerk:
+            with pytest.raises(ValueTooLarge, match=r"call `await clerk.limits\(\)`"):
+                clerk.batch().put("batch", bytes(2 * MIB))
             assert await clerk.limits() == RAISED
             async with clerk.batch() as batch:
                 batch.put("batch", bytes(2 * MIB))
