@@ -104,6 +104,14 @@ class DamagedState(StorageError):
         self.file, self.why = file, why
 
 
+class NewerFormat(StorageError):
+    """A file was written in a format that this installation cannot read. It is not corrupt, and must be kept."""
+
+    def __init__(self, file: str, why: str) -> None:
+        super().__init__(f"{file}: {why}")
+        self.file = file
+
+
 class DirectoryInUse(StorageError):
     """Another running process holds the data directory."""
 

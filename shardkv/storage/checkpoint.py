@@ -31,7 +31,7 @@ from typing import Any
 from rocksdict import Rdict
 
 from shardkv.raft.disk import as_damage
-from shardkv.raft.errors import DamagedState
+from shardkv.raft.errors import DamagedState, NewerFormat
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.engine import View
 from shardkv.storage.sums import HASH_BYTES, SUMS, FileSum, Sums, hash_file, hash_tail, is_covered
@@ -243,7 +243,7 @@ class CheckpointSink:
             raise ValueError("the stream ended before all files of its manifest")
         try:
             applied = verify_blocks(self.path, self._options, self._pace)
-        except DamagedState as error:
+        except (DamagedState, NewerFormat) as error:
             raise ValueError(str(error)) from None
         except Interrupted:
             raise ValueError("the snapshot was aborted") from None
@@ -344,7 +344,7 @@ class Received:
                 database.close()
             shutil.rmtree(path, ignore_errors=True)
             fault = fault_of(error, path)
-            if isinstance(fault, DamagedState):
+            if isinstance(fault, DamagedState | NewerFormat):
                 raise ValueError(str(fault)) from None
             raise fault from None
         return cls(path, database, sums, applied)

@@ -98,7 +98,7 @@ class RocksEngine:
         self._dropped: list[Range] = []  # ranges that were deleted, and still take space
         self._views: WeakSet[RocksView] = WeakSet()
         self.examine: Callable[[View], None] = lambda view: None
-        self._faults = Faults()
+        self._faults = Faults(self._check_hash)
         self._scrub: Scrub | None = None
         self._name = read_current(directory) or self._create()
         self._newest = int(self._name.removeprefix("db-"))  # the highest number of a database
@@ -169,6 +169,11 @@ class RocksEngine:
     def _failed(self, error: Exception) -> Exception:
         """Report a fault to the owner, and return the typed error to raise."""
         return self._faults.typed(error, self._path)
+
+    def _check_hash(self, table: Path) -> None:
+        """Compare our table of that name with its hash, if there is one. Raises DamagedState, OSError."""
+        if table.name in self._sums.files:
+            self._sums.check(table.name)
 
     def _submit(self, work: Callable[[], object]) -> None:
         """Run `work` on the background thread. No caller waits for it, so faults go to the owner."""

@@ -1,9 +1,10 @@
 """Opens and reads the tables of RocksDB without ever missing damage.
 
 RocksDB checks the checksum of each block that it reads, but an iterator just ends when it finds damage. So these
-functions check the iterator's status after each iteration. What RocksDB says then becomes one of two errors:
+functions check the iterator's status after each iteration. What RocksDB says then becomes one of these errors:
 
     DamagedState   a file of the database is damaged, missing, or on a bad sector: peers can repair this replica
+    NewerFormat    a table was written by a newer RocksDB: nothing is repaired or deleted
     OSError        the disk under the database fails a write or a sync, or is full
 """
 
@@ -35,7 +36,7 @@ from rocksdict import (
 )
 
 from shardkv.raft.disk import NUMBERS
-from shardkv.raft.errors import DamagedState, StorageError
+from shardkv.raft.errors import DamagedState, NewerFormat, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.engine import ViewGone
 
@@ -49,6 +50,9 @@ MERGED_MEMTABLES = 16  # in one flush
 SYNC_BYTES = 1 << 20  # of a table or a received file that may wait for the disk at a time
 OPTIONS = Path(__file__).with_name("rocksdb")  # a directory with RocksDB's file of options
 VERIFY_KEYS = 2000  # in one piece, which holds the GIL for half a millisecond
+# Pinned, because RocksDB raises its default from time to time. Snapshots are copies of tables, so a replica with
+# a newer RocksDB would write tables that its peers, and its own previous version, cannot read.
+TABLE_FORMAT_VERSION = 6
 
 Pace = Callable[[int], None]  # called with the number of bytes before each read; may wait, or raise Interrupted
 
@@ -104,6 +108,7 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_max_log_file_size(LOG_BYTES)
     rocks.set_max_open_files(options.open_files)
     table = BlockBasedOptions()
+    table.set_format_version(TABLE_FORMAT_VERSION)
     table.set_bloom_filter(10, False)
     if cache is not None:
         table.set_block_cache(cache)
@@ -281,7 +286,8 @@ class RocksView:
 
 
 IN_FILE = re.compile(r"(?: in |: )(/[^\n:]*?(?:\.sst|MANIFEST-\d+|CURRENT|IDENTITY))\b")
-OF_DAMAGE = ("Corruption", "Not implemented", "Invalid argument", "Not found")
+OF_DAMAGE = ("Corruption", "Not implemented", "Invalid argument", "NotFound")
+UNSUPPORTED_FORMAT = re.compile(r"unsupported format_version: (\d+)")
 # RocksDB's descriptions of reads (env/io_posix.cc, env/fs_posix.cc).
 READING = re.compile(
     r"[Ww]hile (pread|reading|mmap read|prefetching|stat|open a file for random read|"
@@ -299,11 +305,18 @@ def fault_of(error: Exception, directory: Path) -> Exception:
     if type(error) is not Exception or isinstance(error, DbClosedError):
         return error
     text = str(error)
+    named = IN_FILE.search(text)
+    file = named[1] if named else str(directory)
+    if (version := UNSUPPORTED_FORMAT.search(text)) and int(version[1]) > TABLE_FORMAT_VERSION:
+        return NewerFormat(
+            file,
+            f"the table has format_version {version[1]}, which the installed RocksDB cannot read. "
+            "Install the version of rocksdict that wrote it, or a newer one",
+        )
     cannot_read = READING.search(text) is not None and any(why in text for why in UNREADABLE)
     if cannot_read or text.startswith(OF_DAMAGE) or "No such file or directory" in text:
-        named = IN_FILE.search(text)
         log.error("RocksDB: %s", text)  # the original text, for experts; the error has plain words
-        return DamagedState(named[1] if named else str(directory), meaning_of(text))
+        return DamagedState(file, meaning_of(text))
     full = "No space left on device" in text
     return OSError(errno.ENOSPC if full else errno.EIO, f"RocksDB: {text}")
 
@@ -330,7 +343,9 @@ def is_in_use(error: Exception) -> bool:
 class Faults:
     """Keeps the first fault of an engine, and reports each fault to the owner. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, check_hash: Callable[[Path], None] = lambda table: None) -> None:
+        """`check_hash`: raises DamagedState if a table has changed since it was written, or OSError."""
+        self._check_hash = check_hash
         self.first: BaseException | None = None
         self._hear: Callable[[BaseException], None] | None = None
 
@@ -347,6 +362,11 @@ class Faults:
     def typed(self, error: Exception, where: Path) -> Exception:
         """Report a fault to the owner, and return the typed error to raise instead of RocksDB's."""
         fault = fault_of(error, where)
+        if isinstance(fault, NewerFormat):
+            try:
+                self._check_hash(Path(fault.file))  # A flipped bit in the footer looks the same to RocksDB.
+            except (DamagedState, OSError) as real:
+                fault = real
         if isinstance(fault, StorageError | OSError):
             if self.first is None:
                 self.first = fault
