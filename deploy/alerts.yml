@@ -40,10 +40,13 @@ groups:
           summary: "the TLS files of {{ $labels.instance }} expire soon, or cannot be used"
           do: "Renew them in place. The process reads them again without a restart."
       - alert: ShardkvStateDamaged
-        expr: shardkv_scrub_damaged_files > 0 or shardkv_raft_state_lost == 1
+        # A repair may take less time than one scrape interval, so the alert stays on for an hour.
+        expr: >-
+          shardkv_scrub_damaged_files > 0 or shardkv_raft_state_lost == 1
+          or time() - (shardkv_damage_found_time_seconds > 0) < 3600
         labels: {severity: critical}
         annotations:
-          summary: "a file of {{ $labels.instance }} is damaged, and the replica repairs itself or has stopped"
+          summary: "a file of {{ $labels.instance }} was corrupt within the last hour; the replica repairs itself, or has stopped"
           do: "Read its log, and check the disk and the memory of that machine."
       - alert: ShardkvBackupOld
         expr: time() - max(shardkv_backup_time_seconds) > 2 * 86400

@@ -315,6 +315,11 @@ def _of_raft(replica: Replica) -> Iterator[Metric]:
     damage = replica.damage
     yield _counter("damage_found", "Files of the state found damaged", damage.found if damage else 0)
     yield _counter("damage_repairs", "Times that the state was repaired", damage.repaired if damage else 0)
+    yield _gauge(
+        "damage_found_time_seconds",
+        "When corruption was last found in the state, repaired or not; 0 if never",
+        damage.history[-1].found_ms / 1000 if damage and damage.history else 0,
+    )
     yield _gauge("raft_state_lost", "1 while the state is damaged and being repaired", raft.state_lost)
     yield _gauge("raft_queued_writes", "Jobs that wait for the disk", node.queued_writes)
     yield _gauge("raft_waiting_proposals", "Commands that wait to be applied", replica.waiting_proposals)
