@@ -9,10 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from math import inf
 
 from shardkv.wire.auth import Authorizer, Caller, SentLogin, recheck_rights
 from shardkv.wire.calls import CALLS, WAITING, At, Code, Dialer, Handler, Unreachable, answer, refuse
 from shardkv.wire.watches import News, pack_news, unpack_poll
+
+# The watcher cannot move to another replica from here. After this time without progress its watch ends, so that
+# the caller can. An election takes less.
+MAX_STALL_SECONDS = 5.0
+STALLED = "this replica cannot follow its leader: watch again at another one, with the last token"
 
 
 class Certified(SentLogin):
@@ -35,6 +41,7 @@ class Here:
         """`own`: returns the addresses of this process's group. `handler`: answers for this process."""
         self._caller, self._controllers = Caller(user=user), controllers
         self._own, self._handler, self._authorizer = own, handler, authorizer
+        self._stalled_at = self._rejected_at = -inf  # The first and the last of a series of rejected calls.
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if CALLS[method].at is At.CONTROLLER:
@@ -52,9 +59,21 @@ class Here:
             method = "kv.any"  # this replica need not be the leader
         try:
             async with asyncio.timeout(timeout):
-                return await self._answer(method, payload)
+                reply = await self._answer(method, payload)
         except TimeoutError:
             raise Unreachable("this process did not answer in time") from None
+        return self._unless_stalled(reply) if method == "kv.watch" else reply
+
+    def _unless_stalled(self, reply: bytes) -> bytes:
+        """Turn a retriable rejection of a watch into a final one if the replica has rejected it for too long."""
+        if reply[0] not in (Code.RETRY, Code.STOPPED, Code.NOT_LEADER):
+            self._rejected_at = -inf
+            return reply
+        now = asyncio.get_running_loop().time()
+        if now - self._rejected_at > MAX_STALL_SECONDS:
+            self._stalled_at = now
+        self._rejected_at = now
+        return refuse(Code.BAD_REQUEST, STALLED) if now - self._stalled_at >= MAX_STALL_SECONDS else reply
 
     async def _answer(self, method: str, payload: bytes) -> bytes:
         refusal = self._authorizer.refusal(self._caller, method, payload)

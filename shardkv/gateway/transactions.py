@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import (
+    BadRequest,
     Busy,
     DeadlineExceeded,
     OutcomeUnknown,
@@ -108,6 +109,10 @@ class Gateway:
                 async with self._clerk(login) as clerk:
                     async for change in clerk.watch(start=start, end=end, after=after or None):
                         yield change
+            except BadRequest as error:
+                if isinstance(login, Certified):  # Only this replica was asked, and it is stalled.
+                    raise Unavailable(str(error)) from error
+                raise
             finally:
                 self._watches[login] -= 1
 

@@ -131,6 +131,10 @@ def test_a_watcher_with_only_a_certificate_hears_of_the_keys_of_the_group_that_i
         other = pack_poll(Poll(bytes(WATCHER_BYTES), 0, [Part(((b"a", b"b"),), Place(1, 5, 1), 2)]))
         answered = await dialer(Certified("app", "")).call("g:2", "kv.watch", other, 5)
         assert unpack_news(parse(answered)[1]) == [News([], is_lost=True)]
+        here.is_stalled = True
+        with pytest.raises(NotDone, match="watch again at another one") as stalled:
+            await anext(gateway.watch(b"a", b"b", ""))
+        assert stalled.value.why is Why.LATE
         await gateway.close()
 
     run(main())

@@ -24,7 +24,8 @@ from shardkv.wire import frames
 from tests.client import test_blocking_locks, test_frames_that_get_lost, test_locks, test_order_of_writes
 from tests.client import test_transaction_bodies as bodies
 from tests.client.one_group import OneGroup
-from tests.mutants import disks, expiry, locks, raft, reads, records, shards, transactions, watches
+from tests.cluster import test_replaced_members as replaced
+from tests.mutants import disks, expiry, locks, members, raft, reads, records, shards, transactions, watches
 from tests.power import Power
 from tests.raft import (
     test_clocks,
@@ -423,6 +424,16 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     expiry.a_new_owner_does_not_rest: law(
         test_expiry.test_a_closed_shard_expires_nothing_and_its_keys_can_be_renewed_when_it_opens, 0, 3
+    ),
+    members.the_copy_of_the_users_has_its_own_list_of_controllers: law(
+        replaced.test_everyone_is_replaced_one_by_one, 3
+    ),
+    members.a_removed_controller_reports_no_change: law(
+        replaced.test_a_removed_controller_that_still_runs_sends_its_callers_on
+    ),
+    members.heartbeats_count_as_progress: law(replaced.test_clients_leave_a_stalled_follower, "disk full"),
+    members.stale_reads_keep_going_to_an_unreachable_replica: law(
+        replaced.test_clients_leave_a_stalled_follower, "stopped"
     ),
     expiry.ticks_pile_up: law(test_expiry.test_a_tick_waits_for_the_one_before),
     expiry.a_stall_counts: law(test_expiry.test_a_tick_counts_a_second_at_most),

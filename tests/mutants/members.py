@@ -1,0 +1,30 @@
+"""Bugs that show when members are replaced, or when a replica cannot make progress."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.client.routing import Excluded
+from shardkv.process import listeners
+from shardkv.raft.stall import StallDetector
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.server import ControllerServer
+
+
+def the_copy_of_the_users_has_its_own_list_of_controllers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        listeners, "ControllerClient", lambda shared, *rest: ControllerClient(shared.configured, *rest)
+    )
+
+
+def a_removed_controller_reports_no_change(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ControllerServer, "_long_poll", ControllerServer._wait_while)
+    patch.setattr(ControllerServer, "_successor", lambda self: "")
+
+
+def heartbeats_count_as_progress(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StallDetector, "update", lambda self, *state: None)
+
+
+def stale_reads_keep_going_to_an_unreachable_replica(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Excluded, "best", lambda self, preferred, addresses: preferred)
