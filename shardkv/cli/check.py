@@ -82,7 +82,9 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
             await asyncio.gather(*works)
         if failed:
             failed |= {
-                gid: why for gid, why in without_writes(await session.overview()).items() if gid in failed
+                gid: why
+                for gid, why in without_writes(await session.overview(timeout)).items()
+                if gid in failed
             }
         return sorted(found, key=lambda group: group.gid), failed
 

@@ -721,21 +721,27 @@ async def look(
 
 
 async def controllers_say(
-    dialer: Dialer, controllers: Sequence[str], rejections: dict[str, str] | None = None
+    dialer: Dialer,
+    controllers: Sequence[str],
+    rejections: dict[str, str] | None = None,
+    seconds: float = PATIENCE_SECONDS,
 ) -> Statuses:
     """The controllers' statuses, also of those that only others of them know. `rejections`: see `ask_status`."""
     answers = await asyncio.gather(
-        *(ask_status(dialer, address, "ctl.status", rejections=rejections) for address in controllers)
+        *(ask_status(dialer, address, "ctl.status", seconds, rejections=rejections) for address in controllers)
     )
     known = dict(zip(controllers, answers, strict=True))
-    await _ask_other_controllers(known, dialer, PATIENCE_SECONDS, rejections)
+    await _ask_other_controllers(known, dialer, seconds, rejections)
     return known
 
 
-async def without_map(dialer: Dialer, controllers: Sequence[str]) -> Problem | None:
+async def without_map(
+    dialer: Dialer, controllers: Sequence[str], timeout: float = PATIENCE_SECONDS
+) -> Problem | None:
     """Why no controller tells the map, by what they say of themselves. None if all are silent, or if one leads by now."""
     overview = Overview(Config())
-    known = overview.controllers = await controllers_say(dialer, controllers, overview.rejections)
+    seconds = min(timeout, PATIENCE_SECONDS)
+    known = overview.controllers = await controllers_say(dialer, controllers, overview.rejections, seconds)
     for address, problem in overview.login_problems(0).items():
         return Problem(Kind.LOGIN, f"the controller: {address} {problem}. {LOGIN_ADVICE}")
     said = [status for status in known.values() if status]

@@ -1,0 +1,138 @@
+"""Every command ends by its `--timeout`. The commands come from click's tree, so a new one is tested too."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from bench.live import LiveCluster
+from shardkv.cli.main import main
+from tests.cli.test_every_command import COMMANDS, forget
+
+TIMEOUT = "0.05"
+# A command that ignores its timeout waits for a default of 5 s or more. The rest is room for a busy machine.
+MAX_SECONDS = 4.0
+
+ARGUMENTS = {
+    "admin auto": "off",
+    "admin join": "2 127.0.0.1:1",
+    "admin leave": "1",
+    "admin member add": "1 2=127.0.0.1:1",
+    "admin member list": "1",
+    "admin member promote": "1 2",
+    "admin member remove": "1 1",
+    "admin member replace": "1 1 2=127.0.0.1:1",
+    "admin merge": "1",
+    "admin move": "1 1",
+    "admin pin": "1",
+    "admin quota remove": "--prefix p",
+    "admin quota set": "--prefix p --operations 1000",
+    "admin rebuild-map": "ADDRESS",
+    "admin split": "1 m",
+    "admin transfer-leader": "1",
+    "admin tx resolve": "00-1",
+    "admin unpin": "1",
+    "admin user add": "ada --role read-only",
+    "admin user remove": "ada",
+    "admin user set": "ada --role read-only",
+    "admin user token": "ada",
+    "append": "k v",
+    "bench": "--seconds 0.1",
+    "cas": "k old new",
+    "delete": "k",
+    "delete-range": "a b",
+    "expire": "k 60",
+    "get": "k",
+    "health": "ADDRESS",
+    "holder": "k",
+    "incr": "k",
+    "load": "records.jsonl",
+    "lock": "k -- true",
+    "put": "k v",
+    "put-if-absent": "k v",
+    "top": "--count 1",
+    "ttl": "k",
+    "tx": "script.txt",
+    "watch": "k",
+}
+# These commands have no `--timeout`: they run until they are stopped, work on files, or take as long as their data needs.
+WITHOUT_TIMEOUT = {
+    *("up", "down", "upgrade", "certs", "recover", "restore", "admin abort-restore"),
+    *(f"backup {name}" for name in ("archive", "create", "delete", "key", "list", "put-back", "verify")),
+    *("serve controller", "serve group"),
+}
+OPTIONS = {
+    " ".join(path): {each for p in command.params for each in p.opts} for path, command in COMMANDS.items()
+}
+TIMED = sorted(name for name, options in OPTIONS.items() if "--timeout" in options and name != "serve redis")
+
+
+@pytest.mark.quick
+def test_a_command_has_a_timeout_unless_it_is_listed() -> None:
+    assert {name for name, options in OPTIONS.items() if "--timeout" not in options} == WITHOUT_TIMEOUT
+
+
+@pytest.fixture(autouse=True)
+def input_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("records.jsonl").write_text('{"key": "k", "value": "v"}\n')
+    Path("script.txt").write_text("put k v\n")
+
+
+def check_ends_in_time(name: str, address: str, must_fail: bool = True) -> None:
+    line = [*name.split(), "--timeout", TIMEOUT]
+    line += ["--controllers", address] if "--controllers" in OPTIONS[name] else []
+    line += ["--wait", "--wait-timeout", TIMEOUT] if "--wait-timeout" in OPTIONS[name] else []
+    forget()
+    began = time.monotonic()
+    result = CliRunner().invoke(main, [*line, *ARGUMENTS.get(name, "").replace("ADDRESS", address).split()])
+    assert time.monotonic() - began < MAX_SECONDS, result.output
+    assert result.exit_code != 2, f"add the command's arguments to ARGUMENTS: {result.output}"
+    assert result.exit_code or not must_fail, result.output
+    assert "bug in shardkv" not in result.output
+
+
+@pytest.mark.parametrize("name", TIMED)
+def test_the_controller_accepts_connections_and_never_replies(name: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        check_ends_in_time(name, f"127.0.0.1:{silent.getsockname()[1]}")
+
+
+@pytest.mark.parametrize("name", TIMED)
+def test_the_name_server_never_replies(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_over = threading.Event()
+
+    def look_up(*arguments: object, **options: object) -> list[object]:
+        is_over.wait(2 * MAX_SECONDS)
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    try:
+        check_ends_in_time(name, "kv.invalid:7400")
+    finally:
+        is_over.set()
+
+
+@pytest.fixture(scope="module")
+def frozen_group() -> Iterator[LiveCluster]:
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as live:
+        _, group = live.cluster().processes
+        os.kill(group.pid, signal.SIGSTOP)
+        try:
+            yield live
+        finally:
+            os.kill(group.pid, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("name", TIMED)
+def test_the_group_never_replies(name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHARDKV_SECRET_FILE", str(frozen_group.secret_file))
+    check_ends_in_time(name, frozen_group.cluster().processes[0].address, must_fail=False)
