@@ -81,6 +81,7 @@ PURE = {
     "wire/calls.py",
     "wire/entries.py",
     "wire/frames.py",
+    "wire/secret_strength.py",
     "wire/secrets.py",
     "wire/transactions.py",
     "wire/ttl.py",
