@@ -22,7 +22,8 @@ from shardkv.raft.reconfigure import reconfigure, transfer
 from shardkv.raft.replica import Replica
 from shardkv.wire.address import check_typed, split_address
 from shardkv.wire.bounded_json import parse_json
-from shardkv.wire.calls import Code, Dialer, Unreachable, answer, parse, refuse
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, answer, parse, refuse
+from shardkv.wire.upgrades import UPGRADE_FIRST
 
 MAX_MEMBERS_BYTES = 1 << 20  # size of a request to change the members
 ASK = "ask"  # instead of a disk's number: the leader asks the replica for it
@@ -110,12 +111,28 @@ async def _disk_at(dialer: Dialer, gid: int, node: str, address: str) -> str:
     return str(said["disks"]["incarnation"])
 
 
-async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: int) -> bytes:
+async def _known_level(dialer: Dialer, gid: int, address: str) -> int | None:
+    """The newest level that the process at `address` knows, or None if it does not report its status."""
+    method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
+    try:
+        code, body = parse(await dialer.call(address, method, request, ASK_SECONDS))
+        status = parse_json(body) if code is Code.OK else None
+    except (Unreachable, ValueError):
+        return None
+    if not isinstance(status, dict):
+        return None
+    known = status.get("knows_level")
+    return known if isinstance(known, int) else 0  # The groups of 0.2 have no levels.
+
+
+async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: int, level: int = 0) -> bytes:
     """Change the members to those in `payload`: JSON with "voters" and "learners", each from replica numbers to addresses.
 
     "disks" is optional: the incarnations, in hexadecimal, that some members should have. "made_for" is optional too: the
     group that the caller has seen, with the same three fields. If the change is not done in time, repeat the request to
     continue it. Raises RaftError, and ValueError also if another change came first.
+
+    `level` is that of the state. A new member that reports an older version is rejected.
     """
     try:
         fields = await _with_disks(payload, dialer, gid)
@@ -124,6 +141,18 @@ async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: 
     voters, learners, disks = _group(fields)
     for address in {*voters.values(), *learners.values()} - {*replica.core.membership.addresses.values()}:
         check_typed(address)
+    current = replica.core.membership
+    arriving = [
+        address
+        for node, address in (voters | learners).items()
+        if node not in current.addresses or disks.get(node) not in (None, current.incarnations.get(node))
+    ]
+    if level and replica.is_leader:
+        known = await asyncio.gather(*(_known_level(dialer, gid, address) for address in arriving))
+        for address, its in zip(arriving, known, strict=True):
+            if its is not None and its < level:
+                why = f"{address} runs a version that does not know level {level} of this group's state"
+                return refuse(Code.BAD_REQUEST, f"{why}: {UPGRADE_FIRST}")
     made_for = None
     if fields.get("made_for") is not None:
         seen = _group(fields["made_for"])

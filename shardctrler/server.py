@@ -202,7 +202,7 @@ class ControllerServer:
         return answer(self._balancer.heat(Sight.unpack(payload)).SerializeToString())
 
     async def _on_members(self, payload: bytes) -> bytes:
-        return await change_members(self.replica, payload, self._dialer, 0)
+        return await change_members(self.replica, payload, self._dialer, 0, self.machine.level)
 
     async def _on_transfer(self, payload: bytes) -> bytes:
         return transfer_leader(self.replica, payload)

@@ -272,7 +272,7 @@ class GroupServer:
         return answer(said.SerializeToString())
 
     async def _on_members(self, payload: bytes) -> bytes:
-        return await change_members(self.replica, payload, self._dialer, self.machine.gid)
+        return await change_members(self.replica, payload, self._dialer, self.machine.gid, self.machine.level)
 
     async def _on_secret(self, payload: bytes) -> bytes:
         return await self.secret_step(payload)

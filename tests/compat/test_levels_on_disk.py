@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from bench.live import LiveCluster
+from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
 from shardkv.process.identity import Identity
 from shardkv.process.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.options import IDENTITY
@@ -122,3 +124,37 @@ def test_this_version_refuses_the_level_of_a_later_one(gid: int, newest: int) ->
     check_recorded_level(Identity.decode(identity.encode()))
     with pytest.raises(StorageError, match="start the newer version"):
         check_recorded_level(Identity.decode(replace(identity, level=newest + 1).encode()))
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_an_older_version_cannot_join_a_group_whose_level_it_does_not_know(
+    release: str, tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
+) -> None:
+    """It might get the level in a snapshot, in which 0.2 would not notice it."""
+    environment = os.environ | {"PYTHONPATH": str(code_of(release, tmp_path_factory))}
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
+        cluster.run("put", "account", "trial", "--ttl", "3600")
+        address = f"127.0.0.1:{free_port_base(1)}"
+        command = [
+            *SHARDKV,
+            "serve",
+            "group",
+            "--gid",
+            "1",
+            "--id",
+            "2",
+            "--join",
+            address,
+            "--data",
+            str(tmp_path),
+        ]
+        command += ["--controllers", cluster.controllers[0], "--secret-file", str(cluster.secret_file)]
+        with subprocess.Popen(command, env=environment) as old:
+            try:
+                while attempt(None, "health", address, "--alive").returncode:
+                    assert old.poll() is None
+                refused = attempt(cluster, "admin", "member", "add", "1", f"2={address}")
+            finally:
+                old.kill()
+        assert refused.returncode == 1 and "upgrade all servers first" in refused.stderr, refused
+        assert address not in cluster.run("admin", "member", "list", "1")
