@@ -124,12 +124,14 @@ def test_a_controller_that_loads_the_users_answers_before_the_attempt_ends() -> 
 
 def test_a_replica_that_refuses_every_client_is_not_serving() -> None:
     """A load balancer sent clients to it, and they got errors until it knew the users."""
-    replica: Any = SimpleNamespace(node=SimpleNamespace(stopped=False), state_lost=False, leader=1, on_turn=[])
+    replica: Any = SimpleNamespace(is_stalled=False, state_lost=False, leader=1, on_turn=[])
     known = [False]
     made = Health(replica, KV, lambda: known[0])
     assert not made.serving()
     known[0] = True
     assert made.serving()
+    replica.is_stalled = True
+    assert not made.serving()
 
 
 def test_a_new_user_is_known_everywhere_at_once():
