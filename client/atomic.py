@@ -1,7 +1,7 @@
 """Transactions in one step: expectations and writes that the caller knows without reading anything first.
 
     done = clerk.atomic().expect("config", "v1").expect_absent("lock").put("config", "v2").add("changes", 1).commit()
-    calls, _ = clerk.atomic().add("calls/ada").expire("calls/ada", 60).execute()
+    calls, total = clerk.atomic().add("calls/ada", ttl=60).add("calls/all", ttl=60).execute()
 
 `commit` does all writes at one moment and returns True. If an expectation does not hold, it does nothing and returns
 False. `execute` returns the result of each write instead. Writes to one key take effect in their order. Both clerks use

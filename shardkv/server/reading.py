@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from shardkv.raft.errors import Busy
-from shardkv.raft.machine import unstamp
+from shardkv.raft.machine import STAMP, unstamp
 from shardkv.raft.protocol.messages import Entry, Index, Kind
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import commands, layout
@@ -499,8 +499,11 @@ def compare(machine: ShardMachine, question: bytes, log_after: LogAfter) -> tupl
         entries = log_after(since[1]) if since[0] == now[0] else None  # None: another group's point
         if entries is None:
             return Status.OK, AGAIN, 0
-        answer = AGAIN if writes_any(entries, here) else pack_as_expected(now, elsewhere)
-        return Status.OK, answer, sum(len(entry.data) for entry in entries)
+        is_written = writes_any(entries, here)
+        # A tick can only delete keys. The comparison below notices that, since no entry has written them again.
+        if is_written or not any(map(_is_tick, entries)):
+            answer = AGAIN if is_written else pack_as_expected(now, elsewhere)
+            return Status.OK, answer, sum(len(entry.data) for entry in entries)
     engine, looked = machine.engine, 0
 
     def get(key: bytes) -> bytes | None:
@@ -517,14 +520,20 @@ def compare(machine: ShardMachine, question: bytes, log_after: LogAfter) -> tupl
 
     for at, one in served:
         if looked >= LOOK_BYTES:
+            if since != NOWHERE:
+                return Status.OK, AGAIN, looked
             elsewhere.append(at)
         elif (verdict := judge(one, get, walk, 0, stamp_of=machine.expiry.stamp)).status:
-            return Status.OK, bytes([NOT]) + verdict.key, looked
+            return Status.OK, bytes([NOT]) + verdict.key if since == NOWHERE else AGAIN, looked
     return Status.OK, pack_as_expected(now, elsewhere), looked
 
 
+def _is_tick(entry: Entry) -> bool:
+    return entry.kind is Kind.COMMAND and entry.data[STAMP.size] == commands.TICK
+
+
 def writes_any(entries: Sequence[Entry], body: Body) -> bool:
-    """Whether one of these entries may have written a key of the body.
+    """Whether one of these entries may have written a key of the body. Expiry does not count.
 
     The decision about a transaction's part is not a write here: it only writes keys that were held before, or by a vote
     that is among the entries.
@@ -534,7 +543,7 @@ def writes_any(entries: Sequence[Entry], body: Body) -> bool:
         if entry.kind is not Kind.COMMAND:
             continue
         command = unstamp(entry)[1]
-        if command[:1] == bytes([commands.CHECK]):
+        if command[:1] == bytes([commands.CHECK]) or _is_tick(entry):
             continue
         if command[:1] != bytes([commands.FRAME]):
             return True  # shards may have changed

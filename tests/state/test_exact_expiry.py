@@ -1,0 +1,358 @@
+"""Exact TTLs at level 3, and TTLs under one second in groups below that level."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.server import hand_over
+from shardkv.server.group import GroupServer
+from shardkv.server.migrating_ttls import remaining_ttls
+from shardkv.server.reading import compare
+from shardkv.state import commands, layout
+from shardkv.state.expiry import MOST_TICK_MS
+from shardkv.state.machine import LEVEL, ShardMachine
+from shardkv.state.rows import items_of
+from shardkv.state.transaction_parts import Part
+from shardkv.storage.memory import MemoryEngine
+from shardkv.wire import frames
+from shardkv.wire.frames import (
+    EXPIRE,
+    HOLD,
+    INCR,
+    PREPARE_FULL,
+    PUT,
+    SETTLE,
+    TRANSACT_FULL,
+    WITH_TTL,
+    Status,
+    pack_by,
+)
+from shardkv.wire.short_ttls import has_short_ttl, round_up
+from shardkv.wire.transactions import (
+    AS_EXPECTED,
+    ASK_AGAIN,
+    Body,
+    Fact,
+    Prepare,
+    Verb,
+    Whole,
+    fingerprint_of_pairs,
+    pack,
+    pack_comparison,
+    pack_prepare,
+    pack_settle,
+)
+from shardkv.wire.ttl import pack_hold, pack_ttl, pack_with_ttl
+from tests.sim import lateness, loop
+from tests.sim.disk import SimDisk
+from tests.sim.world import World, in_world
+from tests.state.one_machine import LOST, entry, learn, member
+from tests.state.test_expiry import Group
+
+pytestmark = pytest.mark.quick
+
+INCREMENT = Body(writes=((INCR, b"a", pack_by(1)),))
+
+
+class TimedGroup(Group):
+    """A group whose entries carry the elapsed time, as those of a leader at level 3 do."""
+
+    def __init__(self) -> None:
+        self.elapsed_ms, self.history = 0, list[bytes]()
+        super().__init__()
+
+    def do(self, command: bytes) -> bytes:
+        if self.machine.expiry.is_exact and (pieces := commands.with_elapsed(b"", command, self.elapsed_ms)):
+            command, self.elapsed_ms = b"".join(pieces), 0
+        self.history.append(command)
+        return super().do(command)
+
+    def tick(self, after_ms: int = 0, max_keys: int = 200) -> list[bytes]:
+        """Returns the keys that are left."""
+        self.elapsed_ms += after_ms
+        self.do(commands.tick(0, max_keys))
+        return self.keys()
+
+
+def prepared(number: int, body: Body) -> bytes:
+    return pack_prepare(Prepare(1000, Whole(number, ((b"a", b"z"), (b"zz", b"zz\0"))), pack(body)))
+
+
+def send_part(group: Group, number: int, kind: int, value: bytes) -> bytes:
+    """Returns the status and the fact."""
+    section = frames.pack_section(1, b"t" * 16, 0, bytes([kind]), [number], [b"a"], [value])
+    frame = frames.pack_frame(frames.WRITE, 0, 1000, [section], version=frames.TTL_VERSION)
+    (reply,) = frames.unpack_reply(group.do(commands.frame(frame, 1 << 20)))[1]
+    return reply.statuses + reply.values[0]
+
+
+def votes_yes(group: Group, number: int, body: Body) -> bool:
+    return send_part(group, number, PREPARE_FULL, prepared(number, body)) == bytes([Status.OK, Fact.YES])
+
+
+def commit(group: Group, number: int) -> None:
+    send_part(group, number, SETTLE, pack_settle(Verb.COMMIT, 1000))
+
+
+# ---- the state machine
+
+
+@pytest.mark.parametrize("ttl_ms", [1, 100, 1000])
+def test_a_ttl_starts_at_its_own_entry_and_is_rounded_up(ttl_ms: int) -> None:
+    group = TimedGroup()
+    group.elapsed_ms = 400
+    group.put(b"a", ttl_ms)
+    assert group.machine.expiry.next_tick_ms == 400 + ttl_ms + 1
+    assert group.tick(ttl_ms) == [b"a"]
+    assert group.tick(1) == group.left_over() == []
+
+
+def test_the_ttl_in_a_prepared_transaction_starts_at_its_commit() -> None:
+    group = TimedGroup()
+    assert votes_yes(group, 1, Body(writes=((WITH_TTL, b"a", pack_with_ttl(50, PUT, b"1")),)))
+    group.elapsed_ms = 700
+    commit(group, 1)
+    assert group.tick(50) == [b"a"] and group.tick(1) == []
+
+
+def test_a_lock_keeps_its_slack() -> None:
+    group = TimedGroup()
+    group.write(HOLD, b"a", pack_hold(2000, 0, b"me"))
+    assert [group.tick(ms) for ms in (1000, 1000, MOST_TICK_MS - 1, 1)] == [[b"a"]] * 3 + [[]]
+
+
+def test_a_key_that_fell_due_in_a_closed_shard_expires_when_the_shard_opens() -> None:
+    group = TimedGroup()
+    for key in (b"a", b"b", b"c"):
+        group.put(key, 10)
+    group.do(learn(LOST))
+    group.do(commands.close(1, 2))
+    assert len(group.tick(500)) == 3
+    assert group.machine.expiry.next_tick_ms is None, "blocked keys cause no extra ticks"
+    group.do(commands.thaw(1, 2, 1))
+    assert group.machine.expiry.next_tick_ms == 0
+    group.write(EXPIRE, b"b", pack_ttl(100))
+    assert group.tick(max_keys=1) == [b"b", b"c"] and group.tick() == [b"b"]
+    assert group.tick(101) == group.left_over() == []
+
+
+def test_parked_keys_leave_with_their_shard() -> None:
+    group = TimedGroup()
+    group.put(b"a", 10)
+    group.do(learn(LOST))
+    group.do(commands.close(1, 2))
+    group.tick(500)
+    group.do(commands.release(1, 2))
+    assert group.tick() == group.left_over() == [] and not group.machine.expiry.is_used
+
+
+@pytest.mark.parametrize(
+    "body",
+    [INCREMENT, Body(((b"a", b"1"),)), Body(ranges=((b"a", b"b", fingerprint_of_pairs([(b"a", b"1")])),))],
+    ids=["write", "read", "range"],
+)
+def test_back_to_back_transactions_do_not_keep_a_key_alive(body: Body) -> None:
+    group = TimedGroup()
+    group.put(b"a", 10)
+    assert votes_yes(group, 1, body)
+    assert group.tick(20) == [b"a"]
+    commit(group, 1)
+    assert not votes_yes(group, 3, body), "the key would be locked again at the next tick"
+    assert group.tick() == []
+    assert votes_yes(group, 5, INCREMENT)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_replicas_agree_on_parked_keys_however_they_batch_and_restart(seed: int) -> None:
+    group, rng, attempt = TimedGroup(), Random(seed), 0
+    group.do(learn(LOST))
+    for number in range(1, 600, 2):
+        key, choice = rng.choice([b"a", b"b", b"c", b"d"]), rng.random()
+        group.elapsed_ms += rng.randrange(8)
+        if choice < 0.3 and group.machine.served_row(key):
+            group.write(WITH_TTL, key, pack_with_ttl(rng.randrange(1, 30), PUT, b"1"))
+        elif choice < 0.45 and group.machine.served_row(key):
+            votes_yes(group, number, Body(writes=((INCR, key, pack_by(1)),)))
+        elif choice < 0.55:
+            for part in list(group.machine.parts.by_shard.get(1, ())) if group.machine.served_row(key) else ():
+                commit(group, part.number)
+        elif choice < 0.6:
+            group.do(commands.close(1, 2, attempt))
+        elif choice < 0.7:
+            group.do(commands.thaw(1, 2, attempt := attempt + 1))
+        else:
+            group.tick(max_keys=rng.randint(1, 3))
+    entries = [entry(index, command) for index, command in enumerate(group.history, 1)]
+    machine = member(MemoryEngine(SimDisk(Random(1)).open()))
+    while entries:
+        count = rng.randint(1, 5)
+        machine.apply(entries[:count])
+        machine, entries = ShardMachine(1, machine.engine), entries[count:]
+    assert list(machine.engine.scan(b"", b"\xff")) == list(group.machine.engine.scan(b"", b"\xff"))
+    assert group.machine.expiry.expired > 10
+
+
+def test_a_tick_disturbs_a_read_only_transaction_only_if_it_expires_one_of_its_keys() -> None:
+    group = TimedGroup()
+    group.put(b"a", 100)
+    group.put(b"b", 10)
+    since = group.machine.incarnation or 1, group.machine.applied.index
+    group.machine.incarnation = since[0]
+
+    def outcome() -> int:
+        entries = [entry(index, command) for index, command in enumerate(group.history, 1)]
+        question = pack_comparison(since, pack(Body(((b"a", b"1"),))))
+        return compare(group.machine, question, lambda index: entries[index:])[1][0]
+
+    assert group.tick(50) == [b"a"] and outcome() == AS_EXPECTED
+    assert group.tick(60) == [] and outcome() == ASK_AGAIN
+
+
+# ---- groups below level 3
+
+SHORT_PUT = (WITH_TTL, b"a", pack_with_ttl(999, PUT, b"1"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "argument"),
+    [
+        (WITH_TTL, pack_with_ttl(1, PUT, b"1")),
+        (WITH_TTL, pack_with_ttl(999, INCR, pack_by(1))),
+        (EXPIRE, pack_ttl(999)),
+        (TRANSACT_FULL, pack(Body(writes=(SHORT_PUT,)))),
+        (TRANSACT_FULL, pack(Body(((b"b", None),), (), ((EXPIRE, b"a", pack_ttl(5)),)))),
+        (PREPARE_FULL, prepared(1, Body(writes=(SHORT_PUT,)))),
+    ],
+)
+def test_below_level_3_a_short_ttl_is_rejected_as_in_0_3_unless_it_is_rounded_up(
+    kind: int, argument: bytes
+) -> None:
+    group = Group(2)
+    if kind == EXPIRE or argument.endswith(pack_ttl(5)):
+        group.write(PUT, b"a", b"1")
+    assert send_part(group, 7 if kind != PREPARE_FULL else 1, kind, argument)[0] == Status.BAD_OPERATION
+    assert send_part(group, 1, kind, round_up(kind, argument))[0] == Status.OK
+    if kind == PREPARE_FULL:
+        commit(group, 1)
+    assert group.machine.expiry.ttl_ms(b"a") == 1000
+
+
+def test_rounding_up_accepts_any_bytes_and_changes_nothing_but_short_ttls() -> None:
+    rng = Random(1)
+    samples = [(WITH_TTL, SHORT_PUT[2]), (PREPARE_FULL, prepared(1, Body(((b"b", b"2"),), (), (SHORT_PUT,))))]
+    for _ in range(2000):
+        kind, sample = rng.choice(samples)
+        damaged = bytearray(sample[: rng.choice([len(sample), rng.randrange(1, len(sample))])])
+        damaged[rng.randrange(len(damaged))] = rng.choice([0, 1, rng.randrange(256)])
+        argument = bytes(damaged)
+        rounded = round_up(kind, argument)
+        assert len(rounded) <= len(argument) and not has_short_ttl(kind, rounded)
+        assert (rounded != argument) == has_short_ttl(kind, argument)
+
+
+@pytest.mark.parametrize(("target_level", "left_ms", "prepared_ms"), [(2, 1000, 1000), (LEVEL, 71, 50)])
+def test_ttls_migrate_exactly_or_are_rounded_up_for_an_older_group(
+    target_level: int, left_ms: int, prepared_ms: int
+) -> None:
+    group = TimedGroup()
+    group.machine.measure_with(lambda: 30.0)
+    group.put(b"b", 100)
+    group.write(HOLD, b"c", pack_hold(2000, 0, b"me"))
+    assert votes_yes(group, 1, Body(writes=((WITH_TTL, b"a", pack_with_ttl(50, PUT, b"1")),)))
+    group.do(learn(LOST))
+    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=target_level)
+    reply = hand_over.pull(group.machine, request, hand_over.PACE)
+    items = items_of(reply)
+    left = dict(zip(items, reply.left_ms, strict=True))
+    assert (left[b"db"], left[b"dc"]) == (left_ms, 3000)
+    stored = items[layout.part_key(1, b"t" * 16, 1)]
+    assert stored is not None and Part.decode(b"t" * 16, 1, stored).ttls_ms == {b"a": prepared_ms}
+    later = dict(zip(items, remaining_ttls(reply, group.machine.expiry, 0.05), strict=True))
+    assert later == left | {b"db": left_ms - 50}, "the target deducts its wait, except from locks"
+
+
+def running_0_3(old: set[str]) -> Any:
+    """These replicas report that they know level 2 at most."""
+    status = GroupServer.status
+
+    def reported(self: GroupServer, *rest: Any) -> dict[str, object]:
+        address = self.replica.core.membership.addresses[self.replica.core.id]
+        return status(self, *rest) | ({"knows_level": 2} if address in old else {})
+
+    return mock.patch.object(GroupServer, "status", reported)
+
+
+def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_rises_by_itself() -> None:
+    old = {"g1-3:1"}
+
+    @in_world(groups=(1,), controllers=1, shards=1)
+    async def story(world: World) -> None:
+        clerk = world.clerk()
+        await clerk.put("a", "1", ttl=0.1)
+        assert await clerk.atomic().put("b", "1", ttl=0.1).commit()
+        assert [await clerk.ttl("a"), await clerk.ttl("b")] == [1.0, 1.0]
+        await clerk.put("long", "1", ttl=30)
+        ends = loop.world_time() + 30
+        for process in world.of(1):
+            assert process.group.machine.level == 2
+            await world.restart(process)  # Nobody has requested the next level since.
+        old.clear()
+        await asyncio.sleep(10)
+        assert {process.group.machine.level for process in world.of(1)} == {LEVEL}
+        await lateness.Lateness(world, Random(1)).measure(callers=3, keys=2)
+        await asyncio.sleep(ends - loop.world_time() - 0.1)
+        assert await clerk.get("long") == b"1"
+        await asyncio.sleep(10)
+        assert await clerk.get("long") is None
+
+    with running_0_3(old):
+        story()
+
+
+# ---- the leader
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_keys_expire_on_time(seed: int) -> None:
+    assert loop.run(lateness.story(seed))
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_ticks_are_rare_while_deadlines_are_far_and_bounded_while_they_are_near(world: World) -> None:
+    clerk, machine = world.clerk(), (await world.leader(1)).group.machine
+
+    async def entries_in(seconds: float) -> int:
+        before = machine.applied.index
+        await asyncio.sleep(seconds)
+        return machine.applied.index - before
+
+    await clerk.put("far", "1", ttl=3600)
+    await asyncio.sleep(1)
+    assert await entries_in(10) <= 20
+    async with clerk.batch() as batch:
+        for ms in range(1, 2001):
+            batch.put(f"near/{ms}", "1", ttl=ms / 1000)
+    assert 80 < await entries_in(2) <= 101
+    await clerk.delete("far")
+    await asyncio.sleep(1)
+    assert await clerk.count() == 0 and await entries_in(10) == 0
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_writes_that_pile_up_behind_a_hung_disk_do_not_advance_the_time(world: World) -> None:
+    clerk, (process,) = world.clerk(), world.of(1)
+    await clerk.put("a", "1", ttl=5)
+    process.disk.faults.sync_seconds, usual = (20.0, 20.0), process.disk.faults.sync_seconds
+    writes = []
+    for _ in range(30):
+        writes.append(asyncio.ensure_future(process.raft.propose(commands.learn([]))))
+        await asyncio.sleep(0.5)
+    process.disk.faults.sync_seconds = usual
+    await asyncio.gather(*writes)
+    assert (await clerk.ttl("a") or 0) > 2
