@@ -246,7 +246,7 @@ def load(
     Each FILE is checked before anything is loaded; a pipe is not. Existing keys get the new value. `ttl` is in
     seconds, and optional.
 
-    From a Redis it copies the strings with their TTLs. If it has to leave keys out, it names them, and exits with 1.
+    From a Redis it copies the strings with their TTLs. If it leaves keys out, it says so and exits with 1.
 
     \b
     Examples:
@@ -379,10 +379,10 @@ def dump(
 ) -> None:
     """Write keys and values to FILE, as JSON Lines or CSV.
 
-    Without FILE, they go to standard output. A name that ends in .gz is compressed. TTLs are rounded up to whole
-    seconds. Locks, semaphores and registrations are skipped, because nobody would hold their copies.
+    Without FILE, they go to standard output. A name that ends in .gz is compressed. TTLs are rounded up to
+    whole seconds. Locks, semaphores and registrations are skipped, because nobody would hold their copies.
 
-    Each page of the keys has its own moment. `shardkv backup` copies a whole cluster at one moment, with users and quotas.
+    A dump is not a snapshot. `shardkv backup` takes one of the whole cluster, with users and quotas.
 
     \b
     Examples:

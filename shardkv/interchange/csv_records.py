@@ -73,14 +73,14 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
                 if table.looks_like_data(previous):
                     raise BadRecord(
                         number - 1,
-                        "this row is above the header: move it below, or put a blank line after it if it is a title",
+                        "this row is above the header: move it down, or add a blank line if it is a title",
                     )
                 return table
         previous = line
     hint = "" if columns.are_chosen else f". If they have other names, {CHOOSE}"
+    example = f"{columns.key},{columns.value}"
     raise BadRecord(
-        first,
-        f"expected JSON objects, or a line with the names of the columns, like {columns.key},{columns.value}{hint}",
+        first, f"expected JSON objects, or a line with the names of the columns, like {example}{hint}"
     )
 
 

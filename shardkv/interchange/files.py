@@ -72,7 +72,7 @@ def read_records(
     columns: Columns | None = None,
     report: Report | None = None,
 ) -> Iterator[Record]:
-    """The records of a file. `form` is one of FORMATS, or None to detect it. Raises BadRecord, UnreadableText."""
+    """The records of a file. Without `form`, the format is detected. Raises BadRecord, UnreadableText."""
     columns = columns or Columns()
     try:
         lines = enumerate(lines_of(_decompressed(stream, name), name, encoding), 1)
@@ -88,7 +88,7 @@ def read_records(
         except BadRecord as error:
             if form is None and extension(name) in FOREIGN_EXTENSIONS:
                 raise UnreadableText(
-                    f"{name}: {extension(name)} files are not supported: convert it to CSV or JSON Lines ({error})"
+                    f"{name}: {extension(name)} files are not supported: use CSV or JSON Lines ({error})"
                 ) from None
             raise
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:

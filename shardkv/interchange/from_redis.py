@@ -175,7 +175,7 @@ class RedisSource:
         ]
         if others:
             self._report.note(
-                f"these databases were not copied: {', '.join(others)}. To copy one, put its number into the URL"
+                f"these databases were not copied: {', '.join(others)}. Each needs its number in the URL"
             )
 
     # ---- the keys
@@ -190,7 +190,7 @@ class RedisSource:
         return strings
 
     def _windows(self, node: Redis, keys: list[bytes], limits: Limits, added: int) -> Iterator[list[bytes]]:
-        """The keys that fit into `limits`, in batches that bound the memory. `added`: the length of the prefix."""
+        """The keys that fit into `limits`, in batches of bounded size. `added` is the prefix's length."""
         window, size = list[bytes](), 0
         for key, (length,) in self._for_each(node, keys, "STRLEN"):
             if not 0 < added + len(key) <= limits.key_bytes:
@@ -256,7 +256,7 @@ def _call(node: Any, *words: str) -> Any:
 
 
 def _mode(node: Redis) -> str:
-    """Returns "standalone", "cluster" or "sentinel". Every user may send HELLO, but only to Redis 6.2 or later."""
+    """Returns "standalone", "cluster" or "sentinel". From Redis 6.2 on, every user may send HELLO."""
     try:
         reply = _call(node, "HELLO")
     except ResponseError:

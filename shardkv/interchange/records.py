@@ -1,4 +1,4 @@
-"""What every source of `shardkv load` produces: records, errors, and a report of what it could not carry over."""
+"""What every source of `shardkv load` produces: records, errors, and a report of what it left out."""
 
 from __future__ import annotations
 

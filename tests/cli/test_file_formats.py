@@ -1,4 +1,4 @@
-"""The file formats of `load` and `dump`: each file gives its exact data, or an error with the line and the cause."""
+"""The formats of `load` and `dump`: each file gives its exact data, or an error with line and cause."""
 
 from __future__ import annotations
 

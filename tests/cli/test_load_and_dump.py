@@ -138,7 +138,7 @@ def test_sigterm_says_how_to_resume(
 ) -> None:
     first = tmp_path / "first.csv"
     first.write_text("key,value\nfirst,1\n")
-    # The pipe and the reader's buffer hold less than the second batch, so the first is loaded when `write` returns.
+    # `write` returns only after the first batch is loaded, because the rest does not fit into the buffers.
     lines = "".join(json.dumps({"key": f"k{number}", "value": "x" * 100_000}) + "\n" for number in range(70))
     command = [
         sys.executable,
