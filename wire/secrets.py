@@ -1,7 +1,8 @@
 """Secrets: both ends of a stream prove that they know one, without sending it.
 
 This is a challenge-response protocol of our own. It borrows the stored key and the client proof from SCRAM
-(RFC 5802), but is not SCRAM: there is no salt, no key stretching and no SASL, and the server proves itself first.
+(RFC 5802), but is not SCRAM: there is no salt, no key stretching and no SASL, and the server proves
+itself first.
 
     client key = HMAC(secret, "shardkv client key")    stored key = SHA-256(client key)
     server key = HMAC(secret, "shardkv server key")

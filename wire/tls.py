@@ -384,9 +384,9 @@ def _check_lists_differ(tls: Tls) -> None:
         others = [key for key in keys if not each.is_signature_valid(key)]
         if any(other.is_signature_valid(key) for key in others for other in lists):
             raise BadCertificate(
-                f"revocation list {tls.crl}: two CAs are named {each.issuer.rfc4514_string()!r}, so their lists "
-                "cannot be told apart. Create the new CA again with this version of `shardkv certs`, or give "
-                "both lists the extension authorityKeyIdentifier"
+                f"revocation list {tls.crl}: two CAs are named {each.issuer.rfc4514_string()!r}, so their "
+                "lists cannot be told apart. Create the new CA again with this version of `shardkv certs`, "
+                "or give both lists the extension authorityKeyIdentifier"
             )
 
 

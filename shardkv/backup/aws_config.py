@@ -33,16 +33,17 @@ WHAT_TO_DO = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 
 
 def find_credentials(environment: Mapping[str, str], home: Path, system: Path = Path("/sys")) -> dict[str, str]:
-    """What obstore has to be told: the credentials and the region of a profile, if the environment has none. Raises BackupError."""
+    """The profile's keys and region as options of obstore; none if it finds keys itself. Raises BackupError."""
     if any(environment.get(name) for name in LEFT_TO_OBSTORE):
         return {}
     profile, found = _profile_name(environment), _profile(environment, home)
     if all(found.get(name) for name in ("aws_access_key_id", "aws_secret_access_key")):
-        told = {ours: found[theirs] for theirs, ours in NAMES.items() if theirs in found}
-        return told | ({"region": found["region"]} if "region" in found else {})
+        keys = {ours: found[theirs] for theirs, ours in NAMES.items() if theirs in found}
+        return keys | ({"region": found["region"]} if "region" in found else {})
     if found and (environment.get("AWS_PROFILE") or found.keys() & {"role_arn", "credential_process"}):
         raise BackupError(
-            f"the profile {profile} has no keys of its own: `aws configure export-credentials --profile {profile} --format env` "
+            f"the profile {profile} has no keys of its own: "
+            f"`aws configure export-credentials --profile {profile} --format env` "
             "prints variables that shardkv understands"
         )
     if environment.get("AWS_PROFILE"):
@@ -100,7 +101,7 @@ def _profile(environment: Mapping[str, str], home: Path) -> dict[str, str]:
 
 
 def _section(path: Path, name: str) -> dict[str, str]:
-    """Empty if the file or the section is missing. Values may have quotation marks and a comment behind them. Raises BackupError."""
+    """One section, without quotes and inline comments. Empty if it is missing. Raises BackupError."""
     parser = configparser.RawConfigParser(default_section="", inline_comment_prefixes=("#", ";"))
     try:
         if not os.path.exists(path):  # Also false if a sandbox hides the home directory.
