@@ -6,11 +6,10 @@ The faults of `faults.py` end after seconds, so they cannot show a client that w
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, SessionExpired
+from shardkv.client.errors import OutcomeUnknown, OutOfSpace, SessionExpired
 from shardkv.client.operations import Consistency
 from shardkv.client.watching import Change
 from shardkv.raft.protocol.space import Space
@@ -69,8 +68,11 @@ async def stall_a_follower(world: World, rng: Random, fault: str) -> None:
 
 async def _put(clerk: AsyncShardClerk, key: bytes, value: bytes) -> None:
     while await clerk.get(key) != value:
-        with suppress(OutcomeUnknown, SessionExpired):  # Sessions may live only for seconds.
+        try:
             await clerk.put(key, value)
+        except (OutcomeUnknown, SessionExpired, OutOfSpace):
+            # Sessions may live only for seconds, and a replica notices late that an earlier fault has ended.
+            await asyncio.sleep(0.1)
 
 
 async def _read_until_current(clerk: AsyncShardClerk, key: bytes, consistency: Consistency) -> None:
