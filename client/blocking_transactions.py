@@ -344,14 +344,16 @@ class Transaction(Writer):
             self.turn.before_reading(keys, self._clerk._left(deadline))
         return self._clerk._left(deadline)
 
+    def _checked_body(self) -> Body:
+        """Raises TransactionTooLarge."""
+        return check_body(self._limits, self._draft.body())
+
     def _commit(self) -> None:
         if self._draft.is_one_look and not self._draft.has_writes:
             self._was_done = True
             return
         try:
-            self._judge(
-                self._clerk._transact(check_body(self._limits, self._draft.body()), self._call_timeout())
-            )
+            self._judge(self._clerk._transact(self._checked_body(), self._call_timeout()))
         except OutcomeUnknown as error:
             self._claim = error.claim
             raise

@@ -341,14 +341,16 @@ class AsyncTransaction(AsyncWriter):
             await self.turn.before_reading(keys, self._clerk._left(deadline))
         return self._clerk._left(deadline)
 
+    def _checked_body(self) -> Body:
+        """Raises TransactionTooLarge."""
+        return check_body(self._limits, self._draft.body())
+
     async def _commit(self) -> None:
         if self._draft.is_one_look and not self._draft.has_writes:
             self._was_done = True
             return
         try:
-            self._judge(
-                await self._clerk._transact(check_body(self._limits, self._draft.body()), self._call_timeout())
-            )
+            self._judge(await self._clerk._transact(self._checked_body(), self._call_timeout()))
         except OutcomeUnknown as error:
             self._claim = error.claim
             raise

@@ -261,8 +261,13 @@ class Listening:
     """The sockets of one listener. `take` gets each new connection; `drop_oldest` closes an old one to free its descriptor."""
 
     def __init__(
-        self, name: str, take: Callable[[socket.socket, Any], None], drop_oldest: Callable[[], None]
+        self,
+        name: str,
+        take: Callable[[socket.socket, Any], None],
+        drop_oldest: Callable[[], None],
+        head_bytes: int = HEAD_BYTES,
     ) -> None:
+        self._head_bytes = head_bytes
         self._name, self._take, self._drop_oldest = name, take, drop_oldest
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
@@ -276,7 +281,7 @@ class Listening:
         )
         try:
             for family, address in dict.fromkeys((family, address) for family, _, _, _, address in found):
-                self._sockets.append(_listen(family, address))
+                self._sockets.append(_listen(family, address, self._head_bytes))
         except OSError:
             self.close()
             raise
@@ -332,13 +337,13 @@ class Listening:
         self._sockets = []
 
 
-def _listen(family: int, address: Any) -> socket.socket:
+def _listen(family: int, address: Any, head_bytes: int) -> socket.socket:
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        readable_from(listening, HEAD_BYTES)  # accepted connections inherit this
+        readable_from(listening, head_bytes)  # accepted connections inherit this
         listening.bind(address)
         listening.listen(BACKLOG)
         listening.setblocking(False)
@@ -396,8 +401,12 @@ class Acceptor:
         idle_seconds: float = IDLE_SECONDS,
         hello_seconds: float = HELLO_SECONDS,
         openings: tuple[Opening, ...] = (ANY,),
+        head_bytes: int = HEAD_BYTES,
     ) -> None:
-        """`openings`: the protocols that a connection without TLS may begin with."""
+        """`openings`: the protocols that a connection without TLS may begin with.
+
+        `head_bytes`: how many bytes must arrive before a new connection is read.
+        """
         self.name = name
         self._factory, self._audit, self._openings = factory, audit or NoAudit(), openings
         self._idle_seconds, self._hello_seconds = idle_seconds, hello_seconds
@@ -408,7 +417,7 @@ class Acceptor:
         self._by_age: dict[Inbound, None] = {}  # the strangers, oldest first
         self._refused: dict[Inbound, str] = {}  # strangers that only wait to be closed, with the reason
         self._looked_at: dict[Inbound, None] = {}  # the others, in the order in which they are checked
-        self._listening = Listening(name, self._take, self._drop_oldest)
+        self._listening = Listening(name, self._take, self._drop_oldest, head_bytes)
         self._context: Callable[[], ssl.SSLContext] | None = None
         self._handshakes: Handshakes[Inbound] = Handshakes(self._shake_hands, self._drop_handshake)
         self._held = HeldBytes(lambda inbound: self.turn_away(inbound, "its buffers use too much memory"))
@@ -544,6 +553,7 @@ class Acceptor:
         assert accepted is not None
         readable_from(accepted, 1)
         left = max(0.1, inbound.strange_since + self._hello_seconds - self._loop.time())
+        left = min(left, HELLO_SECONDS)  # A handshake has this limit even if a login may take longer.
         times = {} if context is None else {"ssl_handshake_timeout": left, "ssl_shutdown_timeout": 1.0}
         try:
             transport, _ = await self._loop.connect_accepted_socket(

@@ -1,103 +1,298 @@
 """The clerk of a login: it does the work of commands, and has a short way for those that are one operation.
 
-A connection's commands in a pipeline are many small operations. With a task and a future for each, the door would spend
-most of its time on them. So the command itself waits for its operation (`begin`).
+Most commands are one small operation. With a task and a future for each, the proxy would spend most of its time
+on them. So the connection itself waits for such an operation (`begin`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import assert_never
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, assert_never
 
-from shardkv.client.atomic import add_write
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, ShardKVError
-from shardkv.client.operations import WRITE_LANE, Operation, Waiter
-from shardkv.client.requests import check_key, check_value
+from shardkv.client.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    ShardKVError,
+    TransactionConflict,
+    TransactionTooLarge,
+)
+from shardkv.client.lane import DELAYED
+from shardkv.client.operations import READ_LANE, WRITE_LANE, InSeveralGroups, Operation, Waiter
+from shardkv.client.requests import Ask, check_key, check_value
+from shardkv.client.transaction_bodies import RUNS, Moment
 from shardkv.client.transactions import AsyncTransaction
 from shardkv.resp.commands import Work
-from shardkv.resp.in_transaction import Within, keys_of
+from shardkv.resp.in_transaction import Expected, ProxyTransaction, Within, plan_reads
 from shardkv.resp.ranges import Ranged
-from shardkv.resp.replies import Answer, Refused
-from shardkv.resp.steps import Atomic, Joined, Reading, Several, Step, told
+from shardkv.resp.reads import Read, ReadBatch
+from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, Answer, Refused
+from shardkv.resp.steps import (
+    Atomic,
+    Joined,
+    Reading,
+    Several,
+    Step,
+    blind_writes,
+    join_replies,
+    look,
+    told,
+    was_done,
+)
+from shardkv.shardctrler.shard_map import NO_GROUP
+from shardkv.wire.entries import FOR_TRANSACTION
+from shardkv.wire.frames import DELETE, PUT, Status
+from shardkv.wire.transactions import (
+    MAX_KEYS,
+    PART_KEYS,
+    Body,
+    fingerprint,
+    fingerprint_of_entry,
+    inner,
+    unpack_numbers,
+)
 
-WINDOW = 256  # operations of one command that are out together
-MOST_BYTES = 64 << 20  # of one answer
+WINDOW = 1024  # operations of one command that are out together
 PACKED_BYTES = 64  # what a ttl and other arguments add to a value
-
-Expected = Sequence[tuple[bytes, bytes | None]]
+DELETE_ATTEMPTS = 5  # After so many conflicts, a DEL stops validating its count.
 
 
 class DoorClerk(AsyncShardClerk):
     users = 0  # connections that use it now
+    verified_at = -inf  # When the cluster last accepted its login.
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.contended: dict[bytes, asyncio.Event] = {}
+        """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
+
+        The clerk's other writes to such a key wait for the event. Otherwise a stream of SETs would starve a GETSET.
+        """
+
+    def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:
+        return ProxyTransaction(self, timeout)
+
+    def check(self, step: Step) -> None:  # hot: runs per command
+        """Raises KeyTooLarge, ValueTooLarge."""
+        limits = self._limits
+        if len(step[1]) > limits.key_bytes:
+            check_key(step[1], limits)
+        if len(step[2]) > limits.value_bytes + PACKED_BYTES:
+            check_value(step[2], limits)  # a value that is too large by less is refused by the server
 
     def begin(self, step: Step, waiter: Waiter) -> None:  # hot: runs per command
         """Begin one operation, whose answer goes to `waiter`. Raises ShardKVError if nothing was sent."""
+        self.check(step)
         kind, key, value, lane, _ = step
-        limits = self._limits
-        if len(key) > limits.key_bytes:
-            check_key(key, limits)
-        if len(value) > limits.value_bytes + PACKED_BYTES:
-            check_value(value, limits)  # a value that is too large by less is refused by the server
         self._core.submit(Operation(kind, key, value, self._loop.time() + self.timeout, waiter), lane)
 
     async def do(self, work: Work) -> Answer:
         """Raises ShardKVError, Refused."""
         match work:
             case tuple():
-                return (await self._answers([work]))[0]
-            case Several(steps, join):
-                return join(await self._answers(steps))
-            case Atomic(writes, join, expected, otherwise):
-                answers = await self.at_once(writes, expected)
-                return otherwise if answers is None else join(answers)
-            case Reading():
-                (answer,) = await self.one_after_the_other([work], ()) or [None]
-                return answer
+                self.check(work)
+                if work[3] == WRITE_LANE:
+                    await self._yield_to_transactions([work])
+                return work[4](*await self._submit(*work[:4], None))
+            case Several(steps, join) if steps[0][3] == READ_LANE:
+                return join(await self._read_each(steps))
+            case Atomic(writes, join, expected, otherwise) if expected:
+                fingerprints = [(key, value and fingerprint(value)) for key, value in expected]
+                with suppress(InSeveralGroups):
+                    answers = await self.at_once(writes, fingerprints)
+                    return otherwise if answers is None else join(answers)
             case Ranged(run):
                 return await run(self)
+            case Several() | Atomic() | Reading():
+                pass
             case _:
                 assert_never(work)
+        (answer,) = await self.atomically([work], ()) or [None]
+        return answer
+
+    async def check_login(self, timeout: float) -> None:
+        """Make a call that every user may make. Raises AccessDenied, BadQuery, ControllerUnavailable."""
+        await self._core._controller.changes(self._core.config_num(), 0.0, timeout, limit=1)
+
+    def locate(self, key: bytes) -> tuple[int, int]:
+        """The shard and the group of a key, as far as the clerk knows them."""
+        router = self._core._router
+        if router.config is None:
+            return 0, NO_GROUP
+        shard, gid = router.lookup(key)
+        return shard.id, gid
+
+    # ---- transactions
+
+    async def atomically(self, works: Sequence[Joined], expected: Expected) -> list[Answer] | None:
+        """Do the works as one transaction. Returns None, and does nothing, if an expectation does not hold."""
+        parts = [blind_writes(work) for work in works]
+        writes = [step for part in parts for step in part or ()]
+        if writes and None not in parts:
+            if not expected and all(step[0] == DELETE for step in writes):
+                return join_replies(works, await self._delete_in_pieces(writes))
+            with suppress(InSeveralGroups):
+                answers = await self.at_once(writes, expected)
+                return None if answers is None else join_replies(works, answers)
+        return await self.one_after_the_other(works, expected)
 
     async def at_once(self, writes: Sequence[Step], expected: Expected) -> list[Answer] | None:
-        """Do the writes in one step. None: an expectation does not hold, and nothing was done."""
-        atomic = self.atomic()
-        for key, value in expected:
-            atomic.expect_absent(key) if value is None else atomic.expect(key, value)
-        for kind, key, argument, _, _ in writes:
-            add_write(atomic, kind, argument, key)
-        numbers = await atomic.execute()
-        return None if numbers is None else list(map(told, writes, numbers))
+        """Commit the writes without reading first. Returns None if an expectation does not hold.
 
-    async def one_after_the_other(self, works: Sequence[Joined], expected: Expected) -> list[Answer] | None:
-        """Do the works as one transaction, which runs again if something that it has read has changed. None: as above."""
+        Raises InSeveralGroups if they do not fit into one operation, or if their replies depend on the stored
+        values and no single group can report those. Nothing was done then.
+        """
+        if len(writes) + len(expected) > PART_KEYS:
+            raise InSeveralGroups("the writes do not fit into one operation")
+        for step in writes:
+            self.check(step)
+        body = Body(tuple(expected), (), tuple([step[:3] for step in writes]))
+        if body.size > self._limits.value_bytes:
+            raise InSeveralGroups("the writes do not fit into one operation")
+        await self._yield_to_transactions(writes)
+        wants_results = any(step[0] != PUT and inner(step[0], step[2])[0] != PUT for step in writes)
+        try:
+            status, results = await self._transact(body, None, wants_results)
+        except (BadRequest, DeadlineExceeded) as error:
+            is_waiting_for_upgrade = type(error) is DeadlineExceeded and DELAYED[Status.NOT_YET] in str(error)
+            if wants_results and (isinstance(error, BadRequest) or is_waiting_for_upgrade):
+                raise InSeveralGroups("groups of version 0.2 do not return results") from error
+            raise
+        if status != Status.OK:
+            return None
+        if wants_results:
+            return list(map(told, writes, unpack_numbers(results)))
+        return [step[4](Status.OK, b"") for step in writes]
+
+    async def one_after_the_other(
+        self, works: Sequence[Joined], expected: Expected, attempts: int = RUNS
+    ) -> list[Answer] | None:
+        """Do the works as a transaction that reads first, and runs again if something that it read has changed."""
+        reads = plan_reads(works) | {key: True for key, _ in expected}
+        ended, runs = asyncio.Event(), 0
 
         async def run(tx: AsyncTransaction) -> list[Answer] | None:
-            wanted = dict(expected)
-            values = await tx.get_many([*wanted, *(key for work in works for key in keys_of(work))])
-            if any(values[key] != value for key, value in wanted.items()):
+            nonlocal runs
+            assert isinstance(tx, ProxyTransaction)
+            runs += 1
+            for key in reads if runs > 1 else ():
+                self.contended.setdefault(key, ended)
+            within = Within(tx, self._limits)
+            await within.prefetch(reads)
+            if expected and not tx.has_read(expected):
                 return None
-            within = Within(self, tx)
-            return [await within.all(work) for work in works]
+            answers = [await within.all(work) for work in works]
+            await within.flush()
+            return answers
 
-        return await self.transact(run)
+        try:
+            return await self.transactional(attempts=attempts)(run)()
+        finally:
+            ended.set()
+            for key in reads if runs > 1 else ():
+                if self.contended.get(key) is ended:
+                    del self.contended[key]
 
-    async def _answers(self, steps: Sequence[Step]) -> list[Answer]:
-        """Do the operations, each at its own moment."""
+    async def _yield_to_transactions(self, writes: Sequence[Step]) -> None:
+        """Wait for the transactions that have had conflicts at these keys, but not for later ones."""
+        if self.contended:
+            for ended in [self.contended[step[1]] for step in writes if step[1] in self.contended]:
+                await ended.wait()
+
+    async def fingerprints(self, keys: list[bytes]) -> Expected:
+        """Expectations that hold while these keys keep their current values and deadlines."""
+        found: list[tuple[bytes, bytes | None]] = []
+        for key, entry in (await self._read_entries(keys, FOR_TRANSACTION, None)).items():
+            if entry is None or entry.stamp is None:
+                found.append((key, entry and fingerprint(entry.value)))
+            else:
+                found.append((key, fingerprint_of_entry(entry.value, entry.stamp)))
+        return found
+
+    # ---- deletes
+
+    async def _delete_in_pieces(self, deletes: Sequence[Step]) -> list[Answer]:
+        """Delete the keys in order, in as few transactions as the limits allow."""
+        answers: list[Answer] = []
+        size = MAX_KEYS
+        while piece := deletes[len(answers) : len(answers) + size]:
+            try:
+                answers += await self._delete_atomically(piece)
+            except ShardKVError as error:
+                if isinstance(error, TransactionTooLarge) and len(piece) > 1:
+                    size = len(piece) // 2
+                elif answers:
+                    raise OutcomeUnknown(f"the first {len(answers)} keys were deleted: {error}") from error
+                else:
+                    raise
+        return answers
+
+    async def _delete_atomically(self, deletes: Sequence[Step]) -> list[Answer]:
+        with suppress(InSeveralGroups):
+            return await self.at_once(deletes, ()) or []
+        with suppress(TransactionConflict, TransactionTooLarge, Refused):
+            return await self.one_after_the_other(deletes, (), DELETE_ATTEMPTS) or []
+        # The values change constantly, or are too large to validate. The keys are still deleted atomically,
+        # but the count comes from just before the deletion.
+        keys = list(dict.fromkeys(step[1] for step in deletes))
+        existed = dict(zip(keys, await self._read_each([look(key, was_done) for key in keys]), strict=True))
+        atomic = self.atomic()
+        for key in keys:
+            atomic.delete(key)
+        await atomic.commit()
+        return [existed.pop(step[1], 0) for step in deletes]
+
+    # ---- reads
+
+    async def read_batch(self, asks: Iterable[Ask], max_bytes: int, timeout: float | None = None) -> list[Read]:
+        """Read concurrently. Returns only the first reads if the values exceed `max_bytes` (`reads.py`)."""
+        batch = ReadBatch(asks, self._deadline(timeout), max_bytes)
+        return await batch.run(partial(self._core.submit, lane_kind=READ_LANE))
+
+    async def held_together(self, expected: Expected) -> bool:
+        """Whether reads alone prove that all expectations were true at one instant during this call."""
+        moment = Moment(Body(tuple(expected)), self._limits.value_bytes)
+        deadline = self._deadline(None)
+        with suppress(ShardKVError):
+            while (asked := moment.ask()) is not None:
+                moment.take((await self._submit(*asked, READ_LANE, self._left(deadline)))[1])
+        return moment.outcome is not None and moment.outcome[0] == Status.OK
+
+    async def _together(
+        self, asked: Iterable[Ask], lane: int, timeout: float | None, may_fail: bool = False
+    ) -> list[Any]:
+        """All reads of many keys pass through here, so this bounds their memory. Raises Refused."""
+        if lane != READ_LANE:
+            return await super()._together(asked, lane, timeout, may_fail)
+        asks, results, size = list(asked), list[Any](), 0
+        deadline = self._deadline(timeout)
+        while len(results) < len(asks):  # A batch also ends early while other batches use much memory.
+            remaining = asks[len(results) :]
+            for read in await self.read_batch(remaining, MAX_REPLY_BYTES - size, self._left(deadline)):
+                if isinstance(read.result, tuple):
+                    size += len(read.result[1])
+                elif read.result is not None and not may_fail:
+                    raise read.result
+                results.append(read.result)
+            if size > MAX_REPLY_BYTES:
+                raise Refused(REPLY_TOO_LARGE)
+        return results
+
+    async def _read_each(self, steps: Sequence[Step]) -> list[Answer]:
+        """Do the reads, each at its own moment."""
         found: list[Answer] = []
         size = 0
         for start in range(0, len(steps), WINDOW):
             window = steps[start : start + WINDOW]
-            lane = window[0][3]
             asked = [(step[0], check_key(step[1], self._limits), step[2]) for step in window]
-            answers = await self._together(asked, lane, None, may_fail=True)
-            errors = [answer for answer in answers if isinstance(answer, ShardKVError)]
-            if errors:
-                if lane == WRITE_LANE and (found or len(errors) < len(answers)):
-                    raise OutcomeUnknown(f"of {len(steps)} keys, some are done: {errors[0]}") from errors[0]
-                raise errors[0]
+            answers = await self._together(asked, READ_LANE, None)
             size += sum(len(value) for _, value in answers)
-            if size > MOST_BYTES:
-                raise Refused(f"ERR the answer has more than {MOST_BYTES >> 20} MB: ask for fewer keys")
+            if size > MAX_REPLY_BYTES:
+                raise Refused(REPLY_TOO_LARGE)
             found += [step[4](*answer) for step, answer in zip(window, answers, strict=True)]
         return found

@@ -1,292 +1,296 @@
-"""The connection of one Redis client: it begins commands in order, and sends their answers in order.
+"""The connection of one Redis client. It runs commands in order, one command or one batch at a time (`pipeline.py`).
 
-The operations of a pipeline are out together. Only a read and a write of the same key wait for each other, as each goes its own
-way to the cluster. Any other command waits for all earlier ones, and later ones wait for it.
-
-Clients write a whole pipeline before they read the first answer. So the connection reads on while answers wait for the client,
-up to `MOST_UNREAD`. From then on it refuses commands, and says so. While commands wait for the cluster, it stops reading.
+Backpressure works in both directions. The connection stops reading while commands wait for the cluster, and
+stops running commands while replies wait for the client. Many clients write a whole pipeline before they read the
+first reply, so in the second case it keeps reading. If both buffers are full, it rejects commands, because
+waiting would deadlock.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Coroutine
 from typing import Any
 
 from shardkv.client.errors import ShardKVError
-from shardkv.client.operations import READ_LANE
+from shardkv.resp.clerk import DoorClerk
 from shardkv.resp.commands import COMMANDS, work_of
-from shardkv.resp.multi import Queue
-from shardkv.resp.parser import MOST_BYTES, TOO_LARGE, Command, Parser, ProtocolError
-from shardkv.resp.replies import Answer, Refused, encode, refusal
+from shardkv.resp.parser import Command, Parser, ProtocolError
+from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
+from shardkv.resp.replies import Refused, encode, refusal
 from shardkv.resp.session import AFTER_MULTI, Logins, Session
-from shardkv.resp.steps import Meaning, Step, nothing
+from shardkv.resp.steps import Step, value_or_nil
 from shardkv.wire.acceptor import Inbound
 from shardkv.wire.auth import Standing
 
-MOST_OUT = 1024  # keys with operations of one connection
-MOST_UNANSWERED = 16 << 20  # bytes of commands, before the connection stops reading
+READ_AHEAD_BYTES = 1 << 20  # The connection stops reading when so many bytes of commands wait for the cluster.
+WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of replies wait for the client.
+MAX_BUFFER_BYTES = 64 << 20  # The hard limit of each of the two buffers.
 MOST_BEFORE_LOGIN = 64 << 10
-MOST_UNREAD = 64 << 20  # bytes of answers
-UNREAD = f"ERR nothing was done: {MOST_UNREAD >> 20} MB of answers wait to be read"
-TOO_MUCH = f"ERR the command has more than {MOST_BYTES >> 20} MB"
+UNREAD = f"ERR nothing was done: {MAX_BUFFER_BYTES >> 20} MB of answers wait to be read"
 BROWSER = (
     b"POST",
     b"HOST:",
 )  # a web page could make its reader's browser send commands to the reader's own machine
 
 
-class Pending:
-    """A command until its answer is sent. Its operation reports to it (`client/operations.py::Waiter`)."""
-
-    __slots__ = ("_connection", "data", "key", "meaning", "reads")
-
-    def __init__(self, connection: Connection, key: bytes, reads: int, meaning: Meaning) -> None:
-        """`reads`: 1 for a read of `key`, -1 for a write."""
-        self._connection, self.key, self.reads, self.meaning = connection, key, reads, meaning
-        self.data: bytes | None = None  # the answer
-
-    def done(self) -> bool:
-        """Whether nobody waits for the answer any more."""
-        return self._connection.is_closed
-
-    def set_result(self, result: tuple[int, bytes], /) -> None:
-        self._connection.settle(self, result)
-
-    def set_exception(self, exception: Exception, /) -> None:
-        self._connection.settle(self, exception)
-
-
 class Connection(asyncio.Protocol):
     def __init__(self, door: Logins, inbound: Inbound, number: int) -> None:
-        self._inbound = inbound
+        self._inbound, self._statistics = inbound, door.statistics
         self._session = Session(door, number, self._logged_in)
         self._loop = asyncio.get_running_loop()
         self._transport: Any = None
         self._parser = Parser()
-        self._commands: deque[Command] = deque()  # not begun yet
-        self._answers: deque[Pending] = deque()
-        self._out: dict[bytes, int] = {}  # by key, how many operations are out: reads above 0, writes below
-        self._held: dict[bytes, deque[tuple[Pending, Step]]] = {}  # by key, operations that wait for those
-        self._task: asyncio.Task[None] | None = None  # of something for which all commands wait
-        self._unanswered = 0  # bytes that have come since everything was answered
-        self._ready = self._buffered = 0  # bytes of answers that wait for earlier ones, and for the client
-        self._is_paused = self._is_flushing = self._has_ended = False
-        self.is_closed = False
+        self._input: deque[bytes] = deque()  # It is parsed on demand, because parsed commands take more memory.
+        self._input_bytes = 0
+        self._commands: deque[Command] = deque()
+        self._parsed_bytes = 0  # Bytes that were parsed since `_commands` was last empty.
+        self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
+        self._run: Run | None = None
+        self._replies: list[bytes] = []
+        # At most one of these two is in flight.
+        self._step: Step | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_reading, self._is_client_slow = True, False
+        self._has_ended = self._is_closed = False
 
     # ---- the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = self._inbound.transport = transport
-        self._task = self._loop.create_task(self._enter())
+        self._transport.set_write_buffer_limits(WRITE_AHEAD_BYTES)
+        self._statistics.connected_clients += 1
+        self._statistics.connections += 1
 
     def data_received(self, data: bytes) -> None:
-        if self._has_ended:
-            return
-        self._unanswered += len(data)
-        self._inbound.touched = True
-        try:
-            self._commands += self._parser.feed(data)
-        except ProtocolError as error:
-            self._commands.append([TOO_LARGE, str(error).encode()])
-            self._has_ended = True
-        self._go_on()
-        if self._unanswered > MOST_BEFORE_LOGIN:
-            self._hold_back()
+        if not self._has_ended:
+            self._inbound.touched = True
+            self._input.append(data)
+            self._input_bytes += len(data)
+            self._advance()
 
     def eof_received(self) -> bool:
         """A client like `nc` sends its commands, closes its side, and still reads the answers."""
         self._has_ended = True
-        self._flush_soon()
+        self._loop.call_soon(self._advance)
         return self._transport.get_extra_info("ssl_object") is None
 
+    def pause_writing(self) -> None:
+        self._is_client_slow = True
+
+    def resume_writing(self) -> None:
+        self._is_client_slow = False
+        self._loop.call_soon(self._advance)
+
     def connection_lost(self, error: Exception | None) -> None:
-        self.is_closed = True  # gives up the operations that were not sent yet
+        self._is_closed = True  # gives up the operations that were not sent yet
         if self._task is not None:
             self._task.cancel()
+        self._input.clear()
         self._commands.clear()
-        self._answers.clear()
+        self._statistics.connected_clients -= 1
         self._session.leave()
         self._inbound.ended()
-
-    def _hold_back(self) -> None:
-        """Stop reading while there is more to do than the connection may have."""
-        self._inbound.hold(self._unanswered + self._ready + self._buffered)
-        is_in = self._session.clerk is not None
-        if not is_in and self._task is None:
-            self._transport.abort()
-        elif not is_in or (self._unanswered > MOST_UNANSWERED and self._answers):
-            self._is_paused = True
-            self._transport.pause_reading()
 
     def _logged_in(self, user: str) -> None:
         self._inbound.settle(Standing.KNOWN, user)
 
-    # ---- commands
+    # ---- the main loop
 
-    async def _enter(self) -> None:
-        try:
-            await self._session.enter()
-        finally:
-            self._task = None
-        self._go_on()
-        self._flush_soon()
-
-    def _go_on(self) -> None:
-        """Begin the commands that may begin now."""
-        commands = self._commands
-        while commands and self._task is None and self._begin(commands[0]):
-            commands.popleft()
-
-    def _begin(self, command: Command) -> bool:  # hot: runs per command
-        """Begin a command. Returns False if it has to wait for earlier ones."""
-        session, out = self._session, self._out
-        clerk, name = session.clerk, command[0]
-        if session.queue is not None and name.upper() not in AFTER_MULTI:
-            return self._collect(session.queue, command)
-        if clerk is None or (name not in COMMANDS and name.upper() not in COMMANDS):
-            return self._begin_alone(command)
-        if len(out) >= MOST_OUT:
-            return False
-        try:
-            if self._buffered:
-                self._buffered = self._transport.get_write_buffer_size()
-                if self._buffered + self._ready > MOST_UNREAD:
-                    raise Refused(UNREAD)
-            work = work_of(command, session.prefix)
-        except (Refused, ShardKVError) as error:
-            self._answer(self._append(), self._explain(error))
-            return True
-        if type(work) is not tuple:
-            return self._begin_alone(command)
-        _, key, _, lane, meaning = work
-        reads = 1 if lane == READ_LANE else -1
-        others = out.get(key, 0)
-        pending = self._append(key, reads, meaning)
-        if key in self._held or others * reads < 0:
-            self._held.setdefault(key, deque()).append((pending, work))
+    def _advance(self) -> None:  # hot: runs per command
+        """Send the replies that are ready, start the next commands, and apply backpressure."""
+        if self._is_closed or self._transport.is_closing():
+            return
+        self._flush()
+        self._parse()
+        while (self._commands or self._run) and self._may_start():
+            self._start_next()
+        if self._input and self._may_start():
+            self._loop.call_soon(self._advance)  # Other connections get a turn first.
+        self._flush()
+        if self._is_idle() and self._is_finished():
+            self._close()
         else:
-            self._send(pending, work)
-        return True
+            self._limit_input()
 
-    def _collect(self, queue: Queue, command: Command) -> bool:
-        try:
-            answer = queue.add(command, self._session.prefix)
-        except (Refused, ShardKVError) as error:
-            answer = self._explain(error)
-        self._answer(self._append(), answer)
-        return True
+    def _is_idle(self) -> bool:
+        return self._step is None and self._task is None
 
-    def _send(self, pending: Pending, step: Step) -> None:  # hot: runs per command
-        assert self._session.clerk is not None
-        out, key = self._out, pending.key
-        before = out.get(key, 0)
-        out[key] = before + pending.reads
-        try:
-            self._session.clerk.begin(step, pending)
-        except ShardKVError as error:
-            if before:
-                out[key] = before
-            else:
-                del out[key]
-            self._answer(pending, self._explain(error))
+    def _may_start(self) -> bool:
+        is_waiting = self._is_client_slow and self._input_bytes <= MAX_BUFFER_BYTES
+        return self._is_idle() and not is_waiting and not self._session.is_over
 
-    def _send_held(self, key: bytes) -> None:
-        """No operation with this key is out: send those that have waited for that, up to the next that must wait."""
-        held = self._held[key]
-        while held and held[0][0].reads * self._out.get(key, 0) >= 0:
-            self._send(*held.popleft())
-        if not held:
-            del self._held[key]
+    def _is_finished(self) -> bool:
+        return self._session.is_over or (self._has_ended and not (self._input or self._commands or self._run))
 
-    def _begin_alone(self, command: Command) -> bool:
-        if self._out:
-            return False
-        if command[0].upper() in BROWSER:
-            self._transport.abort()
-        else:
-            self._task = self._loop.create_task(self._do(command, self._append()))
-        return True
-
-    async def _do(self, command: Command, pending: Pending) -> None:
-        try:
-            if command[0] == TOO_LARGE:
-                raise Refused(f"ERR Protocol error: {command[1].decode()}" if len(command) > 1 else TOO_MUCH)
-            answer = await self._session.do(command)
-        except (Refused, ShardKVError) as error:
-            answer = self._explain(error)
-        except Exception:
-            self._transport.abort()
-            raise
-        finally:
-            self._task = None
-        self._answer(pending, answer)
-        self._go_on()
-
-    # ---- answers
-
-    def _append(self, key: bytes = b"", reads: int = 0, meaning: Meaning = nothing) -> Pending:
-        pending = Pending(self, key, reads, meaning)
-        self._answers.append(pending)
-        return pending
-
-    def settle(self, pending: Pending, result: tuple[int, bytes] | Exception) -> None:  # hot: runs per command
-        """An operation has ended."""
-        out, key = self._out, pending.key
-        left = out.pop(key, 0) - pending.reads
-        if left:
-            out[key] = left
-        elif key in self._held:
-            self._send_held(key)
-        if isinstance(result, Exception):
-            self._answer(pending, self._explain(result))
-        else:
-            self._answer(pending, pending.meaning(*result))
-
-    def _explain(self, error: Exception) -> Answer:
-        if isinstance(error, Refused):
-            return error.answer
-        assert isinstance(error, ShardKVError)
-        return refusal(error, self._session.has_login)
-
-    def _answer(self, pending: Pending, answer: Answer) -> None:  # hot: runs per command
-        pending.data = encode(answer, self._session.version)
-        self._ready += len(pending.data)
-        if not self._is_flushing and self._answers and self._answers[0] is pending:
-            self._flush_soon()
-
-    def _flush_soon(self) -> None:
-        """Send what is answered at the end of this turn of the loop, in one piece."""
-        if not self._is_flushing:
-            self._is_flushing = True
-            self._loop.call_soon(self._flush)
+    def _parse(self) -> None:
+        """Parse enough for one batch, but only a bounded number of bytes ahead."""
+        if not self._commands:
+            self._parsed_bytes = 0
+        while self._input and len(self._commands) < MAX_STEPS:
+            if self._commands and self._parsed_bytes > READ_AHEAD_BYTES:
+                return
+            data = self._input.popleft()
+            self._parsed_bytes += len(data)
+            self._input_bytes -= len(data)
+            try:
+                self._commands += self._parser.feed(data)
+            except ProtocolError as error:
+                self._commands += error.commands
+                self._protocol_error, self._has_ended = error, True
+                self._input.clear()
+                self._input_bytes = 0
 
     def _flush(self) -> None:
-        self._is_flushing = False
-        if self.is_closed:
-            return
-        answers, ready = self._answers, list[bytes]()
-        while answers and (data := answers[0].data) is not None:
-            ready.append(data)
-            answers.popleft()
-        if ready:
-            data = b"".join(ready)
+        if self._replies and not self._transport.is_closing():
+            data, self._replies = b"".join(self._replies), []
             self._transport.write(data)
-            self._ready -= len(data)
-            self._buffered = self._transport.get_write_buffer_size()
-        if self._commands:
-            self._go_on()
-        if answers or self._commands or self._task is not None:
+
+    def _limit_input(self) -> None:
+        session = self._session
+        waiting = self._input_bytes + self._parser.held_bytes
+        if session.clerk is None:
+            has_room = waiting <= MOST_BEFORE_LOGIN
+            if not has_room and self._is_idle():
+                self._spawn(self._enter_or_abort())
+        else:
+            has_room = self._input_bytes <= (MAX_BUFFER_BYTES if self._is_client_slow else READ_AHEAD_BYTES)
+        if has_room != self._is_reading and not self._has_ended:
+            self._is_reading = has_room
+            self._transport.resume_reading() if has_room else self._transport.pause_reading()
+        queued = session.queue.size if session.queue is not None else 0
+        self._inbound.hold(waiting + queued + self._transport.get_write_buffer_size())
+
+    async def _enter_or_abort(self) -> None:
+        """Only a client that needs no login may send much data without one."""
+        await self._session.enter()
+        if self._session.clerk is None:
+            self._transport.abort()
+
+    def _close(self) -> None:
+        if self._protocol_error is not None and not self._session.is_over:
+            self._reply(Refused(f"ERR Protocol error: {self._protocol_error}"))
+            self._flush()
+        if self._session.clerk is None and self._session.has_failed_login:
+            self._inbound.owes_proof = True  # The next connection from that address waits for its turn.
+        self._inbound.hold(self._transport.get_write_buffer_size())
+        self._transport.close()
+
+    # ---- commands
+
+    def _start_next(self) -> None:  # hot: runs per command
+        is_full = self._is_client_slow and self._transport.get_write_buffer_size() > MAX_BUFFER_BYTES
+        if self._run is not None:
+            if is_full:
+                for _ in self._run.steps:
+                    self._reply(Refused(UNREAD))
+                self._run = None
+            else:
+                self._spawn(self._continue(self._run))
             return
-        self._unanswered = 0
-        if self._is_paused:
-            self._is_paused = False
-            self._transport.resume_reading()
-        if self._inbound.held_bytes:
-            self._inbound.hold(self._buffered)
-        if self._has_ended or self._session.is_over:
-            if (
-                self._session.clerk is None
-            ):  # maybe after a wrong login: the next one from there waits for its turn
-                self._inbound.owes_proof = True
-            self._transport.close()
+        session = self._session
+        name = self._commands[0][0].upper()
+        if name in BROWSER:
+            self._commands.clear()
+            self._transport.abort()
+        elif is_full and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
+            self._commands.popleft()
+            if session.queue is not None:
+                session.queue.fail()
+            self._reply(Refused(UNREAD))
+        elif session.queue is not None and name not in AFTER_MULTI:
+            try:
+                self._reply(session.queue.add(self._commands.popleft(), session.prefix))
+            except (Refused, ShardKVError) as error:
+                self._reply(error)
+        elif session.clerk is None or not (steps := self._take_steps(session.clerk)):
+            self._spawn(self._do(self._commands.popleft()))
+        elif len(steps) > 1 or steps[0][1] in session.clerk.contended:
+            self._run = Run(session.clerk, steps)
+        else:
+            self._step = steps[0]
+            try:
+                session.clerk.begin(steps[0], self)
+            except ShardKVError as error:
+                self.set_exception(error)
+
+    def _take_steps(self, clerk: DoorClerk) -> list[Step]:  # hot: runs per command
+        """Take the next commands, as long as they are all single reads or all single writes."""
+        commands, prefix, steps = self._commands, self._session.prefix, list[Step]()
+        while commands and len(steps) < MAX_STEPS:
+            try:
+                work = work_of(commands[0], prefix)
+                if type(work) is not tuple or (steps and work[3] != steps[0][3]):
+                    break
+                clerk.check(work)
+            except (Refused, ShardKVError):
+                break  # The session runs this command, and reports the error if there is one.
+            steps.append(work)
+            commands.popleft()
+        return steps
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._task = self._loop.create_task(work)
+        self._task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._task = None
+        if task.cancelled() or task.exception() is not None:
+            self._transport.abort()
+        if not task.cancelled():
+            task.result()  # The loop logs an unexpected error.
+            self._advance()
+
+    async def _do(self, command: Command) -> None:
+        try:
+            answer = await self._session.do(command)
+        except (Refused, ShardKVError) as error:
+            self._reply(error)
+            return
+        if isinstance(answer, list) and command[0].upper() == b"MGET":
+            self._statistics.misses += answer.count(None)
+            self._statistics.hits += len(answer) - answer.count(None)
+        self._reply(answer)
+
+    async def _continue(self, run: Run) -> None:
+        steps = run.steps[:]
+        for step, outcome in zip(steps, await run.advance(), strict=False):
+            self._reply_to(step, outcome)
+        if not run.steps:
+            self._run = None
+
+    # ---- the waiter of a single operation (`client/operations.py::Waiter`)
+
+    def done(self) -> bool:
+        return self._is_closed
+
+    def set_result(self, result: tuple[int, bytes], /) -> None:  # hot: runs per command
+        assert self._step is not None
+        self._end_step(self._step, self._step[4](*result))
+
+    def set_exception(self, exception: Exception, /) -> None:
+        assert self._step is not None
+        self._end_step(self._step, exception)
+
+    def _end_step(self, step: Step, outcome: Outcome) -> None:
+        self._step = None
+        self._reply_to(step, outcome)
+        self._loop.call_soon(self._advance)
+
+    # ---- replies
+
+    def _reply_to(self, step: Step, outcome: Outcome) -> None:  # hot: runs per command
+        if step[4] is value_or_nil:
+            self._statistics.hits += type(outcome) is bytes
+            self._statistics.misses += outcome is None
+        self._reply(outcome)
+
+    def _reply(self, outcome: Outcome) -> None:  # hot: runs per command
+        if isinstance(outcome, Refused):
+            outcome = outcome.answer
+        elif isinstance(outcome, Exception):
+            assert isinstance(outcome, ShardKVError)
+            outcome = refusal(outcome, self._session.has_login)
+        self._statistics.commands += 1
+        self._replies.append(encode(outcome, self._session.version))

@@ -19,8 +19,10 @@ from shardkv.client.errors import PermissionDenied, ShardKVError
 from shardkv.resp import PREFIX
 from shardkv.resp.clerk import DoorClerk
 from shardkv.resp.connection import Connection
+from shardkv.resp.database import KeyPrefix
+from shardkv.resp.info import Statistics
 from shardkv.shardctrler.addresses import ControllerAddresses
-from shardkv.shardctrler.client import AccessDenied, ControllerClient
+from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.wire.acceptor import Acceptor
 from shardkv.wire.auth import WRONG_LOGIN, Login
 from shardkv.wire.dialer import TcpDialer
@@ -31,7 +33,8 @@ log = logging.getLogger(__name__)
 IDLE_CLERKS = 16  # kept for logins without connections
 # Clients keep connections that they do not use, and take it for an error if one is closed.
 IDLE_SECONDS = 7 * 86_400.0
-OPEN_SECONDS = 5.0  # how long the door remembers that the cluster lets everybody in
+CACHE_SECONDS = 1.0  # How long the result of a login check is reused. The groups still check every operation.
+CHECK_SECONDS = 1.0  # How long a login check waits for the controllers before it tries a group.
 
 
 class Door:
@@ -58,15 +61,19 @@ class Door:
         self._acceptor = Acceptor(
             "redis",
             lambda inbound: Connection(self, inbound, next(self._numbers)),
-            strangers=limit // 8,
+            strangers=limit // 4,
             known=limit // 2,
             idle_seconds=IDLE_SECONDS,
+            hello_seconds=IDLE_SECONDS,  # Pools connect long before their first command, and people type slowly.
+            head_bytes=1,
         )
+        self.statistics = Statistics(max_clients=limit // 2)
 
     async def open(self, host: str, port: int) -> None:
         """Raises OSError if the address cannot be used."""
         context = self._certificates.browsers if self._certificates is not None else None
         await self._acceptor.open(host, port, context)
+        self.statistics.port = self.port
         self._following = self._loop.create_task(self._follow_controllers())
 
     async def _follow_controllers(self) -> None:
@@ -96,8 +103,8 @@ class Door:
 
     # ---- for the sessions
 
-    def prefix_of(self, database: int) -> bytes:
-        return b"%b%d/" % (self._prefix, database)
+    def prefix_of(self, database: int) -> KeyPrefix:
+        return KeyPrefix(self._prefix, database)
 
     def clerk_of(self, login: Login | None) -> DoorClerk:
         """The clerk of a login, which the caller must give back. None: nobody's."""
@@ -122,9 +129,9 @@ class Door:
         closing.add_done_callback(self._closing.discard)
 
     async def is_open(self) -> bool:
-        """Whether the cluster lets everybody in, as far as it answers. The door remembers a yes for some seconds."""
+        """Whether the cluster lets everybody in, as far as it answers."""
         known, now = self._looking, self._loop.time()
-        if known is None or (known.done() and (not known.result() or now - self._looked_at > OPEN_SECONDS)):
+        if known is None or (known.done() and now - self._looked_at > CACHE_SECONDS):
             self._looked_at = now
             self._looking = known = self._loop.create_task(self._knock(None))
         return await asyncio.shield(known)
@@ -142,15 +149,32 @@ class Door:
         return None
 
     async def _knock(self, login: Login | None) -> bool:
-        """Whether the cluster lets this user in. A user may be denied this key, and is still one."""
+        """Whether the cluster lets this user in."""
         clerk = self.clerk_of(login)
         try:
-            await clerk.get(self.prefix_of(0))
-        except PermissionDenied as error:
-            if login is None or WRONG_LOGIN in str(error):
-                return False
-        except ShardKVError as error:
-            log.warning("the cluster does not say whether it knows a client: %s", error)
+            if self._loop.time() - clerk.verified_at > CACHE_SECONDS:
+                if not await self._check_login(clerk, login):
+                    return False
+                with suppress(ShardKVError):  # Transactions use the default limits until a group replies.
+                    await clerk.limits(timeout=CHECK_SECONDS)
+                clerk.verified_at = self._loop.time()
+            return True
         finally:
             self.give_back(clerk)
+
+    async def _check_login(self, clerk: DoorClerk, login: Login | None) -> bool:
+        """The controllers answer every user, whatever its prefix, so a correct login is not audited as denied."""
+        try:
+            await clerk.check_login(CHECK_SECONDS)
+            return True
+        except AccessDenied:
+            return False
+        except (BadQuery, ControllerUnavailable):
+            pass  # The groups keep serving without the controllers.
+        try:
+            await clerk.get(self.prefix_of(0))
+        except PermissionDenied as error:  # A user may be denied this key, and is still one.
+            return login is not None and WRONG_LOGIN not in str(error)
+        except ShardKVError as error:
+            log.warning("the cluster does not say whether it knows a client: %s", error)
         return True

@@ -1,110 +1,246 @@
-"""Commands inside of a transaction that reads: each sees the writes of those before it."""
+"""Runs commands inside an optimistic transaction. Each command sees the writes of the commands before it.
+
+Writes are buffered, and each key gets one write at the end. So the cost of a transaction depends on how many keys
+it has, not on how many commands. A key is read only if a reply depends on it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from math import inf
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import assert_never
 
-from shardkv.client.atomic import number_of
-from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.transaction_bodies import add_write
+from shardkv.client.atomic import MAX_VALUES, number_of
+from shardkv.client.errors import TransactionTooLarge, ValueTooLarge, error_of
+from shardkv.client.requests import check_key
+from shardkv.client.transaction_bodies import add_write, put_keeping_ttl
 from shardkv.client.transactions import AsyncTransaction
-from shardkv.resp.replies import Answer
-from shardkv.resp.steps import Atomic, Joined, Reading, Several, Step, milliseconds_left, put, told
+from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, Answer, Refused
+from shardkv.resp.steps import (
+    ABSENT,
+    NO_TTL,
+    Atomic,
+    Joined,
+    Reading,
+    Several,
+    Step,
+    expire,
+    put,
+    told,
+)
 from shardkv.wire.frames import (
     APPEND,
     CAS_OP,
     DELETE,
     EXPIRE,
     GET,
-    INCR,
+    LEAST,
+    MOST,
     PUT,
     TTL,
     WITH_TTL,
+    Limits,
     Status,
+    appended,
+    counted_up,
+    parse_number,
     unpack_cas,
 )
-from shardkv.wire.transactions import inner
+from shardkv.wire.transactions import MAX_PARTS, PART_KEYS, Body, inner
 from shardkv.wire.ttl import FOR_EVER, pack_ttl, unpack_ttl, unpack_with_ttl
 
+MAX_OPERATIONS = MAX_PARTS * PART_KEYS  # The reads and writes that the servers accept in one transaction.
+PREFETCH_KEYS = 1024
 
-def keys_of(work: Joined) -> list[bytes]:
-    """The keys whose values the work needs, to read them at once."""
+Expected = Sequence[tuple[bytes, bytes | None]]
+"""Keys with the fingerprints that they must have. None means that the key must be absent."""
+
+
+class ProxyTransaction(AsyncTransaction):
+    def _checked_body(self) -> Body:
+        """Allow twice the native number of operations, because a Redis write may also have to read its key."""
+        body, max_bytes = self._draft.body(), MAX_VALUES * self._clerk._limits.value_bytes
+        if body.count > MAX_OPERATIONS or body.size > max_bytes:
+            raise TransactionTooLarge(
+                f"the transaction has {body.count} reads and writes of keys with {body.size} bytes, "
+                f"but the limits are {MAX_OPERATIONS} and {max_bytes} bytes"
+            )
+        return body
+
+    def has_read(self, expected: Expected) -> bool:
+        """Whether the transaction has read these keys, and found what is expected."""
+        return set(self._draft.reads().expected).issuperset(expected)
+
+
+def plan_reads(works: Sequence[Joined]) -> dict[bytes, bool]:
+    """The keys that the works will read from the cluster, each with whether its TTL is needed."""
+    reads: dict[bytes, bool] = {}
+    overwritten: set[bytes] = set()
+    for work in works:
+        for key, kind in _accesses(work):
+            if kind == PUT:
+                overwritten.add(key)
+            elif key not in overwritten:
+                reads[key] = reads.get(key, False) or kind == TTL
+    return reads
+
+
+def _accesses(work: Joined) -> Iterator[tuple[bytes, int]]:
+    """The keys of a work, each with the kind of operation that uses it."""
     match work:
         case tuple():
-            return [] if inner(work[0], work[2])[0] == PUT else [work[1]]
-        case Several(steps) | Atomic(steps):
-            return [key for step in steps for key in keys_of(step)]
-        case Reading(keys):
-            return list(keys)
+            yield work[1], inner(work[0], work[2])[0]
+        case Several(steps):
+            for step in steps:
+                yield from _accesses(step)
+        case Atomic(writes, _, expected):
+            yield from ((key, GET) for key, _ in expected)
+            for step in writes:
+                yield from _accesses(step)
+        case Reading(keys, _, reads_ttls):
+            yield from ((key, TTL if reads_ttls else GET) for key in keys)
         case _:
             assert_never(work)
+
+
+@dataclass(slots=True)
+class BufferedWrite:
+    value: bytes | None  # None deletes the key.
+    ttl_ms: int | None  # None leaves the deadline unchanged.
+    changes_value: bool = True
 
 
 class Within:
     """See `steps.py::Inside`."""
 
-    def __init__(self, clerk: AsyncShardClerk, tx: AsyncTransaction) -> None:
-        self._clerk, self._tx = clerk, tx
-        self._ttls: dict[bytes, int] = {}  # that the transaction itself sets
+    def __init__(self, tx: AsyncTransaction, limits: Limits) -> None:
+        self._tx, self._limits = tx, limits
+        self._writes: dict[bytes, BufferedWrite] = {}
+        self._reply_bytes = self._written_bytes = 0
+
+    async def prefetch(self, reads: dict[bytes, bool]) -> None:
+        """Read the keys from `plan_reads` in few round trips. Raises Refused if their values are too large."""
+        keys, size = list(reads), 0
+        for start in range(0, len(keys), PREFETCH_KEYS):
+            window = keys[start : start + PREFETCH_KEYS]
+            await self._tx.get_entries([key for key in window if reads[key]])
+            size += sum(len(value or b"") for value in (await self._tx.get_many(window)).values())
+            _check_size(size)
 
     async def get(self, key: bytes) -> bytes | None:
-        return await self._tx.get(key)
+        write = self._writes.get(key)
+        return await self._tx.get(key) if write is None else write.value
 
     async def left_ms(self, key: bytes) -> int:
-        return milliseconds_left(*await self._left(key))
+        write = self._writes.get(key)
+        if write is not None and write.ttl_ms is not None:
+            return ABSENT if write.value is None else write.ttl_ms or NO_TTL
+        entry = await self._tx.get_entry(key)
+        if entry is None:
+            return ABSENT
+        return NO_TTL if entry.ttl is None else round(entry.ttl * 1000)
 
-    async def _left(self, key: bytes) -> tuple[int, bytes]:
-        """What the cluster answers when it is asked for the time that is left to a key."""
-        if await self._tx.get(key) is None:
-            return Status.NOT_FOUND, b""
-        ttl_ms = self._ttls.get(key)
-        if ttl_ms is None:
-            left = await self._clerk.ttl(key)
-            if left is None:
-                return Status.NOT_FOUND, b""
-            ttl_ms = FOR_EVER if left == inf else int(left * 1000)
-        return Status.OK, b"" if ttl_ms == FOR_EVER else pack_ttl(ttl_ms)
+    async def replace_value(self, key: bytes, value: bytes) -> None:
+        await self._update(key, value, FOR_EVER)
+
+    def check_value_size(self, size: int) -> None:
+        if size > self._limits.value_bytes:
+            raise ValueTooLarge(f"the value has {size} bytes: it may have at most {self._limits.value_bytes}")
+
+    async def _update(self, key: bytes, value: bytes, ttl_ms: int) -> None:
+        """Change a value. The key gets `ttl_ms` only if this creates it."""
+        if await self.get(key) is None:
+            self._write(key, value, ttl_ms)
+        else:
+            self._write(key, value, self._writes[key].ttl_ms if key in self._writes else None)
+
+    def _write(self, key: bytes, value: bytes | None, ttl_ms: int | None) -> None:
+        size, previous = len(value or b""), self._writes.get(check_key(key, self._limits))
+        self.check_value_size(size)
+        self._written_bytes += size - len((previous and previous.value) or b"")
+        _check_size(self._written_bytes)
+        self._writes[key] = BufferedWrite(value, ttl_ms)
 
     async def do(self, step: Step) -> Answer:
         kind, key, argument, _, meaning = step
         if kind == GET:
-            value = await self._tx.get(key)
+            value = await self.get(key)
             return meaning(Status.NOT_FOUND if value is None else Status.OK, value or b"")
         if kind == TTL:
-            return meaning(*await self._left(key))
-        what, packed = inner(kind, argument)
-        ttl_ms = unpack_with_ttl(argument)[0] if kind == WITH_TTL else FOR_EVER
-        if what == CAS_OP:  # of a SET with NX
-            if await self._tx.get(key) is not None:
-                return meaning(Status.CAS_FAILED, b"")
-            await self.do(put(key, unpack_cas(packed)[1], ttl_ms))
-            return meaning(Status.OK, b"")
-        before = None if what == PUT else await self._tx.get(key)
-        add_write(self._tx, kind, argument, key)
-        if what == EXPIRE and before is not None:
-            self._ttls[key] = unpack_ttl(packed)
-        elif what in (PUT, DELETE) or (what in (INCR, APPEND) and before is None):
-            self._ttls[key] = ttl_ms
-        after = await self._tx.get(key) if what in (INCR, APPEND) else None
-        return told(step, number_of(what, before, after))
+            left_ms = await self.left_ms(key)
+            status = Status.NOT_FOUND if left_ms == ABSENT else Status.OK
+            return meaning(status, pack_ttl(left_ms) if left_ms >= 0 else b"")
+        ttl_ms = FOR_EVER
+        if kind == WITH_TTL:
+            ttl_ms, kind, argument = unpack_with_ttl(argument)
+        if kind == PUT:
+            self._write(key, argument, ttl_ms)
+            return told(step, 0)
+        before, after = await self.get(key), None
+        if kind == CAS_OP:  # This is a SET with NX.
+            if before is None:
+                self._write(key, unpack_cas(argument)[1], ttl_ms)
+            return meaning(Status.OK if before is None else Status.CAS_FAILED, b"")
+        if kind == DELETE:
+            self._write(key, None, FOR_EVER)
+        elif kind != EXPIRE:
+            limit = self._limits.value_bytes
+            result = appended(before, argument, limit) if kind == APPEND else counted_up(before, argument)
+            if isinstance(result, Status):
+                raise error_of(result)
+            await self._update(key, after := result, ttl_ms)
+        elif before is not None:
+            write = self._writes.setdefault(key, BufferedWrite(before, None, changes_value=False))
+            write.ttl_ms = unpack_ttl(argument)
+        return told(step, number_of(kind, before, after))
 
     async def all(self, work: Joined) -> Answer:
+        """Raises Refused if the replies of the transaction become too large."""
         match work:
             case tuple():
-                return await self.do(work)
+                return self._counted(await self.do(work))
             case Several(steps, join):
-                return join(await self._each(steps))
+                return join([await self.all(step) for step in steps])
             case Atomic(steps, join, expected, otherwise):
                 for key, value in expected:
-                    if await self._tx.get(key) != value:
+                    if await self.get(key) != value:
                         return otherwise
-                return join(await self._each(steps))
+                return join([await self.do(step) for step in steps])
             case Reading(_, run):
-                return await run(self)
+                return self._counted(await run(self))
             case _:
                 assert_never(work)
 
-    async def _each(self, steps: Sequence[Step]) -> list[Answer]:
-        return [await self.do(step) for step in steps]
+    def _counted(self, answer: Answer) -> Answer:
+        if isinstance(answer, bytes):
+            self._reply_bytes += len(answer)
+            _check_size(self._reply_bytes)
+        return answer
+
+    async def flush(self) -> None:
+        """Pass the buffered writes to the transaction."""
+        for key, write in self._writes.items():
+            if write.value is None:
+                self._tx.delete(key)
+            elif write.ttl_ms is None:
+                await self._put_keeping_deadline(key, write.value)
+            else:
+                step = put(key, write.value, write.ttl_ms) if write.changes_value else expire(key, write.ttl_ms)
+                add_write(self._tx, step[0], step[2], key)
+
+    async def _put_keeping_deadline(self, key: bytes, value: bytes) -> None:
+        """Prefer an increment or an append, which need no read of the TTL and work on groups of every version."""
+        before = await self._tx.get(key) or b""
+        old, new = parse_number(before), parse_number(value)
+        if old is not None and new is not None and LEAST <= new - old <= MOST:
+            self._tx.add(key, new - old)
+        elif value.startswith(before):
+            self._tx.append(key, value[len(before) :])
+        else:
+            await self._tx.get_entry(key)
+            put_keeping_ttl(self._tx, key, value)
+
+
+def _check_size(size: int) -> None:
+    if size > MAX_REPLY_BYTES:
+        raise Refused(REPLY_TOO_LARGE)

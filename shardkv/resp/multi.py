@@ -10,22 +10,23 @@ nothing else is done. To Redis itself, the ECHO means nothing.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container
 
 from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
-from shardkv.resp.clerk import DoorClerk, Expected
+from shardkv.resp.clerk import DoorClerk
 from shardkv.resp.commands import work_of
-from shardkv.resp.in_transaction import keys_of
+from shardkv.resp.expiration import current_time
+from shardkv.resp.in_transaction import Expected, plan_reads
 from shardkv.resp.parser import Command
 from shardkv.resp.ranges import HIDDEN, Ranged
 from shardkv.resp.refusals import wrong_count
-from shardkv.resp.replies import PONG, QUEUED, Answer, Encoded, Refused, encode, refusal
-from shardkv.resp.steps import Atomic, Inside, Joined, Reading, Several, Step, is_blind, put
-from shardkv.wire.transactions import MAX_KEYS
+from shardkv.resp.replies import NULL_ARRAYS, OK, PONG, QUEUED, Answer, Encoded, Refused, encode, refusal
+from shardkv.resp.steps import Inside, Joined, Reading, Several, put
 
-MOST_BYTES = 16 << 20
+MAX_QUEUE_BYTES = 64 << 20
+STRING_OVERHEAD_BYTES = 128  # The approximate memory that a queued argument takes beside its content.
 TOO_MANY = (
-    f"ERR at most {MAX_KEYS} keys and {MOST_BYTES >> 20} MB in a transaction: use pipeline(transaction=False)"
+    f"ERR the queued commands take more than {MAX_QUEUE_BYTES >> 20} MiB: use pipeline(transaction=False)"
 )
 ONCE = b"once:"
 ONCE_MS = 600_000  # clients try again for a minute at most
@@ -36,22 +37,27 @@ class Queue:
         """`alone`: commands that cannot be a part of a transaction, as they are about the connection."""
         self._alone = alone
         self._works: list[Joined] = []
-        self._size = 0
+        self.size = 0  # The approximate memory of the queued commands, in bytes.
         self._once = b""
         self._has_failed = False
 
     def add(self, command: Command, prefix: bytes) -> Answer:
         """Raises Refused, ShardKVError. Then EXEC does nothing."""
         try:
-            self._size += sum(map(len, command))
-            if len(self._works) >= MAX_KEYS or self._size > MOST_BYTES:
+            self.size += sum(map(len, command)) + STRING_OVERHEAD_BYTES * len(command)
+            if self.size > MAX_QUEUE_BYTES:
                 raise Refused(TOO_MANY)
             self._works.append(self._work_of(command, prefix))
         except (Refused, ShardKVError):
-            self._has_failed = True
-            self._works.clear()
+            self.fail()
             raise
         return QUEUED
+
+    def fail(self) -> None:
+        """A command was rejected, so EXEC will do nothing."""
+        self._has_failed = True
+        self._works.clear()
+        self.size = min(self.size, MAX_QUEUE_BYTES)
 
     def _work_of(self, command: Command, prefix: bytes) -> Joined:
         match command[0].upper(), command[1:]:
@@ -61,7 +67,11 @@ class Queue:
                 if text.startswith(ONCE):
                     self._once = prefix + HIDDEN + text
                 return _saying(text)
-            case ((b"PING" | b"ECHO"), _):
+            case b"UNWATCH", []:
+                return _saying(OK)
+            case b"TIME", []:
+                return Several((), lambda answers: current_time())
+            case ((b"PING" | b"ECHO" | b"UNWATCH" | b"TIME"), _):
                 raise wrong_count(command[0])
         name = command[0].upper()
         if name in self._alone or isinstance(work := work_of(command, prefix), Ranged):
@@ -69,28 +79,17 @@ class Queue:
         return work
 
     async def execute(self, clerk: DoorClerk, watched: Expected, version: int) -> Answer:
-        """The answers of all commands; None if a watched key has changed. Raises Refused, ShardKVError."""
+        """The answers of all commands, or a null array if a watched key has changed. Raises Refused, ShardKVError."""
         if self._has_failed:
             raise Refused("EXECABORT Transaction discarded because of previous errors.")
         try:
-            if self._once:
-                (answer,) = await clerk.one_after_the_other([self._done_once(version)], watched) or [None]
-                return answer
-            parts = [_writes_of(work) for work in self._works]
-            writes = [step for part in parts for step in part or ()]
-            if not writes or None in parts:
-                return await clerk.one_after_the_other(self._works, watched)
-            answers = await clerk.at_once(writes, watched)
-        except (NotANumber, CounterOverflow, ValueTooLarge) as error:
-            why = refusal(error, True).text.removeprefix("ERR ")
-            raise Refused(f"EXECABORT nothing was done: {why}") from None
+            answers = await clerk.atomically([self._done_once(version)] if self._once else self._works, watched)
+        except (Refused, NotANumber, CounterOverflow, ValueTooLarge) as error:
+            why = error.answer if isinstance(error, Refused) else refusal(error, True)
+            raise Refused(f"EXECABORT nothing was done: {why.text.removeprefix('ERR ')}") from None
         if answers is None:
-            return None
-        following = iter(answers)
-        return [
-            _joined(work, [next(following) for _ in part or ()])
-            for work, part in zip(self._works, parts, strict=True)
-        ]
+            return NULL_ARRAYS[version]
+        return answers[0] if self._once else answers
 
     def _done_once(self, version: int) -> Reading:
         works, once = self._works, self._once
@@ -105,24 +104,9 @@ class Queue:
             await inside.do(put(once, bytes([version]) + encode(answers, version), ONCE_MS))
             return answers
 
-        return Reading([once, *(key for work in works for key in keys_of(work))], run)
+        reads = plan_reads(works)
+        return Reading([once, *reads], run, reads_ttls=any(reads.values()))
 
 
 def _saying(answer: Answer) -> Several:
     return Several((), lambda answers: answer)
-
-
-def _writes_of(work: Joined) -> Sequence[Step] | None:
-    """The writes of a work that reads nothing; None for any other."""
-    match work:
-        case tuple():
-            steps: Sequence[Step] = [work]
-        case Several(steps) | Atomic(steps, expected=()):
-            pass
-        case _:
-            return None
-    return steps if all(map(is_blind, steps)) else None
-
-
-def _joined(work: Joined, answers: list[Answer]) -> Answer:
-    return work.join(answers) if isinstance(work, Several | Atomic) else answers[0]

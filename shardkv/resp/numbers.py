@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from shardkv.resp.replies import Refused
-from shardkv.wire.frames import LEAST, MOST
+from shardkv.wire.frames import parse_number
 from shardkv.wire.ttl import FOR_EVER, LEAST_MS, MOST_MS
 
 
 def number_in(text: bytes) -> int:
     """Raises Refused."""
-    digits = text[1:] if text[:1] == b"-" else text
-    if len(text) > 20 or not digits.isdigit() or not LEAST <= int(text) <= MOST:
+    number = parse_number(text)
+    if number is None:
         raise Refused("ERR value is not an integer or out of range")
-    return int(text)
+    return number
 
 
 def is_below(text: bytes, limit: int) -> bool:

@@ -10,6 +10,7 @@ parser keeps only the beginning, and skips the rest. So the client gets an error
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 MOST_BYTES = 64 << 20  # of one command
 MOST_STRINGS = 1 << 20  # in one command
@@ -18,7 +19,7 @@ LINE_BYTES = 64 << 10
 COUNT_BYTES = 16  # of a number with its type and its end
 
 Command = list[bytes]
-TOO_LARGE = b""  # the name of a command that was too large
+TOO_LARGE = b"\0too large"  # the name of a command that was too large
 _WORD = re.compile(rb"""\s*(?:"((?:[^"\\]|\\.)*)"|'([^']*)'|(\S+))(?=\s|$)""")
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _MEANS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
@@ -26,6 +27,9 @@ _MEANS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
 
 class ProtocolError(ValueError):
     """The bytes are not of a Redis client. The connection cannot go on."""
+
+    commands: Sequence[Command] = ()
+    """The complete commands that preceded the error in the same piece. Redis still runs them."""
 
 
 class Parser:
@@ -56,7 +60,11 @@ class Parser:
             return []
         data = self._pieces[0] if len(self._pieces) == 1 else b"".join(self._pieces)
         found: list[Command] = []
-        at = self._read(data, found)
+        try:
+            at = self._read(data, found)
+        except ProtocolError as error:
+            error.commands = found
+            raise
         self._pieces = [data[at:]] if at < len(data) else []
         self._held = max(0, len(data) - at)
         return found
@@ -141,7 +149,7 @@ def _unescape(found: re.Match[bytes]) -> bytes:
 
 def _count(digits: bytes, most: int) -> int:
     """Raises ProtocolError."""
-    if digits == b"-1" and most == MOST_STRINGS:
+    if digits[:1] == b"-" and digits[1:].isdigit() and most == MOST_STRINGS:
         return 0  # an empty command, which has no answer
     if not digits.isdigit() or int(digits) > most:
         raise ProtocolError("invalid multibulk length" if most == MOST_STRINGS else "invalid bulk length")

@@ -1,6 +1,6 @@
 """The commands that go over a whole database: its keys are those with one prefix.
 
-A cursor of Redis is a number of 64 bits, so it cannot have a key. So the place where a SCAN goes on is a key of the cluster
+A cursor is a number, so it cannot contain a key. So the place where a SCAN goes on is a key of the cluster
 itself, which expires: any door can go on there. These keys lie among those of the database, because a user may be allowed
 no others, and no command shows them. Who may not write them has to go on at the same door, which keeps the place.
 """
@@ -12,15 +12,17 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import PermissionDenied
-from shardkv.resp.numbers import is_below
-from shardkv.resp.replies import OK, Answer, Refused
+from shardkv.resp.numbers import is_below, number_in
+from shardkv.resp.replies import OK, SYNTAX_ERROR, Answer, Refused
 from shardkv.wire.frames import after_prefix
 
 PAGE = 1000  # keys that one SCAN looks at
 CURSOR_SECONDS = 600.0
+CURSOR_BITS = 53  # JavaScript clients keep a cursor in a double.
 HIDDEN = b"\0shardkv "  # keys of a database that are the door's own
 CURSORS = HIDDEN + b"cursor "
 MOST_BYTES = 32 << 20  # of keys in one answer
@@ -69,9 +71,19 @@ def dbsize(arguments: list[bytes], prefix: bytes) -> Ranged:
     return Ranged(run)
 
 
+async def count_keys(clerk: AsyncShardClerk, prefix: bytes) -> tuple[int, int]:
+    """How many keys a database has, and how many of them have a TTL."""
+    total = expiring = 0
+    for start, end in _ranges(prefix):
+        total += await clerk.count(start, end)
+        async for _ in clerk.ttls(start, end):
+            expiring += 1
+    return total, expiring
+
+
 def flushdb(arguments: list[bytes], prefix: bytes) -> Ranged:
-    if arguments and arguments[0].upper() not in (b"SYNC", b"ASYNC"):
-        raise Refused("ERR syntax error")
+    if [word.upper() for word in arguments] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise Refused(SYNTAX_ERROR)
 
     async def run(clerk: AsyncShardClerk) -> Answer:
         for start, end in _ranges(prefix):
@@ -104,11 +116,15 @@ async def matching(clerk: AsyncShardClerk, prefix: bytes, pattern: bytes) -> Asy
 
 def scan(arguments: list[bytes], prefix: bytes) -> Ranged:
     cursor, options = arguments[0], arguments[1:]
-    if not is_below(cursor, 1 << 64) or len(options) % 2:
-        raise Refused("ERR invalid cursor" if len(options) % 2 == 0 else "ERR syntax error")
-    given = {name.upper(): value for name, value in zip(options[::2], options[1::2], strict=True)}
-    if not given.keys() <= {b"MATCH", b"COUNT", b"TYPE"}:
-        raise Refused("ERR syntax error")
+    if not is_below(cursor, 1 << 64):
+        raise Refused("ERR invalid cursor")
+    given: dict[bytes, bytes] = {}
+    for name, value in zip_longest(map(bytes.upper, options[::2]), options[1::2]):
+        if value is None or name not in (b"MATCH", b"COUNT", b"TYPE"):
+            raise Refused(SYNTAX_ERROR)
+        if name == b"COUNT" and number_in(value) < 1:
+            raise Refused(SYNTAX_ERROR)
+        given[name] = value
     pattern = given.get(b"MATCH", b"*")
     literal, matches = glob(pattern)
     has_type = given.get(b"TYPE", b"string").lower() == b"string"
@@ -133,7 +149,7 @@ def scan(arguments: list[bytes], prefix: bytes) -> Ranged:
         names = [key[len(prefix) :] for key in found]
         following = 0
         if len(found) == PAGE:
-            following = random.SystemRandom().randrange(1, 1 << 63)
+            following = random.SystemRandom().randrange(1, 1 << CURSOR_BITS)
             try:
                 await clerk.put(_place(prefix, following), names[-1], ttl=CURSOR_SECONDS)
             except PermissionDenied:

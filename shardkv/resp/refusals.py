@@ -5,6 +5,7 @@ Some packages hide an error behind a default, so the text is all that a reader o
 
 from __future__ import annotations
 
+from shardkv.resp.parser import MOST_BYTES, TOO_LARGE
 from shardkv.resp.replies import Refused
 
 PAGE = "docs/redis.md"
@@ -25,6 +26,7 @@ WHY = {
         _OTHER_TYPES.encode().split(), f"ERR shardkv has strings only: {{}} is not supported ({PAGE})"
     ),
     **dict.fromkeys(_BY_ADMINS.encode().split(), "ERR {} is not supported: use `shardkv admin`"),
+    TOO_LARGE.upper(): f"ERR the command has more than {MOST_BYTES >> 20} MB",
     b"FLUSHALL": "ERR {} is not supported: use FLUSHDB, which empties one database",
     **dict.fromkeys(_PUBLISHING.encode().split(), f"ERR no publish/subscribe: {{}} is not supported ({PAGE})"),
     # The words by which clients for a cluster of Redis know a single server.

@@ -21,6 +21,7 @@ from shardkv.client.errors import (
     TransactionConflict,
     TransactionTooLarge,
     Unavailable,
+    ValueTooLarge,
 )
 
 
@@ -40,7 +41,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """An answer as it was sent before."""
+    """A reply that is already encoded."""
 
     data: bytes
 
@@ -57,6 +58,10 @@ Answer = None | int | bytes | Word | Refusal | Encoded | list["Answer"] | dict[b
 
 OK, QUEUED, PONG, RESET = Word(b"OK"), Word(b"QUEUED"), Word(b"PONG"), Word(b"RESET")
 NULLS = {2: b"$-1\r\n", 3: b"_\r\n"}
+NULL_ARRAYS = {2: Encoded(b"*-1\r\n"), 3: Encoded(NULLS[3])}
+SYNTAX_ERROR = "ERR syntax error"
+MAX_REPLY_BYTES = 64 << 20
+REPLY_TOO_LARGE = f"ERR the command reads more than {MAX_REPLY_BYTES >> 20} MiB: request fewer keys at a time"
 
 
 def encode(answer: Answer, version: int) -> bytes:  # hot: runs per command
@@ -85,6 +90,11 @@ def encode(answer: Answer, version: int) -> bytes:  # hot: runs per command
             return head + b"".join(pairs)
 
 
+def verbatim(text: bytes, version: int) -> Answer:
+    """Text for people, which has a type of its own in version 3 of the protocol."""
+    return text if version == 2 else Encoded(b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
+
+
 def refusal(error: ShardKVError, has_login: bool) -> Refusal:
     """What a client hears of an error of the cluster. The first class that matches counts."""
     match error:
@@ -100,6 +110,8 @@ def refusal(error: ShardKVError, has_login: bool) -> Refusal:
             return Refusal("ERR value is not an integer or out of range")
         case CounterOverflow():
             return Refusal("ERR increment or decrement would overflow")
+        case ValueTooLarge():
+            return Refusal(f"ERR string exceeds maximum allowed size: {error}")
         case TransactionTooLarge():
             return Refusal(f"ERR {error}: use pipeline(transaction=False)")
         case _:

@@ -48,7 +48,7 @@ def _extend(keys: list[bytes], arguments: list[bytes], prefix: bytes, may_end: b
             await inside.do(delete(key))
         return 1
 
-    return Reading([key], run)
+    return Reading([key], run, reads_ttls=True)
 
 
 def _renew(keys: list[bytes], arguments: list[bytes], prefix: bytes, may_end: bool) -> Atomic | Reading:
@@ -136,7 +136,7 @@ def _see_window(keys: list[bytes], arguments: list[bytes], prefix: bytes) -> Rea
             await inside.left_ms(current),
         ]
 
-    return Reading(keys, run)
+    return Reading(keys, run, reads_ttls=True)
 
 
 def _enter_window(keys: list[bytes], arguments: list[bytes], prefix: bytes) -> Reading:
@@ -157,7 +157,7 @@ def _enter_window(keys: list[bytes], arguments: list[bytes], prefix: bytes) -> R
             await inside.do(count_up(current, amount))
         return 1
 
-    return Reading(keys, run)
+    return Reading(keys, run, reads_ttls=True)
 
 
 def _milliseconds(text: bytes, unit_ms: int = 1) -> int:

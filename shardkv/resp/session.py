@@ -9,33 +9,35 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from shardkv.resp.clerk import DoorClerk
-from shardkv.resp.commands import COMMANDS, work_of
+from shardkv.resp.commands import ANY_NUMBER, COMMANDS, work_of
+from shardkv.resp.database import KeyPrefix, select
+from shardkv.resp.expiration import current_time
+from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
 from shardkv.resp.multi import Queue
-from shardkv.resp.numbers import is_below
 from shardkv.resp.parser import Command
+from shardkv.resp.ranges import count_keys
 from shardkv.resp.refusals import wrong_count
-from shardkv.resp.replies import OK, PONG, Answer, Refused, Word
+from shardkv.resp.replies import OK, PONG, SYNTAX_ERROR, Answer, Refused, Word, verbatim
 from shardkv.resp.scripts import is_loaded, load
 from shardkv.wire.auth import Login
+from shardkv.wire.frames import parse_number
+from shardkv.wire.transactions import MAX_KEYS
 
-REDIS_VERSION = b"7.2.0"  # whose commands these are. Some clients ask, and choose their commands by it
-INFO = (
-    b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\narch_bits:64\r\n# Replication\r\nrole:master\r\n"
-    % REDIS_VERSION
-)
-INFO += b"# Cluster\r\ncluster_enabled:0\r\n"
-DATABASES = 1 << 16
 NOBODY = b"default"  # the name that clients add to a password without a name
-MAX_WATCHED = 128
+MAX_WATCHED = MAX_KEYS
 # All other commands after MULTI wait for EXEC.
 AFTER_MULTI = frozenset((b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"RESET", b"QUIT"))
+# These commands do not test whether the cluster admits anonymous clients, because a failed test is audited.
+BEFORE_LOGIN = frozenset((b"AUTH", b"HELLO", b"QUIT", b"CLIENT"))
 NO_LOGIN = "NOAUTH Authentication required."
 
 
 class Logins(Protocol):
     """What sessions need of the door (`door.py`)."""
 
-    def prefix_of(self, database: int) -> bytes: ...
+    statistics: Statistics
+
+    def prefix_of(self, database: int) -> KeyPrefix: ...
 
     async def is_open(self) -> bool: ...
 
@@ -56,12 +58,12 @@ class Session:
         self.is_over = False  # after QUIT
         self.queue: Queue | None = None  # after MULTI
         self._watched: dict[bytes, bytes | None] = {}
-        self.has_login = False
+        self.has_login = self.has_failed_login = False
         self._name = b""
 
     async def enter(self) -> None:
         """Use the cluster without a login, if it lets everybody in."""
-        if await self._door.is_open() and self.clerk is None:
+        if self.clerk is None and await self._door.is_open():
             self._use(self._door.clerk_of(None), "")
 
     def _use(self, clerk: DoorClerk, user: str) -> None:
@@ -77,10 +79,14 @@ class Session:
     async def do(self, command: Command) -> Answer:
         """Do a command for which all others wait. Raises Refused, ShardKVError."""
         name, arguments = command[0].upper(), command[1:]
+        if name not in BEFORE_LOGIN:
+            await self.enter()
         told = TOLD.get(name)
         if told is not None:
             least, most, tell = told
             if not least <= len(arguments) <= most:
+                if self.queue is not None:
+                    self.queue.fail()
                 raise wrong_count(name)
             return await tell(self, arguments)
         return await self._cluster().do(work_of(command, self.prefix))
@@ -89,6 +95,8 @@ class Session:
 
     async def _hello(self, arguments: list[bytes]) -> Answer:
         version = arguments[0] if arguments else b"%d" % self.version
+        if parse_number(version) is None:
+            raise Refused("ERR Protocol version is not an integer or out of range")
         if version not in (b"2", b"3"):
             raise Refused("NOPROTO unsupported protocol version")
         rest = arguments[1:]
@@ -99,12 +107,13 @@ class Session:
                 case b"AUTH", count if count > 2:
                     login, rest = rest[1:3], rest[3:]
                 case b"SETNAME", count if count > 1:
-                    name, rest = rest[1], rest[2:]
+                    name, rest = _check_name(rest[1]), rest[2:]
                 case _:
-                    raise Refused("ERR Syntax error in HELLO option")
+                    raise Refused(f"ERR Syntax error in HELLO option '{rest[0][:64].decode(errors='replace')}'")
         if login:
             await self._auth(login)
-        elif self.clerk is None:
+        await self.enter()
+        if self.clerk is None:
             raise Refused(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> "
                 "option can be used to authenticate the client and select the RESP protocol version at the same time"
@@ -112,7 +121,7 @@ class Session:
         self._name, self.version = name, int(version)
         return {
             b"server": b"redis",
-            b"version": REDIS_VERSION,
+            b"version": REDIS_VERSION.encode(),
             b"proto": self.version,
             b"id": self._number,
             b"mode": b"standalone",
@@ -122,12 +131,16 @@ class Session:
 
     async def _auth(self, arguments: list[bytes]) -> Answer:
         """A client that knows only a password sends NAME:TOKEN as the password."""
+        if len(arguments) > 2:
+            raise Refused(SYNTAX_ERROR)
         name, token = arguments if len(arguments) == 2 else (NOBODY, arguments[0])
         if name == NOBODY:
             name, _, token = token.rpartition(b":")
         clerk = await self._door.log_in(name, token)
         if clerk is None:
-            self.is_over = True  # the next try costs another connection, which the door counts
+            # The next try costs another connection, which the proxy counts.
+            self.is_over = self.has_failed_login = True
+            await self.enter()
             if self.clerk is not None and not self.has_login:
                 raise Refused(
                     "WRONGPASS no user has this name and token. The cluster needs no login now: leave both out"
@@ -137,9 +150,7 @@ class Session:
         return OK
 
     async def _select(self, arguments: list[bytes]) -> Answer:
-        if not is_below(arguments[0], DATABASES):
-            raise Refused("ERR DB index is out of range")
-        self.prefix = self._door.prefix_of(int(arguments[0]))
+        self.prefix = select(self.prefix, arguments[0])
         return OK
 
     async def _ping(self, arguments: list[bytes]) -> Answer:
@@ -147,6 +158,9 @@ class Session:
 
     async def _echo(self, arguments: list[bytes]) -> Answer:
         return arguments[0]
+
+    async def _time(self, arguments: list[bytes]) -> Answer:
+        return current_time()
 
     async def _quit(self, arguments: list[bytes]) -> Answer:
         self.is_over = True
@@ -157,7 +171,6 @@ class Session:
         self.queue = None
         self._watched.clear()
         self.version, self._name, self.prefix = 2, b"", self._door.prefix_of(0)
-        await self.enter()
         return Word(b"RESET")
 
     async def _client(self, arguments: list[bytes]) -> Answer:
@@ -165,7 +178,7 @@ class Session:
             case b"SETINFO", [_, _]:
                 return OK
             case b"SETNAME", [name]:
-                self._name = name
+                self._name = _check_name(name)
                 return OK
             case b"GETNAME", []:
                 return self._name or None
@@ -176,7 +189,15 @@ class Session:
                 raise Refused(f"ERR unknown subcommand or wrong number of arguments for 'CLIENT|{shown}'")
 
     async def _info(self, arguments: list[bytes]) -> Answer:
-        return INFO
+        """Counting keys scans the database, so it is done only on request: clients send INFO when they connect."""
+        wanted = {name.lower() for name in arguments}
+        keyspace: dict[str, object] = {}
+        if not wanted.isdisjoint((b"keyspace", b"all", b"everything")):
+            total, expiring = await count_keys(self._cluster(), self.prefix)
+            if total:
+                keyspace[f"db{self.prefix.number}"] = f"keys={total},expires={expiring},avg_ttl=0"
+        self._cluster()
+        return verbatim(format_info(self._door.statistics, wanted, keyspace), self.version)
 
     async def _command(self, arguments: list[bytes]) -> Answer:
         """Interactive clients ask for help texts, and do without."""
@@ -203,10 +224,10 @@ class Session:
         return OK
 
     async def _exec(self, arguments: list[bytes]) -> Answer:
+        if self.queue is None:
+            raise Refused("ERR EXEC without MULTI")
         queue, self.queue = self.queue, None
         watched, self._watched = self._watched, {}
-        if queue is None:
-            raise Refused("ERR EXEC without MULTI")
         return await queue.execute(self._cluster(), list(watched.items()), self.version)
 
     async def _discard(self, arguments: list[bytes]) -> Answer:
@@ -217,13 +238,13 @@ class Session:
         return OK
 
     async def _watch(self, arguments: list[bytes]) -> Answer:
-        """EXEC compares values: a key that was changed and changed back counts as unchanged."""
+        """EXEC compares values and deadlines: a key that was changed and changed back counts as unchanged."""
         if self.queue is not None:
             raise Refused("ERR WATCH inside MULTI is not allowed")
         new = [self.prefix + key for key in arguments if self.prefix + key not in self._watched]
         if len(new) + len(self._watched) > MAX_WATCHED:
             raise Refused(f"ERR at most {MAX_WATCHED} keys can be watched")
-        self._watched |= await self._cluster().multi_get(new)
+        self._watched |= await self._cluster().fingerprints(new)
         return OK
 
     async def _unwatch(self, arguments: list[bytes]) -> Answer:
@@ -241,22 +262,30 @@ class Session:
         raise Refused("ERR unknown subcommand or wrong number of arguments for 'SCRIPT'")
 
 
+def _check_name(name: bytes) -> bytes:
+    """Raises Refused."""
+    if not all(ord("!") <= byte <= ord("~") for byte in name):
+        raise Refused("ERR Client names cannot contain spaces, newlines or special characters.")
+    return name
+
+
 Tell = Callable[[Session, list[bytes]], Awaitable[Answer]]
 TOLD: dict[bytes, tuple[int, int, Tell]] = {  # the least and the highest number of arguments
-    b"HELLO": (0, 6, Session._hello),
-    b"AUTH": (1, 2, Session._auth),
+    b"HELLO": (0, ANY_NUMBER, Session._hello),
+    b"AUTH": (1, ANY_NUMBER, Session._auth),
     b"SELECT": (1, 1, Session._select),
     b"PING": (0, 1, Session._ping),
     b"ECHO": (1, 1, Session._echo),
-    b"QUIT": (0, 0, Session._quit),
+    b"TIME": (0, 0, Session._time),
+    b"QUIT": (0, ANY_NUMBER, Session._quit),
     b"RESET": (0, 0, Session._reset),
     b"MULTI": (0, 0, Session._multi),
     b"EXEC": (0, 0, Session._exec),
     b"DISCARD": (0, 0, Session._discard),
-    b"WATCH": (1, MAX_WATCHED, Session._watch),
+    b"WATCH": (1, ANY_NUMBER, Session._watch),
     b"UNWATCH": (0, 0, Session._unwatch),
     b"SCRIPT": (1, 1 << 20, Session._script),
     b"CLIENT": (1, 16, Session._client),
-    b"INFO": (0, 16, Session._info),
+    b"INFO": (0, ANY_NUMBER, Session._info),
     b"COMMAND": (0, 1 << 20, Session._command),
 }

@@ -1,6 +1,6 @@
 """What a command asks of the cluster, and what the cluster's answer means.
 
-Most commands are one operation (`Step`), which needs no task. Others are `Several` operations, each at its own moment, a
+Most commands are one operation (`Step`), which needs no task. Others are `Several` operations, a
 transaction in one step (`Atomic`), or one that has to read first (`Reading`).
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from math import ceil
 from typing import Protocol
 
 from shardkv.client.operations import READ_LANE, WRITE_LANE
@@ -18,6 +17,8 @@ from shardkv.wire.frames import APPEND, CAS_OP, DELETE, EXPIRE, GET, INCR, PUT, 
 from shardkv.wire.transactions import inner
 from shardkv.wire.ttl import FOR_EVER, pack_ttl, pack_with_ttl, unpack_left
 
+NO_TTL, ABSENT = -1, -2  # What PTTL replies for a permanent key, and for a key that does not exist.
+
 Meaning = Callable[[int, bytes], Answer]
 Step = tuple[int, bytes, bytes, int, Meaning]
 """One operation: its kind, key, argument and lane, and what its status and its value mean. A plain tuple, as each command makes one."""
@@ -25,7 +26,7 @@ Step = tuple[int, bytes, bytes, int, Meaning]
 
 @dataclass(frozen=True, slots=True)
 class Several:
-    """Operations that are done together, each at its own moment."""
+    """Several reads, each at its own moment, or several deletes, which are atomic."""
 
     steps: Sequence[Step]
     join: Callable[[list[Answer]], Answer]
@@ -49,6 +50,12 @@ class Inside(Protocol):
     async def left_ms(self, key: bytes) -> int:
         """As PTTL says it."""
 
+    async def replace_value(self, key: bytes, value: bytes) -> None:
+        """Write a value, and leave the key's deadline unchanged."""
+
+    def check_value_size(self, size: int) -> None:
+        """Raises ValueTooLarge if the cluster does not store values of this size."""
+
     async def do(self, step: Step) -> Answer: ...
 
     async def all(self, work: Joined) -> Answer: ...
@@ -60,6 +67,7 @@ class Reading:
 
     keys: Sequence[bytes]  # that it reads
     run: Callable[[Inside], Awaitable[Answer]]
+    reads_ttls: bool = False  # Whether it needs the keys' TTLs as well as their values.
 
 
 Joined = Step | Several | Atomic | Reading
@@ -71,10 +79,6 @@ def first(answers: list[Answer]) -> Answer:
 
 
 # ---- what answers mean
-
-
-def nothing(status: int, value: bytes) -> Answer:
-    return None
 
 
 def value_or_nil(status: int, value: bytes) -> Answer:
@@ -105,22 +109,40 @@ def type_of(status: int, value: bytes) -> Answer:
     return Word(b"string" if status == Status.OK else b"none")
 
 
-def seconds_left(status: int, value: bytes) -> Answer:
-    left_ms = milliseconds_left(status, value)
-    return ceil(left_ms / 1000) if left_ms > 0 else left_ms
-
-
 def milliseconds_left(status: int, value: bytes) -> int:
     """As PTTL says it: -1 for a key that stays, -2 for none."""
     if status == Status.NOT_FOUND:
-        return -2
+        return ABSENT
     left_ms = unpack_left(value)
-    return -1 if left_ms is None else left_ms
+    return NO_TTL if left_ms is None else left_ms
 
 
 def is_blind(step: Step) -> bool:
     """Whether a transaction can do this write without a look at the key."""
     return step[3] == WRITE_LANE and inner(step[0], step[2])[0] != CAS_OP
+
+
+def blind_writes(work: Joined) -> Sequence[Step] | None:
+    """The writes of a work that reads nothing. Returns None for any other work."""
+    match work:
+        case tuple():
+            steps: Sequence[Step] = [work]
+        case Several(steps) | Atomic(steps, expected=()):
+            pass
+        case _:
+            return None
+    return steps if all(map(is_blind, steps)) else None
+
+
+def join_replies(works: Sequence[Joined], answers: list[Answer]) -> list[Answer]:
+    """The reply of each work, given the replies of all their `blind_writes`."""
+    remaining = iter(answers)
+    return [
+        work.join([next(remaining) for _ in blind_writes(work) or ()])
+        if isinstance(work, Several | Atomic)
+        else next(remaining)
+        for work in works
+    ]
 
 
 def told(step: Step, result: int) -> Answer:

@@ -76,6 +76,9 @@ CLERK = (
     (READ, "read_atomic", [KEY, NEAR]),
     (READ, "read_atomic", [KEY, FAR]),
     (READ, "ttl", KEY),
+    (READ, "get_entry", KEY),
+    (READ, "get_entries", [KEY, NEAR]),
+    (READ, "scan_entries", START, END),
     (READ, "scan", START, END),
     (READ, "scan", START, END, {"reverse": True}),
     (READ, "scan", START, END, {"keys_only": True}),
@@ -121,6 +124,7 @@ CLERK = (
     ),
     (READ, "transaction", ("get", KEY)),
     (READ, "transaction", ("get_many", [KEY, FAR])),
+    (READ, "transaction", ("get_entry", KEY), ("get_entries", [KEY, FAR])),
     (READ, "transaction", ("scan", START, END)),
     (READ, "transaction", ("get", KEY), ("saw_one_moment",)),
     (WRITE, "transaction", ("scan", START, END), ("put", NEAR, "1")),
@@ -176,6 +180,8 @@ AT_LARGE = {"bench", "certs", "down", "health", "recover", "restore", "status", 
 SCRIPT = Lock.LUA_RELEASE_SCRIPT.encode()  # deletes the key of a lock
 REDIS = (
     *((READ, name, KEY) for name in ("GET", "STRLEN", "TYPE", "TTL", "PTTL", "EXISTS", "TOUCH", "GETEX")),
+    *((READ, name, KEY) for name in ("EXPIRETIME", "PEXPIRETIME")),
+    (READ, "GETRANGE", KEY, "0", "-1"),
     (READ, "MGET", KEY, NEAR),
     *((READ, name, {"prefix": PREFIX}, *rest) for name, *rest in (("DBSIZE",), ("KEYS", "*"), ("SCAN", "0"))),
     *((WRITE, name, KEY) for name in ("INCR", "DECR", "PERSIST", "GETDEL", "DEL", "UNLINK")),
@@ -187,12 +193,27 @@ REDIS = (
     (WRITE, "MSET", KEY, "1", NEAR, "1"),
     (WRITE, "MSET", FAR, "1", KEY, "1"),
     (WRITE, "DEL", KEY, NEAR),
+    (WRITE, "INCRBYFLOAT", KEY, "1"),
+    (WRITE, "SETRANGE", KEY, "0", "1"),
+    (WRITE, "MSETNX", KEY, "1"),
+    (WRITE, "COPY", KEY, NEAR, "REPLACE"),
+    (WRITE, "RENAME", KEY, NEAR),
+    (WRITE, "RENAMENX", KEY, NEAR),
     (WRITE, "EVAL", SCRIPT, "1", KEY, "a token"),
     (WRITE, "EVALSHA", scripts.load(SCRIPT), "1", KEY, "a token"),
     (WRITE, "FLUSHDB", {"prefix": PREFIX}),
 )
 # What names no key, or runs a function with a `transaction`. A semaphore is locks with longer names.
-WITHOUT = {"semaphore", "close", "from_url", "from_env", "answered_by_group", "transact", "transactional"}
+WITHOUT = {
+    "semaphore",
+    "close",
+    "from_url",
+    "from_env",
+    "limits",
+    "answered_by_group",
+    "transact",
+    "transactional",
+}
 
 
 def test_a_call_that_is_not_in_the_table_fails():

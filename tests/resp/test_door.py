@@ -101,13 +101,13 @@ def test_keys_expire_as_redis_says_it(client):
     assert 99 <= client.ttl("short") <= 100
     assert client.persist("short")
     assert (client.ttl("short"), client.ttl("none"), client.pttl("none")) == (-1, -2, -2)
-    assert client.pexpire("short", 5)  # less than a second is a second
-    assert 0 < client.pttl("short") <= 1000
+    assert client.pexpire("short", 50_500)
+    assert 0 < client.pttl("short") <= 50_500
     assert client.expire("short", 0)  # deletes
     assert client.get("short") is None
     assert client.setex("setex", 50, "v")
-    tries = [{"nx": True}, {"xx": True}, {"gt": True}, {"lt": True}]
-    assert [client.expire("setex", 40, **option) for option in tries] == [False, True, False, False]
+    tries = [(40, "nx"), (400, "xx"), (40, "gt"), (4000, "lt")]
+    assert [client.expire("setex", ttl, **{flag: True}) for ttl, flag in tries] == [False, True, False, False]
     assert client.set("lock", 1, nx=True, px=30_000)
     assert client.set("lock", 2, nx=True, px=30_000) is None
     assert client.expireat("setex", 1) == 1
@@ -217,7 +217,7 @@ def test_an_error_in_a_transaction_undoes_all_of_it(client):
     with pytest.raises(redis.ResponseError, match="SELECT cannot be a part"):
         client.pipeline().set("a", "x").execute_command("SELECT", 1).execute()
     with pytest.raises(redis.ResponseError, match="transaction=False"):
-        client.pipeline().set("a", "x").mset({f"key{n}": n for n in range(9000)}).execute()
+        client.pipeline().set("a", "x").mset({f"key{n}": n for n in range(17_000)}).execute()
     assert client.get("a") is None
 
 

@@ -100,7 +100,7 @@ def test_djangos_cache(django):
     cache.set("n", 5, 60)
     assert cache.incr("n") == 6
     assert cache.touch("n", 100)
-    many = {f"key{n}": n for n in range(400)}
+    many = {f"key{n}": n for n in range(9000)}
     assert cache.set_many(many, 60) == []
     assert cache.get_many(many) == many
     cache.delete_many(many)
@@ -139,9 +139,9 @@ def test_django_redis(django):
     assert 40 < cache.ttl("n") <= 50
     with pytest.raises(ValueError, match="not found"):
         cache.incr("none")
-    cache.set_many({f"user:{n}": n for n in range(300)}, timeout=60)
-    assert len(list(cache.iter_keys("user:*"))) == 300
-    assert cache.delete_pattern("user:*") == 300
+    cache.set_many({f"user:{n}": n for n in range(9000)}, timeout=60)
+    assert len(list(cache.iter_keys("user:*"))) == 9000
+    assert cache.delete_pattern("user:*") == 9000
     with cache.lock("lock", timeout=10):
         assert cache.keys("lock")
     cache.clear()
@@ -260,9 +260,15 @@ def test_dogpile_runs_a_function_once_for_all_who_wait(port):
         thread.join()
     assert slow(1) == 2
     assert runs == [1]
-    region.set_multi({"a": 1, "b": 2})
-    assert region.get_multi(["a", "b"]) == [1, 2]
-    region.delete_multi(["a", "b"])
+    many = {f"key{n}": n for n in range(9000)}
+    expiring = make_region().configure(
+        "dogpile.cache.redis", arguments=options | {"redis_expiration_time": 600}
+    )
+    for each in (region, expiring):
+        each.set_multi(many)
+        assert each.get_multi(many) == list(many.values())
+        each.delete_multi(many)
+        assert not any(each.get_multi(many))
 
 
 def test_cashews(url):

@@ -1,0 +1,153 @@
+"""Batches a connection's pipelined commands so that other clients still observe them in order.
+
+A connection has one batch in flight, and a batch is a run of consecutive single-key reads or writes.
+
+- Writes are committed as one transaction. Across groups, only a run of SETs is batched, because a two-phase
+  commit does not return the results of its writes. If the transaction is rejected, for example because an INCR
+  finds no number, nothing was done and each write runs alone.
+- Reads are sent together. Their results are accepted as far as one server evaluated them in order, or else if a
+  second pass proves that all values were current at one instant. The other reads are repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import takewhile
+
+from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable
+from shardkv.client.operations import READ_LANE
+from shardkv.resp.clerk import DoorClerk
+from shardkv.resp.reads import Read
+from shardkv.resp.replies import Answer
+from shardkv.resp.steps import Step, put
+from shardkv.shardctrler.shard_map import NO_GROUP
+from shardkv.wire.frames import CAS_OP, GET, PUT, WITH_TTL, Status, unpack_cas
+from shardkv.wire.transactions import PART_KEYS, fingerprint, inner
+from shardkv.wire.ttl import FOR_EVER, unpack_with_ttl
+
+MAX_STEPS = PART_KEYS
+MAX_WRITE_BYTES = 256 << 10
+MAX_READ_BYTES = 4 << 20
+
+Outcome = Answer | Exception
+
+
+class Run:
+    """Consecutive reads, or consecutive writes, that have not been done yet."""
+
+    def __init__(self, clerk: DoorClerk, steps: list[Step]) -> None:
+        self._clerk = clerk
+        self.steps = steps
+        self._is_optimistic = True  # It is cleared once a batch has failed, so that no work is wasted again.
+
+    async def advance(self) -> list[Outcome]:
+        """Do one or more of the first steps, and return the outcome of each."""
+        outcomes = await (self._read() if self.steps[0][3] == READ_LANE else self._write())
+        del self.steps[: len(outcomes)]
+        return outcomes
+
+    # ---- writes
+
+    async def _write(self) -> list[Outcome]:
+        batch = self._next_writes() if self._is_optimistic else []
+        if len(batch) > 1:
+            try:
+                absent = [(step[1], None) for step in batch if _kind_of(step) == CAS_OP]
+                answers = await self._clerk.at_once(
+                    list(map(_unconditional, batch)) if absent else batch, absent
+                )
+                if answers is not None:
+                    return [*answers]
+            except (DeadlineExceeded, Unavailable) as error:
+                return [error] * len(batch)  # Each write alone would time out as well.
+            except ShardKVError:
+                pass
+            self._is_optimistic = False
+        return [await self._write_first()]
+
+    async def _write_first(self) -> Outcome:
+        try:
+            return await self._clerk.do(self.steps[0])
+        except ShardKVError as error:
+            return error
+
+    def _next_writes(self) -> list[Step]:
+        """The longest prefix of the steps that can be committed without reading first."""
+        locate, keys = self._clerk.locate, set[bytes]()
+        group, has_one_group, has_only_puts = locate(self.steps[0][1])[1], True, True
+        if group == NO_GROUP:  # The first write will load the map.
+            return []
+        size = operations = 0
+        for at, step in enumerate(self.steps):  # hot: runs per command
+            kind, key = _kind_of(step), step[1]
+            size += len(key) + len(step[2])
+            operations += 2 if kind == CAS_OP else 1
+            has_one_group = has_one_group and locate(key)[1] == group
+            has_only_puts = has_only_puts and kind in (PUT, CAS_OP)
+            if (
+                size > MAX_WRITE_BYTES
+                or operations > PART_KEYS
+                or not (has_one_group or has_only_puts)
+                or (kind == CAS_OP and key in keys)  # An expectation does not see the batch's own writes.
+            ):
+                return self.steps[:at]
+            keys.add(key)
+        return self.steps[:]
+
+    # ---- reads
+
+    async def _read(self) -> list[Outcome]:
+        clerk = self._clerk
+        gets = list(takewhile(lambda step: step[0] == GET, self.steps)) if self._is_optimistic else []
+        batch = gets if len(gets) == len(self.steps) else max(gets, self._next_in_one_shard(), key=len)
+        reads = await clerk.read_batch([step[:3] for step in batch], MAX_READ_BYTES)
+        count = _count_ordered(reads)
+        if count < len(reads):
+            if batch is gets and await clerk.held_together(_expectations(reads)):
+                count = len(reads)
+            else:
+                self._is_optimistic = False
+        return [
+            step[4](*read.result) if isinstance(read.result, tuple) else read.result
+            for step, read in zip(batch, reads[:count], strict=False)
+        ]
+
+    def _next_in_one_shard(self) -> list[Step]:
+        shard = self._clerk.locate(self.steps[0][1])[0]
+        return list(takewhile(lambda step: self._clerk.locate(step[1])[0] == shard, self.steps))
+
+
+def _kind_of(step: Step) -> int:
+    return inner(step[0], step[2])[0]
+
+
+def _unconditional(step: Step) -> Step:
+    """The put that a SET with NX amounts to if its key is absent. Other writes are returned unchanged."""
+    kind, key, argument, _, meaning = step
+    ttl_ms = FOR_EVER
+    if kind == WITH_TTL:
+        ttl_ms, kind, argument = unpack_with_ttl(argument)
+    return (*put(key, unpack_cas(argument)[1], ttl_ms)[:4], meaning) if kind == CAS_OP else step
+
+
+def _count_ordered(reads: Sequence[Read]) -> int:
+    """How many of the first reads were evaluated in order.
+
+    A server evaluates the reads of one frame one after the other, and their results arrive in that order. A read
+    that failed has observed nothing, so it fits anywhere.
+    """
+    previous: Read | None = None
+    for at, read in enumerate(reads):
+        if isinstance(read.result, tuple):
+            if previous is not None and (read.frame != previous.frame or read.arrival < previous.arrival):
+                return at
+            previous = read
+    return len(reads)
+
+
+def _expectations(reads: Sequence[Read]) -> list[tuple[bytes, bytes | None]]:
+    found = [(read.key, read.result) for read in reads if isinstance(read.result, tuple)]
+    pairs = [
+        (key, None if status == Status.NOT_FOUND else fingerprint(value)) for key, (status, value) in found
+    ]
+    return list(dict.fromkeys(pairs))

@@ -1,0 +1,204 @@
+"""Redis's string commands. Each function parses a command's arguments and returns its work (`steps.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from functools import partial
+
+from shardkv.resp.expiration import UNITS, expire_or_delete, parse_expiration
+from shardkv.resp.floats import add_floats
+from shardkv.resp.numbers import least_ttl, number_in
+from shardkv.resp.refusals import wrong_count
+from shardkv.resp.replies import OK, SYNTAX_ERROR, Answer, Refused
+from shardkv.resp.steps import (
+    Atomic,
+    Inside,
+    Joined,
+    Reading,
+    Several,
+    Step,
+    append,
+    count_up,
+    delete,
+    expire,
+    get,
+    length,
+    ok_or_nil,
+    put,
+    put_if_absent,
+    was_done,
+)
+from shardkv.wire.frames import LEAST
+from shardkv.wire.ttl import FOR_EVER
+
+SET_OPTIONS = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL", *UNITS))
+GETEX_OPTIONS = frozenset((b"PERSIST", *UNITS))
+TTL_OPTIONS = frozenset((b"KEEPTTL", b"PERSIST", *UNITS))
+
+
+class Options:
+    """The options of SET or GETEX. An option may be repeated, but options that contradict each other may not."""
+
+    def __init__(self, words: Sequence[bytes], allowed: Container[bytes]) -> None:
+        """Raises Refused."""
+        self.flags: set[bytes] = set()
+        self._time: tuple[bytes, bytes] | None = None
+        remaining = iter(words)
+        for word in map(bytes.upper, remaining):
+            if word not in allowed:
+                raise Refused(SYNTAX_ERROR)
+            self.flags.add(word)
+            if word in UNITS:
+                if (text := next(remaining, None)) is None:
+                    raise Refused(SYNTAX_ERROR)
+                self._time = text, word
+        if len(self.flags & TTL_OPTIONS) > 1 or {b"NX", b"XX"} <= self.flags:
+            raise Refused(SYNTAX_ERROR)
+
+    def left_ms(self, command: str) -> int | None:
+        """The milliseconds until the given expiration time, or None if there is none. Raises Refused."""
+        return None if self._time is None else parse_expiration(*self._time, command)
+
+
+def get_command(arguments: list[bytes], prefix: bytes) -> Step:
+    return get(prefix + arguments[0])
+
+
+def strlen(arguments: list[bytes], prefix: bytes) -> Step:
+    return get(prefix + arguments[0], length)
+
+
+def getrange(arguments: list[bytes], prefix: bytes) -> Step:
+    return get(prefix + arguments[0], partial(_substring, number_in(arguments[1]), number_in(arguments[2])))
+
+
+def _substring(first: int, last: int, status: int, value: bytes) -> Answer:
+    """Both offsets are inclusive. A negative one counts from the end, and is clamped to the first byte."""
+    if last < first < 0:
+        return b""
+    first, last = (max(0, len(value) + offset) if offset < 0 else offset for offset in (first, last))
+    return value[first : last + 1]
+
+
+def set_command(arguments: list[bytes], prefix: bytes) -> Joined:
+    key, value = prefix + arguments[0], arguments[1]
+    if len(arguments) == 2:
+        return put(key, value)
+    options = Options(arguments[2:], SET_OPTIONS)
+    flags, left_ms = options.flags, options.left_ms("set")
+    if flags.isdisjoint((b"XX", b"GET", b"KEEPTTL")) and (left_ms is None or left_ms > 0):
+        ttl_ms = FOR_EVER if left_ms is None else least_ttl(left_ms)
+        return put_if_absent(key, value, ttl_ms, ok_or_nil) if b"NX" in flags else put(key, value, ttl_ms)
+
+    async def run(inside: Inside) -> Answer:
+        before = await inside.get(key)
+        is_skipped = (b"XX" if before is None else b"NX") in flags
+        if is_skipped:
+            return before if b"GET" in flags else None
+        if b"KEEPTTL" in flags:
+            await inside.replace_value(key, value)
+        else:
+            await inside.do(put(key, value))
+        if (left_ms := options.left_ms("set")) is not None:
+            await inside.do(expire_or_delete(key, left_ms))
+        return before if b"GET" in flags else OK
+
+    return Reading([key], run, reads_ttls=b"KEEPTTL" in flags)
+
+
+def setex(arguments: list[bytes], prefix: bytes, unit: bytes, name: str) -> Step:
+    return put(prefix + arguments[0], arguments[2], least_ttl(parse_expiration(arguments[1], unit, name)))
+
+
+def setnx(arguments: list[bytes], prefix: bytes) -> Step:
+    return put_if_absent(prefix + arguments[0], arguments[1], FOR_EVER, was_done)
+
+
+def getset(arguments: list[bytes], prefix: bytes) -> Joined:
+    return set_command([*arguments, b"GET"], prefix)
+
+
+def getdel(arguments: list[bytes], prefix: bytes) -> Reading:
+    key = prefix + arguments[0]
+
+    async def run(inside: Inside) -> Answer:
+        value = await inside.get(key)
+        if value is not None:
+            await inside.do(delete(key))
+        return value
+
+    return Reading([key], run)
+
+
+def getex(arguments: list[bytes], prefix: bytes) -> Joined:
+    key, options = prefix + arguments[0], Options(arguments[1:], GETEX_OPTIONS)
+    if not options.flags:
+        return get(key)
+
+    async def run(inside: Inside) -> Answer:
+        value = await inside.get(key)
+        if value is not None:  # Redis checks the time only if the key exists.
+            left_ms = options.left_ms("getex")
+            await inside.do(expire(key, FOR_EVER) if left_ms is None else expire_or_delete(key, left_ms))
+        return value
+
+    return Reading([key], run)
+
+
+def append_command(arguments: list[bytes], prefix: bytes) -> Atomic:
+    return append(prefix + arguments[0], arguments[1])
+
+
+def setrange(arguments: list[bytes], prefix: bytes) -> Joined:
+    key, offset, patch = prefix + arguments[0], number_in(arguments[1]), arguments[2]
+    if offset < 0:
+        raise Refused("ERR offset is out of range")
+    if not patch:
+        return get(key, length)
+
+    async def run(inside: Inside) -> Answer:
+        before = await inside.get(key) or b""
+        inside.check_value_size(offset + len(patch))
+        after = before[:offset].ljust(offset, b"\0") + patch + before[offset + len(patch) :]
+        await inside.replace_value(key, after)
+        return len(after)
+
+    return Reading([key], run, reads_ttls=True)
+
+
+def incr(arguments: list[bytes], prefix: bytes, sign: int) -> Step:
+    by = number_in(arguments[1]) if len(arguments) > 1 else 1
+    if by == LEAST and sign < 0:
+        raise Refused("ERR decrement would overflow")
+    return count_up(prefix + arguments[0], sign * by)
+
+
+def incrbyfloat(arguments: list[bytes], prefix: bytes) -> Reading:
+    key = prefix + arguments[0]
+
+    async def run(inside: Inside) -> Answer:
+        before = await inside.get(key)
+        after = add_floats(b"0" if before is None else before, arguments[1])
+        await inside.replace_value(key, after)
+        return after
+
+    return Reading([key], run, reads_ttls=True)
+
+
+def mget(arguments: list[bytes], prefix: bytes) -> Several:
+    return Several([get(prefix + key) for key in arguments], list)
+
+
+def mset(arguments: list[bytes], prefix: bytes) -> Atomic:
+    return Atomic(_puts(b"mset", arguments, prefix), lambda answers: OK)
+
+
+def msetnx(arguments: list[bytes], prefix: bytes) -> Atomic:
+    puts = _puts(b"msetnx", arguments, prefix)
+    return Atomic(puts, lambda answers: 1, [(step[1], None) for step in puts], otherwise=0)
+
+
+def _puts(command: bytes, arguments: list[bytes], prefix: bytes) -> list[Step]:
+    if len(arguments) % 2:
+        raise wrong_count(command)
+    return [put(prefix + key, value) for key, value in zip(arguments[::2], arguments[1::2], strict=True)]

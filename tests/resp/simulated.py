@@ -1,0 +1,85 @@
+"""Connections to a proxy in a simulated cluster. Everything is real except the socket."""
+
+import asyncio
+import io
+from random import Random
+
+from shardkv.resp.clerk import DoorClerk
+from shardkv.resp.connection import Connection
+from shardkv.resp.database import KeyPrefix
+from shardkv.resp.info import Statistics
+from shardkv.wire.acceptor import Inbound
+from tests.resp.raw_client import encode_commands, read_reply
+from tests.sim.network import SimDialer
+
+
+class SimulatedProxy:
+    """See `session.py::Logins`. Its keys begin with `0/`."""
+
+    def __init__(self, world):
+        dialer = SimDialer(world.network, f"proxy-{world.rng.getrandbits(32)}:1")
+        self.clerk = DoorClerk(world.controllers, 60.0, dialer=dialer, rng=Random(world.rng.random()))
+        self.statistics = Statistics()
+        world.clerks.append(self.clerk)
+
+    def prefix_of(self, database):
+        return KeyPrefix(b"", database)
+
+    async def is_open(self):
+        return True
+
+    def clerk_of(self, login):
+        return self.clerk
+
+    def give_back(self, clerk): ...
+
+    def connect(self):
+        return SimulatedClient(self)
+
+
+class SimulatedClient:
+    """The client, and the transport of its connection."""
+
+    def __init__(self, proxy):
+        self._received, self._has_data = b"", asyncio.Event()
+        self.is_reading = True
+        self.connection = Connection(proxy, Inbound("client:1", "client", 0.0), 1)
+        self.connection.connection_made(self)
+
+    async def pipeline(self, commands):
+        self.connection.data_received(encode_commands(commands))
+        return await self.read(len(commands))
+
+    async def read(self, count):
+        replies = []
+        while len(replies) < count:
+            await self._has_data.wait()
+            self._has_data.clear()
+            file, self._received = io.BytesIO(self._received), b""
+            while file.tell() < len(file.getvalue()):
+                replies.append(read_reply(file))
+        return replies
+
+    async def __call__(self, *command):
+        return (await self.pipeline([command]))[0]
+
+    def write(self, data):
+        self._received += data
+        self._has_data.set()
+
+    def pause_reading(self):
+        self.is_reading = False
+
+    def resume_reading(self):
+        self.is_reading = True
+
+    def set_write_buffer_limits(self, high): ...
+
+    def get_write_buffer_size(self):
+        return 0
+
+    def is_closing(self):
+        return False
+
+    def abort(self):
+        raise AssertionError("the proxy has aborted the connection")

@@ -1,0 +1,105 @@
+"""How the proxy treats connections and logins, and what it says about itself."""
+
+import asyncio
+import re
+import time
+from pathlib import Path
+
+import pytest
+import redis
+
+from shardkv.process.local_cluster import free_port_base
+from shardkv.resp.commands import COMMANDS
+from shardkv.resp.door import Door
+from shardkv.resp.session import TOLD
+from shardkv.testing import ThrowawayCluster
+from shardkv.wire import acceptor
+from tests.resp.raw_client import RawClient
+
+
+def test_the_manual_lists_exactly_the_commands_of_the_table():
+    page = (Path(__file__).parents[2] / "docs/redis.md").read_text()
+    section = page.partition("## Commands")[2].partition("\n## ")[0]
+    listed = re.findall(r"`([A-Z]+)`", "".join(line for line in section.splitlines() if line.startswith("|")))
+    assert sorted(listed) == sorted(name.decode() for name in [*COMMANDS, *TOLD])
+
+
+def test_a_typed_line_is_answered_however_short_it_is(proxy):
+    proxy.socket.sendall(b"PING\n")
+    assert proxy.read() == "+PONG"
+
+
+def test_a_connection_that_has_sent_nothing_outlives_the_usual_login_deadline():
+    async def story():
+        door, loop = Door(["127.0.0.1:1"], 1.0), asyncio.get_running_loop()
+        await door._acceptor.open("127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection("127.0.0.1", door.port)
+        while not door._acceptor.status()["strangers"]:
+            await asyncio.sleep(0.01)
+        clock = loop.time
+        loop.time = lambda: clock() + 100 * acceptor.HELLO_SECONDS
+        await asyncio.sleep(2 * acceptor.LOOK_SECONDS)
+        writer.write(b"QUIT\n")
+        assert await reader.read() == b"+OK\r\n"
+        writer.close()
+        await door.close()
+
+    asyncio.run(story())
+
+
+def test_scan_cursors_survive_a_double(proxy):
+    proxy("MSET", *(word for number in range(3500) for word in (number, 1)))
+    cursor, found = 0, []
+    while cursor or not found:
+        text, keys = proxy("SCAN", cursor)
+        cursor, found = int(float(text)), found + keys
+    assert len(set(found)) == 3500
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_info_and_time(proxy, two_groups, protocol):
+    with redis.Redis(port=two_groups, protocol=protocol) as client:
+        before = client.info()
+        client.set("a", 1, ex=100)
+        client.set("z", 1)
+        assert (client.get("a"), client.mget("z", "none")) == (b"1", [b"1", None])
+        after = client.info()
+        grown = {name: after[name] - before[name] for name in ("keyspace_hits", "keyspace_misses")}
+        assert grown == {"keyspace_hits": 2, "keyspace_misses": 1}
+        assert after["total_commands_processed"] == before["total_commands_processed"] + 5
+        assert (after["tcp_port"], after["loading"], after["role"]) == (two_groups, 0, "master")
+        assert after["connected_clients"] >= 1 and after["used_memory"] > 0
+        assert client.info("keyspace") == {"db0": {"keys": 2, "expires": 1, "avg_ttl": 0}}
+        began = int(time.time())
+        assert began <= client.time()[0] <= time.time()
+
+
+def test_correct_logins_are_not_audited_as_denied():
+    port = free_port_base(1)
+    with ThrowawayCluster(redis_port=port, ephemeral=False) as cluster:
+        cluster.run("admin", "user", "add", "root", "--role", "admin")
+        token = cluster.run(
+            "admin", "user", "add", "app", "--role", "read-write", "--prefix", "redis/1/"
+        ).strip()
+        cluster.run("admin", "access", "enable")
+        for login in (["AUTH", "app", token], ["HELLO", 2, "AUTH", "app", token]):
+            with RawClient(port) as client:
+                commands = [["CLIENT", "SETNAME", "x"], login, ["INFO"], ["SELECT", 1], ["GET", "a"]]
+                assert client.pipeline(commands)[-2:] == ["+OK", None]
+        with RawClient(port) as client:
+            assert client("AUTH", "app", token) == "+OK"
+            while client("SET", "a", 1) == "+OK":  # This ends once the group enforces access control.
+                time.sleep(0.05)
+
+        def denials():
+            files = [path for path in cluster.directory.rglob("*audit*") if path.is_file()]
+            return [line for path in files for line in path.read_text().splitlines() if '"denied"' in line]
+
+        deadline = time.monotonic() + 20
+        while not any("write" in line for line in denials()):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        assert not [line for line in denials() if '"app"' in line and "write" not in line]
+        assert (
+            len(denials()) <= 3
+        )  # These are the write, and the proxy's own anonymous watch of the controllers.

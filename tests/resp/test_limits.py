@@ -1,0 +1,84 @@
+"""The sizes that docs/redis.md promises, and the bounds on the proxy's memory."""
+
+import pytest
+
+from shardkv.resp.in_transaction import MAX_OPERATIONS
+from tests.resp.raw_client import RawClient
+
+MIB = 1 << 20
+
+
+def names(count, letters="az"):
+    """Keys that alternate between the groups."""
+    return [f"{letters[number % len(letters)]}{number}" for number in range(count)]
+
+
+def pairs(keys):
+    return [word for key in keys for word in (key, 1)]
+
+
+def transaction(client, commands):
+    return client.pipeline([["MULTI"], *commands, ["EXEC"]])[-1]
+
+
+def test_a_transaction_writes_16000_keys_and_del_has_no_limit(proxy):
+    keys = names(16_000)
+    assert transaction(proxy, [["MSET", *pairs(keys)], *(["EXPIRE", key, 900] for key in keys)]) == [
+        "+OK",
+        *[1] * len(keys),
+    ]
+    assert 0 < proxy("TTL", keys[-1]) <= 900
+    assert proxy("DEL", "none", *keys, keys[0]) == len(keys)
+    assert proxy("DBSIZE") == 0
+
+
+@pytest.mark.parametrize(("count", "letters"), [(8192, "a"), (8192 - 128, "aaaz")])
+def test_a_transaction_reads_and_writes_8192_keys_less_128_for_each_further_group(proxy, count, letters):
+    assert transaction(proxy, [["INCR", key] for key in names(count, letters)]) == [1] * count
+
+
+def test_a_key_counts_once_however_many_commands_use_it(proxy):
+    assert transaction(proxy, [["INCR", "a"]] * 20_000) == list(range(1, 20_001))
+    assert proxy("MSET", *pairs(["z"] * 20_000)) == "+OK"
+
+
+def test_a_transaction_that_is_too_large_changes_nothing(proxy):
+    assert "transaction=False" in proxy("MSET", *pairs(names(MAX_OPERATIONS + 1)))
+    assert "transaction=False" in transaction(proxy, [["SET", key, bytes(MIB)] for key in names(17)])
+    assert proxy("DBSIZE") == 0
+
+
+def peak_mib(client):
+    fields = dict(line.split(b":") for line in client("INFO", "memory").splitlines()[1:])
+    return int(fields[b"used_memory_peak"]) // MIB
+
+
+def test_a_small_request_cannot_make_a_huge_reply(proxy):
+    proxy("SET", "a", bytes(MIB))
+    before = peak_mib(proxy)
+    for commands in ([["GET", "a"]] * 1000, [["MGET", *"a" * 1000]], [["GETEX", "a", "PERSIST"]] * 1000):
+        assert transaction(proxy, [["SET", "z", 1], *commands]).startswith("-EXECABORT nothing was done")
+    assert "more than 64 MiB" in transaction(proxy, [["COPY", "a", key] for key in names(1000)])
+    assert "more than 64 MiB" in proxy("MGET", *"a" * 1000)
+    assert proxy("KEYS", "*") == [b"a"]
+    assert peak_mib(proxy) < before + 200
+
+
+def test_replies_wait_for_a_client_that_reads_late(proxy, two_groups):
+    proxy("SET", "a", bytes(MIB))
+    before = peak_mib(proxy)
+    with RawClient(two_groups) as slow:
+        slow.send([*[["GET", "a"]] * 150, ["SET", "z", 1]])
+        assert slow.read() == bytes(MIB)
+        assert proxy("GET", "z") is None
+        assert all(slow.read() == bytes(MIB) for _ in range(149))
+        assert slow.read() == "+OK"
+    assert peak_mib(proxy) < before + 100
+
+
+def test_a_client_that_never_reads_gets_errors_instead_of_a_deadlock(proxy):
+    proxy("SET", "a", bytes(MIB))
+    commands = [*[["GET", "a"]] * 100, *[["SET", "z", bytes(MIB)]] * 100]
+    replies = proxy.pipeline(commands)
+    errors = {reply for reply in replies if reply not in (bytes(MIB), "+OK")}
+    assert errors == {"-ERR nothing was done: 64 MB of answers wait to be read"}

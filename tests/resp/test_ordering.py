@@ -1,0 +1,176 @@
+"""What other clients observe of a connection's commands, in a simulated cluster whose shards move."""
+
+import asyncio
+import itertools
+from functools import partial
+
+import pytest
+
+from shardkv.resp import connection
+from tests.resp.raw_client import encode_commands
+from tests.resp.simulated import SimulatedProxy
+from tests.sim.world import in_world
+
+KEYS = ["a", "z", "h", "b", "y", "i"]  # They alternate between three shards.
+
+
+async def spread(world):
+    """Put `a` and `h` into two shards of group 1, and `z` into group 2."""
+    await world.split(1, b"0/g")
+    await world.split(2, b"0/m")
+    await world.move(3, 2)
+    await world.settle()
+
+
+async def alongside(loops, story):
+    """Call each of the `loops` repeatedly until the story has ended."""
+
+    async def repeat(function):
+        while not main.done():
+            await function()
+
+    main = asyncio.ensure_future(story)
+    await asyncio.gather(main, *map(repeat, loops))
+
+
+@pytest.mark.parametrize("write", ["SET", "INCR"])
+@pytest.mark.parametrize("read", ["GET", "EXISTS"])
+def test_pipelines_take_effect_in_order(write, read):
+    """A writer advances the keys in order. So a reader that goes backwards never finds a key that lags behind."""
+
+    @in_world(shards=1, seed=len(write + read))
+    async def story(world):
+        await spread(world)
+        writer, rounds, seen = SimulatedProxy(world).connect(), [0], set()
+
+        def named(number):
+            return KEYS if read == "GET" else [f"{key}{number}" for key in KEYS]
+
+        async def advance():
+            rounds[0] += 1
+            commands = [[write, key, rounds[0]][: 3 if write == "SET" else 2] for key in named(rounds[0])]
+            assert all(reply in ("+OK", 1, rounds[0]) for reply in await writer.pipeline(commands))
+
+        def reader():
+            client = SimulatedProxy(world).connect()
+
+            async def check():
+                replies = await client.pipeline([[read, key] for key in reversed(named(rounds[0]))])
+                numbers = [int(reply or 0) for reply in replies]
+                assert numbers == sorted(numbers)
+                seen.add((rounds[0], *numbers))
+
+            return check
+
+        async def faults():
+            for shard, gid in ((2, 2), (3, 1), (2, 1), (3, 2)):
+                await asyncio.sleep(0.5)
+                await world.move(shard, gid)
+            await world.restart(await world.leader(1))
+            await asyncio.sleep(1)
+
+        await alongside([advance, reader(), reader()], faults())
+        assert len(seen) > 20
+
+    story()
+
+
+@in_world(shards=1)
+async def test_a_write_is_visible_before_the_lock_behind_it_is_released(world):
+    await spread(world)
+
+    async def work(client):
+        for _ in range(10):
+            while await client("SET", "z", 1, "NX") is None:
+                pass
+            count = int(await client("GET", "a") or 0)
+            assert await client.pipeline([["SET", "a", count + 1], ["DEL", "z"]]) == ["+OK", 1]
+
+    clients = [SimulatedProxy(world).connect() for _ in range(3)]
+    await asyncio.gather(*map(work, clients))
+    assert await clients[0]("GET", "a") == b"30"
+
+
+@in_world(shards=1)
+async def test_del_is_atomic_across_groups(world):
+    await spread(world)
+    writer, reader, seen = SimulatedProxy(world).connect(), SimulatedProxy(world).connect(), set()
+    values = itertools.count()
+
+    async def write():
+        value = next(values)
+        assert await writer.pipeline([["MSET", "a", value, "z", value], ["DEL", "a", "z", "a"]]) == ["+OK", 2]
+
+    async def read():
+        before, other, after = await reader.pipeline([["GET", "a"], ["GET", "z"], ["GET", "a"]])
+        if before is not None and before == after:
+            assert other == before
+        before, other, after = await reader.pipeline([["GET", "z"], ["GET", "a"], ["GET", "z"]])
+        if before is not None and before == after:
+            assert other == before
+        seen.add(before)
+
+    await alongside([write, read], asyncio.sleep(4))
+    assert None in seen and len(seen) > 5
+
+
+@in_world(shards=1)
+async def test_del_is_not_starved_by_the_writers_of_another_proxy(world):
+    await spread(world)
+    other, client = SimulatedProxy(world), SimulatedProxy(world).connect()
+
+    async def delete():
+        for _ in range(5):
+            await client.pipeline([["SET", "a", 1], ["INCR", "z"]])
+            assert await client("DEL", "a", "z") == 2
+            assert await client("GET", "a") is None
+
+    await alongside([partial(other.connect(), "INCR", "z") for _ in range(6)], delete())
+
+
+@in_world(groups=[1], shards=1)
+async def test_getset_is_not_starved_by_the_writers_of_its_proxy(world):
+    proxy, added = SimulatedProxy(world), []
+    client = proxy.connect()
+
+    async def add(each):
+        added.append(await each("INCR", "a"))
+
+    async def drain():
+        taken.extend([await client("GETSET", "a", 0) for _ in range(20)])
+
+    taken = []
+    await alongside([partial(add, proxy.connect()) for _ in range(8)], drain())
+    assert sum(int(each or 0) for each in [*taken, await client("GET", "a")]) == len(added)
+
+
+@pytest.mark.parametrize(
+    "command", [["SET", "a", "x", "XX", "KEEPTTL"], ["SETRANGE", "a", 0, 7], ["INCRBYFLOAT", "a", 0.5]]
+)
+def test_rewriting_a_value_does_not_move_its_deadline(command):
+    @in_world(groups=[1], shards=1)
+    async def story(world):
+        client, clock = SimulatedProxy(world).connect(), asyncio.get_running_loop().time
+        await client("SET", "a", 1, "PX", 1500)
+        began = clock()
+        while await client("PTTL", "a") >= 0:
+            assert clock() - began < 1.7
+            await client(*command)
+        assert clock() - began > 1.4
+
+    story()
+
+
+@in_world(groups=[1], shards=1)
+async def test_a_long_pipeline_is_held_back_and_batched(world):
+    proxy = SimulatedProxy(world)
+    client, chunk = proxy.connect(), encode_commands([["INCR", "k" * 500]] * 200)
+    await client("GET", "a")
+    chunks = 0
+    while client.is_reading:
+        client.connection.data_received(chunk)
+        chunks += 1
+    assert chunks * len(chunk) < 2 * connection.READ_AHEAD_BYTES
+    assert await client.read(200 * chunks) == list(range(1, 200 * chunks + 1))
+    assert client.is_reading
+    assert sum(proxy.clerk.answered_by_group().values()) < 2 * chunks
