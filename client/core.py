@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections.abc import Callable, Sequence
 from math import inf
 from random import Random
@@ -64,7 +65,7 @@ from shardkv.client.watching import Saved, Watch, Watching
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.wire.calls import Dialer, retry_after
-from shardkv.wire.dialer import ask_with, take_back_with, way_with
+from shardkv.wire.dialer import TcpDialer, ask_with, take_back_with, way_with
 from shardkv.wire.frames import ABANDON, GET, RANGE_BACK, Status
 from shardkv.wire.transactions import PREPARES
 from shardkv.wire.watches import Span
@@ -120,6 +121,8 @@ class ClerkCore:
         self._last_writes: dict[bytes, Operation] = {}  # by key: the last write that is not over
         self._max_outstanding = max_outstanding
         self.heard = HeardClocks(self._loop.time)
+        if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
+            self.heard.wall_clock = time.time
         self._coordinator = Coordinator(self, self._router, rng)
         self._watching = Watching(dialer, self._router, rng)
         self._in_line = WeakSet[Watching]()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from random import Random
@@ -54,8 +53,6 @@ class AsyncLink(Clerk):
         self._core = ClerkCore(controllers, dialer, self._rng)
         if limits is LIMITS:
             self._limits = self._core.limits.for_tasks(timeout)
-        if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
-            self._core.heard.wall_clock = time.time
 
     async def __aenter__(self) -> Self:
         return self

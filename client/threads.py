@@ -70,14 +70,12 @@ class Link(Clerk):
     async def _open(
         self, controllers: Sequence[str], tls: Tls | None, login: Login | Operator | None
     ) -> ClerkCore:
-        core = ClerkCore(
+        return ClerkCore(
             controllers,
             TcpDialer(tls=tls, login=login),
             Random(random.SystemRandom().getrandbits(128)),
             after_callers=partial(_after_callers_of, ref(self)),
         )
-        core.heard.wall_clock = time.time
-        return core
 
     def __enter__(self) -> Self:
         return self
