@@ -15,7 +15,7 @@ from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable
 from tests.sim.loop import Host, world_time
 
-TTLS = (1.0, 2.0, 3.0, 8.0)
+TTLS = (0.001, 0.05, 0.3, 1.0, 2.0, 3.0, 8.0)
 FAST = 0.95  # a leader's clock may run so much faster than the world's
 LATE_SECONDS = 30.0  # until everything that is due has expired, once all faults have ended
 KINDS = {

@@ -36,6 +36,7 @@ from tests.sim import loop, stalling
 from tests.sim.expiring import Expiring
 from tests.sim.faults import Faults
 from tests.sim.holding import Holding
+from tests.sim.lateness import Lateness
 from tests.sim.loop import world_time
 from tests.sim.network import Weather, three_sites
 from tests.sim.pipelines import Pipelines
@@ -198,6 +199,8 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
         watched = await watching.judge(world.clerk())
         held = await holding.judge(world.clerk())
     await world.decide_all(SETTLE_SECONDS)
+    # The cluster is healthy again, so keys must expire on time. Between distant sites, the tick's commit adds to it.
+    await Lateness(world, rng, allowance=0.03 if seed % 3 == 1 else 0.0).measure(callers=4, keys=1)
     await world.converge(SETTLE_SECONDS)
     world.compare_replicas()
     await world.check_groups()
