@@ -27,7 +27,7 @@ RISE, TICK, LEAP = 19, 20, 21
 FRAME_HEADER = struct.Struct("<BI")
 HAS_ELAPSED = 1 << 31
 ELAPSED = struct.Struct("<H")
-NOT_PROTOBUF = frozenset((FRAME, CHECK, RISE, LEAP))
+PROTOBUF_KINDS = frozenset(range(LEARN, TICK + 1)) - {CHECK, RISE}
 
 
 def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
@@ -46,7 +46,7 @@ def with_elapsed(head: bytes, command: bytes, elapsed_ms: int) -> tuple[bytes, .
         if not head:
             head, command = command[: FRAME_HEADER.size], command[FRAME_HEADER.size :]
         return frame_head(FRAME_HEADER.unpack(head)[1] | HAS_ELAPSED), command, ELAPSED.pack(elapsed_ms)
-    if kind in NOT_PROTOBUF:
+    if kind not in PROTOBUF_KINDS:
         return None
     return head, command, pb.Elapsed(elapsed_ms=elapsed_ms).SerializeToString()
 
@@ -63,7 +63,7 @@ def unpack_frame(data: bytes, offset: int) -> tuple[bytes, int, int | None]:  # 
 
 def elapsed_in(command: bytes) -> int | None:
     """The elapsed time in a command other than a frame, or None if it has none."""
-    if command[0] in NOT_PROTOBUF:
+    if command[0] not in PROTOBUF_KINDS:
         return None
     message = pb.Elapsed.FromString(command[1:])
     return message.elapsed_ms if message.HasField("elapsed_ms") else None
