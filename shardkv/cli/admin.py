@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 from rich.filesize import decimal
-from rich.markup import escape as markup
-from rich.progress import Progress
 
 from shardkv.cli.common import (
     INTERRUPTED,
@@ -26,11 +23,17 @@ from shardkv.cli.common import (
     output_of,
     timeout_option,
 )
+from shardkv.cli.map_changes import changes_between, changes_json, print_changes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import border, console, escaped, json_bytes, print_json, print_table, say
+from shardkv.cli.output import border, json_bytes, print_json, print_table, say
+from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import Session, with_session
+from shardkv.cli.spread import spread_shards
+from shardkv.observe.departed import DepartedGroup, find_departed
+from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.notes import when
 from shardkv.observe.overview import (
+    LOOK_SECONDS,
     Overview,
     ask_status,
     is_partial,
@@ -57,7 +60,7 @@ wait_timeout_option = click.option(
 cut_option = click.option(
     "--force", is_flag=True, help="Change the shard even if it is moving to a group that does not answer."
 )
-TELL_SECONDS = 10.0  # between two lines about what --wait waits for
+RELEASE_SECONDS = 1.0  # Time for a migration's source to delete its copy once the target serves.
 NAMED = 3  # reasons why shards do not serve, in one error
 
 
@@ -94,28 +97,38 @@ def _change(
     wait_timeout: float,
 ) -> None:
     made: list[int] = []
+    operation = request.WhichOneof("op") if request is not None else None
 
     async def run(session: Session) -> None:
-        if request is None:
-            num, told = (await session.controller.query(None, timeout)).num, ""
-        else:
-            num, told = await session.controller.change(request, timeout)
-        if told:
-            say(f"shardkv: {told}", err=True)
+        before = 0
+        if operation in (None, "rebalance"):  # these may make no new configuration
+            before = num = (await session.controller.query(None, timeout)).num
+        if request is not None:
+            num, warning = await session.controller.change(request, timeout)
+            before = before or num - 1
+            if warning:
+                say(f"shardkv: {warning}", err=True)
+                await _check_logins(session, [group.gid for group in request.join.groups], timeout)
         made.append(num)
+        if operation in ("join", "rebalance"):
+            num = await spread_shards(session, num, timeout, wait_timeout if wait else timeout / 2, output)
+        changed = await changes_between(session.controller, before, num, timeout)
+        if output != "json":
+            print_changes(changed)
         served, why = None, ""
         if wait:
             served = await _wait(session, wait_timeout, output)
             if not served:
                 why = await _why_not(session, timeout, wait_timeout)
         if output == "json":
-            print_json(
-                {"ok": served is not False, "num": num, **({} if served is None else {"served": served})}
-            )
+            waited = {} if served is None else {"served": served}
+            print_json({"ok": served is not False, "num": num, **waited, **changes_json(changed)})
         else:
             click.echo(f"configuration {num}" + (", every shard serves" if served else ""))
         if served is False:
             raise Failed(f"configuration {num} is made, but {why}", UNREACHABLE)
+        if served and request is not None and operation == "leave" and output != "json":
+            await _print_departed(session, request.leave.gids, timeout)
 
     try:
         with_session(controllers, run)
@@ -137,39 +150,42 @@ async def _why_not(session: Session, timeout: float, wait_timeout: float) -> str
 
 
 async def _wait(session: Session, wait_timeout: float, output: str) -> bool:
-    """Wait, and show what for: a bar on a terminal, else a line on stderr now and then."""
-    seen: list[Overview] = []
+    """Wait until every shard is served, and show what is missing meanwhile."""
+    with ProgressLine(output) as progress:
 
-    async def look() -> Overview:
-        seen[:] = [await session.overview(measures=False)]
-        return seen[0]
+        async def look() -> Overview:
+            overview = await session.overview(measures=False)
+            show_waiting(progress, overview)
+            return overview
 
-    if output == "json" or not console().is_terminal:
-        told = time.monotonic()
+        return await wait_settled(look, wait_timeout, lambda serving, total: None)
 
-        def tell(serving: int, total: int) -> None:
-            nonlocal told
-            if serving < total and time.monotonic() - told >= TELL_SECONDS:
-                told = time.monotonic()
-                why = "; ".join(what_waits(seen[0])[:NAMED]) or "shards are being moved"
-                say(f"waiting: {serving} of {total} shards serve: {why}", err=True)
 
-        return await wait_settled(look, wait_timeout, tell)
-    with Progress(console=console(), transient=True) as bar:
-        task = bar.add_task("shards serving", total=None)
+async def _check_logins(session: Session, gids: Collection[int], timeout: float) -> None:
+    """Fail if a group that has just joined has the wrong secret. Controllers before 0.4 only warn about it."""
+    overview = await session.overview(timeout, measures=False) if gids else Overview(Config())
+    for gid in gids:
+        for address, problem in overview.login_problems(gid).items():
+            raise Failed(f"group {gid} has joined, but {address} {problem}. {LOGIN_ADVICE}")
 
-        def draw(serving: int, total: int) -> None:
-            why = escaped("; ".join(what_waits(seen[0])[:1]))
-            bar.update(
-                task, completed=serving, total=total, description=markup(f"shards serving {why}".strip())
-            )
 
-        return await wait_settled(look, wait_timeout, draw)
+async def _print_departed(session: Session, gids: Collection[int], timeout: float) -> None:
+    """Say whether these groups can be stopped. The other groups get a moment to release their old copies."""
+    deadline = asyncio.get_running_loop().time() + RELEASE_SECONDS
+    while True:
+        overview = await session.overview(timeout, measures=False)
+        departed = await find_departed(overview, session.controller, session.dialer, timeout)
+        departed = [group for group in departed if group.gid in gids]
+        if all(group.can_stop for group in departed) or asyncio.get_running_loop().time() >= deadline:
+            break
+        await asyncio.sleep(LOOK_SECONDS[0])
+    for group in departed:
+        say(str(group))
 
 
 def _changing(command: Callable[..., Any]) -> Callable[..., Any]:
     """The options that all changes take."""
-    told = output_of("num, ok (num: the new configuration; with --wait also served)")
+    told = output_of("moves, num, ok, splits (num: the new configuration; with --wait also served)")
     for option in (controllers_option, timeout_option, told, wait_option, wait_timeout_option):
         command = option(command)
     return command
@@ -185,7 +201,12 @@ def _changing(command: Callable[..., Any]) -> Callable[..., Any]:
 def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
     """Add groups to the cluster. Each gets an even share of the shards.
 
-    A group that does not answer joins, too: until it answers, the shards that it should get stay where they are.
+    If there are fewer shards than groups, the largest shards are split at their median keys. The command prints
+    which key ranges move to which group.
+
+    Start the replicas first (`shardkv serve group`), with the cluster's --secret-file or TLS files: a group
+    that rejects the controllers' login cannot join. A group that does not answer joins: until it answers, the
+    shards that it should get stay where they are.
 
     \b
     Example:
@@ -235,7 +256,10 @@ def _groups_now(controllers: str | None, timeout: float) -> set[int]:
 @_changing
 @handled
 def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **options: Any) -> None:
-    """Remove groups from the cluster. Their shards move to the remaining groups."""
+    """Remove groups from the cluster. Their shards move to the remaining groups.
+
+    `shardkv status` shows when the processes of such a group can be stopped.
+    """
     if data_is_lost:
         from shardkv.cli.rebuild_map import ask
 
@@ -312,7 +336,10 @@ def merge(shard: int, force: bool, **options: Any) -> None:
 @_changing
 @handled
 def rebalance(**options: Any) -> None:
-    """Give each group about the same number of shards. The command makes as few moves as possible."""
+    """Give each group about the same number of shards. The command makes as few moves as possible.
+
+    If there are fewer shards than groups, the largest shards are split at their median keys.
+    """
     _change(pb.AdminRequest(rebalance=pb.Rebalance()), **options)
 
 
@@ -381,28 +408,31 @@ def _doors(addresses: Iterable[str]) -> list[str]:
 @controllers_option
 @timeout_option
 @output_of(
-    "config_num, controllers, groups, notes, problems, redis, serving, shards (serving: how many of the shards are served)"
+    "config_num, controllers, groups, left, notes, problems, redis, serving, shards (serving: how many of the shards are served; left: the groups that have left, each with can_stop)"
 )
 @handled
 def status(controllers: str | None, timeout: float, output: str) -> None:
     """Show the processes, the leaders and the moving shards.
 
+    A group that has left is shown for as long as it is needed or running.
     Of the processes for Redis clients (`serve redis`), those on this machine are shown.
     """
 
-    async def run(session: Session) -> Overview:
+    async def run(session: Session) -> tuple[Overview, list[DepartedGroup]]:
         try:
-            return await session.overview(timeout)
+            overview = await session.overview(timeout)
+            return overview, await find_departed(overview, session.controller, session.dialer, timeout)
         except ControllerUnavailable as error:
             if (why := await without_map(session.dialer, session.addresses)) is None:
                 raise
             raise Failed(f"{error}\n! {why}", UNREACHABLE) from None
 
-    overview = with_session(controllers, run)
+    overview, departed = with_session(controllers, run)
     serving, total = overview.settled()
     doors = _doors(overview.controllers)
     if output == "json":
-        print_json(overview.as_json() | {"redis": doors})
+        left = {str(group.gid): group.as_json() for group in departed}
+        print_json(overview.as_json() | {"redis": doors, "left": left})
         return
     click.echo(f"configuration {overview.config.num}: {serving} of {total} shards serve")
     rows: list[tuple[object, ...]] = []
@@ -410,11 +440,13 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
         rows.append(
             ("controller", address, overview.role(address, said), *_process(said, overview.controllers), "", "")
         )
-    for gid, replicas in sorted(overview.groups.items()):
+    groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
+    groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
+    for name, replicas in groups:
         for address, said in replicas.items():
             rows.append(
                 (
-                    f"group {gid}",
+                    name,
                     address,
                     overview.role(address, said),
                     *_process(said, replicas),
@@ -427,6 +459,8 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
         say(f"Redis clients: {' '.join(doors)}")
     for line in moves(overview):
         say(line)
+    for group in departed:
+        say(str(group))
     for note in notes(overview):
         say(note)
     for problem in problems(overview):

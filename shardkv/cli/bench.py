@@ -13,16 +13,21 @@ import click
 from rich.live import Live
 from rich.table import Table
 
+from shardkv.cli.bench_boundaries import remove_boundaries
 from shardkv.cli.common import MOST, Failed, Finite, Place, Seconds, handled, output_of
 from shardkv.cli.data import TTL_SECONDS
 from shardkv.cli.options import controllers_option, find_controllers, find_login, find_tls, run_async
 from shardkv.cli.output import console, print_json, print_table, say
+from shardkv.cli.progress import ProgressLine
+from shardkv.cli.session import Session, with_session
 from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
 from shardkv.load.driver import Plan, clear
 from shardkv.load.figures import INTERVAL_SECONDS, Interval, RunFigures
 from shardkv.load.fleet import MOST_CALLERS, Job, WorkerFailed, ask_for, measure_capacity, run
 from shardkv.load.plot import plot
 from shardkv.load.workload import DISTRIBUTIONS, KINDS, READ, SHAPES, UPDATE, WORKLOADS, Workload, parse_mix
+from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Config, shown
 
 DEFAULT_OPS = 50_000
 BAR = 40
@@ -34,38 +39,38 @@ MOST_RATE, MOST_TIMES = 10_000_000, 1_000
 
 
 class LiveView:
-    """On a terminal: how far the load is, then the last half second and the ten before it."""
+    """Shows the progress of loading the keys. On a terminal, it then shows the last five seconds of the run."""
 
-    def __init__(self, keys: int, shown: bool) -> None:
+    def __init__(self, keys: int, output: str) -> None:
+        """`keys`: how many are loaded before the measurement."""
         self._keys, self._loaded = keys, 0
         self.has_begun = False  # the cluster has answered, and may have keys of this run
         self._figures = RunFigures()
+        self._progress = ProgressLine(output)
+        shown = output == "table" and console().is_terminal
         self._live = Live(console=console(), transient=True, auto_refresh=False) if shown else None
 
     def __enter__(self) -> LiveView:
-        if self._live is not None:
-            self._live.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._live is not None:
+        self._progress.close()
+        if self._live is not None and self._live.is_started:
             self._live.stop()
 
     def loaded(self, count: int) -> None:
         self.has_begun = True
-        self._loaded += count
-        if self._live is not None and count:
-            done = BAR * self._loaded // self._keys
-            self._live.update(
-                f"loading [{'#' * done}{' ' * (BAR - done)}] {self._loaded:,} of {self._keys:,} keys",
-                refresh=True,
-            )
+        if self._loaded < self._keys:
+            self._loaded += count
+            self._progress.show(f"loading: {self._loaded:,} of {self._keys:,} keys", self._loaded, self._keys)
 
     def interval(self, index: int, interval: Interval) -> None:
         if self._live is None:
             return
+        self._progress.close()
+        self._live.start()
         self._figures.add(index, interval)
         table = Table(box=None, header_style="bold", pad_edge=False)
         for header in ("second", "ops/s", "p50 ms", "p99 ms", "max ms", "errors", ""):
@@ -263,7 +268,8 @@ def bench(
 
     By default the load is a closed loop: each caller waits for its answer. With --rate, operations start at
     even intervals however slow the cluster is, and latency counts from the moment when each operation was due.
-    Ctrl-C ends the load and shows the figures until then.
+    Ctrl-C ends the load and shows the figures until then. Unless you give --keep, the command then deletes its
+    keys, and merges the shards that automatic balancing has split for them.
 
     \b
     Example:
@@ -312,7 +318,8 @@ def bench(
     )
     name = workload if mix is None and read_ratio is None else _describe(shares)
     began, is_there, capacity = time.monotonic(), True, None
-    view = LiveView(keys, shown=output == "table" and console().is_terminal)
+    view = LiveView(keys if job.load else 0, output)
+    before = _query_map(controllers, timeout)
     try:
         with view:
             if rate is not None and rate < 0:
@@ -320,6 +327,7 @@ def bench(
                 figures = ask_for(-rate * capacity, job, view.interval)
             else:
                 figures = run(job, view.loaded, view.interval)
+        figures.groups = set(before.groups)
         _print(figures, name, clients, output, capacity)
         if picture is not None:
             _plot(
@@ -335,8 +343,8 @@ def bench(
             _tell_left(job, "the cluster does not answer")
         raise
     finally:
-        if keep is None and is_there and view.has_begun:
-            _clear(job)
+        if keep is None and is_there and view.has_begun and _clear(job, output):
+            _restore_map(controllers, before, timeout, output)
     if figures.interrupted:
         raise click.Abort
     total = figures.total()
@@ -344,17 +352,45 @@ def bench(
         raise Failed(f"{total.errors} operations failed; the first: {total.first_error}")
 
 
-def _clear(job: Job) -> None:
-    """Remove the keys of the run; where that fails, say which are left."""
+def _query_map(controllers: str | None, timeout: float) -> Config:
+    return with_session(controllers, lambda session: session.controller.query(None, timeout))
+
+
+def _restore_map(controllers: str | None, before: Config, timeout: float, output: str) -> None:
+    """Remove the shard boundaries that the run has caused; where that fails, say so."""
+
+    async def run(session: Session) -> list[bytes]:
+        with ProgressLine(output) as progress:
+            return await remove_boundaries(session, before.num, timeout, progress.show)
+
+    try:
+        reason = ", ".join(map(shown, with_session(controllers, run)))
+    except (AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError, KeyboardInterrupt) as error:
+        reason = str(error) or "interrupted"
+    if reason:
+        say(
+            f"shardkv: shard boundaries from this run may remain ({reason}): `shardkv admin history` lists "
+            "them, and `shardkv admin merge` removes one",
+            err=True,
+        )
+
+
+def _clear(job: Job, output: str) -> bool:
+    """Remove the keys of the run, and return whether that worked. If not, say which are left."""
 
     async def run() -> None:
         async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
             await clear(clerk, job.workload)
 
     try:
-        run_async(run)
+        with ProgressLine(output) as progress:
+            if console().is_terminal:
+                progress.show("deleting the keys of this run")
+            run_async(run)
     except (ShardKVError, KeyboardInterrupt) as error:
         _tell_left(job, str(error) or "interrupted")
+        return False
+    return True
 
 
 def _tell_left(job: Job, why: str) -> None:

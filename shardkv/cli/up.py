@@ -16,6 +16,7 @@ import click
 
 from shardkv.__main__ import SERVER
 from shardkv.cli.common import REFUSED, UNREACHABLE, Failed, Place, handled, output_of
+from shardkv.cli.map_changes import changes_between, changes_json, print_changes
 from shardkv.cli.options import (
     DEFAULT_DATA,
     TLS_FILES,
@@ -27,7 +28,9 @@ from shardkv.cli.options import (
     use_tls,
 )
 from shardkv.cli.output import print_json, print_table, say
+from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import Session, with_session
+from shardkv.cli.spread import spread_shards
 from shardkv.client import ShardClerk, ShardKVError
 from shardkv.observe.notes import go_on_without, without_leader
 from shardkv.observe.overview import Overview, Statuses, controllers_say, problems, restoring, wait_settled
@@ -52,12 +55,13 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance_memory import MODES, ON
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.refusals import Refusal
-from shardkv.shardctrler.shard_map import Config
+from shardkv.shardctrler.shard_map import Change, Config
 from shardkv.wire.address import split_address
 from shardkv.wire.auth import names_in
 from shardkv.wire.tls import BadCertificate
 
 READY_SECONDS = 60.0
+SPLIT_SECONDS = 20.0  # Timeout of each step that splits a shard for a new group.
 MOST_REPLICAS = 31  # of a group: each write goes to all of them
 MOST_PROCESSES = 500  # of a cluster on one machine
 LOOK_SECONDS = 2.0  # at who is in the cluster, before it is stopped
@@ -147,7 +151,7 @@ data_option = click.option(
     help="Return once the cluster serves every key. `shardkv down` stops the cluster.",
 )
 @output_of(
-    "config_num, controllers, data, first_put_get_ms, groups, ok, processes, redis, shards, started, web"
+    "config_num, controllers, data, first_put_get_ms, groups, moves, ok, processes, redis, shards, splits, started, web"
 )
 @handled
 def up(
@@ -168,7 +172,8 @@ def up(
 ) -> None:
     """Start a cluster on this machine, until Ctrl-C.
 
-    If --data has a cluster already, start its processes that are down. If the cluster cannot serve everything, the processes
+    If --data has a cluster already, start its processes that are down. With a larger --groups, also start the new
+    groups and let them join, as `admin join` does. If the cluster cannot serve everything, the processes
     keep running so that you can repair it. The exit status is 1 if a replica ended or could not start, even if the cluster serves.
     """
     with interrupted_by_signals() as interrupted, take_turn(data, interrupted) as turn:
@@ -272,7 +277,7 @@ def _see_it_work(
 
     `let_in` gets the groups that join.
     """
-    overview = _wait_ready(cluster, started, interrupted, let_in)
+    overview, changes = _wait_ready(cluster, started, interrupted, let_in, output)
     _follow(cluster, overview)
     cluster.save()  # from here on it is known which directories have data
     if output != "json":
@@ -284,7 +289,7 @@ def _see_it_work(
         lines = [f"the first put and get failed: {error}", *problems(overview), *ended]
         raise Failed("\n! ".join(lines)) from None
     if output == "json":
-        print_json(as_json(cluster, overview, started, took_ms))
+        print_json(as_json(cluster, overview, started, took_ms) | changes_json(changes))
     else:
         click.echo(f"first put and get: {FIRST_VALUE.decode()!r} in {took_ms:.1f} ms")
         if cluster.directory.resolve() != Path(DEFAULT_DATA).resolve():
@@ -634,13 +639,20 @@ async def _first_map(
 
 
 def _wait_ready(
-    cluster: Cluster, started: list[Process], interrupted: Callable[[], bool], let_in: set[int]
-) -> Overview:
+    cluster: Cluster,
+    started: list[Process],
+    interrupted: Callable[[], bool],
+    let_in: set[int],
+    output: str = "table",
+) -> tuple[Overview, list[Change]]:
     """Let the groups in that have not joined, and wait until every shard serves. Raises Failed.
 
     Moves of much data take longer than that. They go on, because their shards are served meanwhile.
+    Returns the overview, and the changes of the map that added groups to an existing cluster.
     """
 
+    changes: list[Change] = []
+    progress = ProgressLine(output)
     joined = {0}  # groups that serve shards, and the controllers
     check_quorums = partial(_check_quorums, cluster, started, joined)
 
@@ -656,6 +668,8 @@ def _wait_ready(
             if dead:
                 lines = [without_leader(f"group {gid}", gid, overview.groups[gid]) for gid in dead]
                 raise Failed("\n! ".join(["not every shard serves", *lines]))
+            if changes:
+                show_waiting(progress, overview)
             return overview
 
         deadline = time.monotonic() + READY_SECONDS
@@ -671,11 +685,16 @@ def _wait_ready(
                 request.join.groups.add(gid=gid, addresses=cluster.addresses("group", gid))
             let_in.update(new)
             try:
-                await session.controller.admin(request, READY_SECONDS)
+                num = await session.controller.admin(request, READY_SECONDS)
             except AdminRefused as error:
                 if error.kind not in (Refusal.DUPLICATE_GROUP, Refusal.SESSION_EXPIRED):
                     let_in.clear()  # else an earlier attempt may have let them in, or somebody else
                 raise Failed(str(error)) from None
+            if config.groups:  # a new cluster keeps the number of shards that --shards gave it
+                last = await spread_shards(session, num, SPLIT_SECONDS, SPLIT_SECONDS, output)
+                changes.extend(await changes_between(session.controller, num - 1, last, READY_SECONDS))
+                if output != "json":
+                    print_changes(changes)
         if not await wait_settled(observe, deadline - time.monotonic(), check_quorums, all_replicas=True):
             overview = await session.overview()
             named = list[str](problems(overview))
@@ -686,7 +705,8 @@ def _wait_ready(
             raise Failed("\n! ".join(["not every shard serves", *named]), UNREACHABLE)
         return await session.overview()
 
-    return with_session(",".join(cluster.addresses("controller", 0)), run)
+    with progress:
+        return with_session(",".join(cluster.addresses("controller", 0)), run), changes
 
 
 def _forget_ephemeral(cluster: Cluster) -> None:
@@ -778,6 +798,9 @@ def show(cluster: Cluster, overview: Overview) -> None:
     for gid, group in sorted(overview.config.groups.items()):
         rows.append((f"group {gid}", " ".join(group.addresses), counts[gid]))
     print_table(("joined", "addresses", "shards"), rows)
+    for gid in sorted(set(cluster.gids()) - overview.config.groups.keys()):
+        addresses = ",".join(cluster.addresses("group", gid))
+        click.echo(f"group {gid} has left: `shardkv admin join {gid} {addresses}` adds it again")
     if found := pages(cluster):
         click.echo(f"web page: {' '.join(found)}")
     if found := doors(cluster):

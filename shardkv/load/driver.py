@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
+from random import Random
 from typing import TypeVar
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
@@ -334,16 +335,22 @@ def _blocking_operations(
 
 AT_ONCE = 200
 IN_A_ROW = 1000
+STRIDE = 0x9E3779B1  # A prime above any number of keys, so its multiples visit each key once.
 
 
 async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
     """Delete every key of the workload. Returns how many there were. If it raises ShardKVError, some keys may be left."""
+    # Deletes in key order look like sequential inserts to the balancer, which would split shards for them.
     if workload.shape == SPREAD:
-        return await _total(clerk.delete_prefix, workload.prefixes())
+        prefixes = workload.prefixes()
+        Random(0).shuffle(prefixes)
+        return await _total(clerk.delete_prefix, prefixes)
     key_of = workload.shaped()
-    deleted = await _total(clerk.delete, map(key_of, range(workload.keys)))
+    deleted = await _total(clerk.delete, map(key_of, _scattered(workload.keys)))
     if workload.mix[INCR] or workload.mix[TRANSFER]:
-        deleted += await _total(clerk.delete, (counter_of(key_of(number)) for number in range(workload.keys)))
+        deleted += await _total(
+            clerk.delete, (counter_of(key_of(number)) for number in _scattered(workload.keys))
+        )
     first = workload.keys
     while workload.mix[INSERT]:
         there = await _total(clerk.delete, map(key_of, range(first, first + IN_A_ROW)))
@@ -351,6 +358,11 @@ async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
             break
         deleted, first = deleted + there, first + IN_A_ROW
     return deleted
+
+
+def _scattered(count: int) -> Iterator[int]:
+    """The numbers below `count`, out of order."""
+    return (number * STRIDE % count for number in range(count))
 
 
 async def _total(delete: Callable[[T], Awaitable[int]], what: Iterable[T]) -> int:

@@ -66,6 +66,7 @@ class RunFigures:
     intervals: dict[int, Interval] = field(default_factory=dict)  # by half seconds since the start
     seconds: float = 0.0
     interrupted: bool = False  # by Ctrl-C; the figures cover the time until then
+    groups: set[int] = field(default_factory=set)  # reported even if they got no operation
 
     def interrupt(self) -> None:
         """Note the interruption. The workers will not report their durations, so take them from the intervals."""
@@ -93,7 +94,8 @@ class RunFigures:
 
     def shares(self) -> dict[int, float]:
         """Each group's share of all answers. An operation may need several (the pages of a scan, a read and a write)."""
-        answers = self.total().by_group
+        answers = Counter(dict.fromkeys(self.groups, 0))
+        answers.update(self.total().by_group)
         whole = answers.total() or 1
         return {gid: count / whole for gid, count in sorted(answers.items())}
 

@@ -36,7 +36,7 @@ from shardkv.wire.auth import Login, Operator
 from shardkv.wire.tls import Tls
 
 LOAD_AT_ONCE = 500
-LOADED_EVERY = 10_000
+LOADED_SECONDS = 0.2  # Interval of a worker's progress reports while it loads keys.
 JOIN_SECONDS = 10.0
 ELECTION_SECONDS = 10.0  # without an answer, during which a cluster may choose new leaders
 
@@ -190,10 +190,14 @@ def _work(job: Job, number: int, pipe: Connection[Any, Any]) -> None:
 def _numbers(job: Job, number: int, pipe: Connection[Any, Any]) -> Iterator[bytes]:
     """The keys that this worker must load. Reports the progress to the parent."""
     shaped = job.workload.shaped()
-    for turn, key in enumerate(range(number, job.workload.keys, job.processes), 1):
+    unreported, reported_at = 0, time.monotonic()
+    for key in range(number, job.workload.keys, job.processes):
         yield shaped(key)
-        if turn % LOADED_EVERY == 0:
-            pipe.send(("loaded", LOADED_EVERY))
+        unreported += 1
+        if time.monotonic() - reported_at >= LOADED_SECONDS:
+            pipe.send(("loaded", unreported))
+            unreported, reported_at = 0, time.monotonic()
+    pipe.send(("loaded", unreported))
 
 
 def _source(job: Job, number: int) -> Source:
@@ -271,7 +275,9 @@ def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
             replace(job, plan=plan, load=job.load and not peak), on_loaded, lambda index, interval: None
         )
         rate = figures.total().operations / max(figures.seconds, 1e-9)
-        if figures.interrupted or rate < WORTH * peak:
+        if figures.interrupted:
+            raise KeyboardInterrupt
+        if rate < WORTH * peak:
             return max(peak, rate)
         peak, callers = rate, MORE_CALLERS * callers
     return peak

@@ -33,6 +33,7 @@ from shardkv.cli import options, output
 from shardkv.cli.main import main
 from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.local_cluster import Cluster
+from shardkv.shardctrler.shard_map import Change
 from shardkv.testing import SHARDKV
 
 STATUSES = {0, 1, 2, 3}
@@ -346,6 +347,9 @@ def test_ctrl_c_during_wait_says_that_the_change_goes_on(monkeypatch: pytest.Mon
     class Made:
         async def change(self, request, timeout):
             return 7, ""
+
+        async def changes(self, since, wait, timeout, limit):
+            return [Change(7, left=(1,))]
 
     def with_session(controllers: object, run: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         asyncio.run(run(SimpleNamespace(controller=Made(), dialer=None, overview=None)))

@@ -1,0 +1,71 @@
+"""Reports which key ranges a command has split and moved, for people and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardkv.cli.output import json_bytes, say
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Change, Move, shown
+
+MAX_LINES = 20
+
+
+async def changes_between(
+    controller: ControllerClient, before: int, after: int, timeout: float
+) -> list[Change]:
+    """The changes that lead from configuration `before` to `after`. Raises ControllerUnavailable."""
+    found: list[Change] = []
+    while (since := before + len(found)) < after:
+        # A controller that lags behind replies as soon as it has applied the change.
+        page = await controller.changes(since, timeout, timeout, limit=after - since)
+        if not page:
+            raise ControllerUnavailable(f"no controller sent configuration {since + 1} within {timeout:g} s")
+        found += page
+    return found
+
+
+def print_changes(changes: Sequence[Change]) -> None:
+    lines = []
+    for change in changes:
+        if (split := change.split) is not None:
+            lines.append(
+                f"shard {split.shard} is split at {shown(split.key)}, where shard {split.new_shard} begins"
+            )
+        lines += map(_describe, change.moves)
+    for line in lines[:MAX_LINES]:
+        say(line)
+    if len(lines) > MAX_LINES:
+        say(f"and {len(lines) - MAX_LINES:,} more: `shardkv admin query` shows the map")
+
+
+def _describe(move: Move) -> str:
+    bounds = [f"{word} {shown(key)}" for word, key in (("from", move.start), ("below", move.end)) if key]
+    shard = f"shard {move.shard} ({'keys ' + ', '.join(bounds) if bounds else 'all keys'})"
+    if move.target is None:
+        return f"{shard} has no group now"
+    if move.source is None or not move.hands_over:
+        return f"{shard} goes to group {move.target.gid}"
+    return f"{shard} moves from group {move.source.gid} to group {move.target.gid}"
+
+
+def changes_json(changes: Sequence[Change]) -> dict[str, object]:
+    """The fields `splits` and `moves`. As in the map, group 0 means no group, and an empty key an open end."""
+    return {
+        "splits": [
+            {"shard": split.shard, "key": json_bytes(split.key), "new_shard": split.new_shard}
+            for change in changes
+            if (split := change.split) is not None
+        ],
+        "moves": [
+            {
+                "shard": move.shard,
+                "start": json_bytes(move.start),
+                "end": json_bytes(move.end),
+                "from": move.source.gid if move.source else 0,
+                "to": move.target.gid if move.target else 0,
+            }
+            for change in changes
+            for move in change.moves
+        ],
+    }

@@ -1,0 +1,67 @@
+"""Shows the progress of a long step: a bar on a terminal, otherwise occasional lines on stderr."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Self
+
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.table import Column
+
+from shardkv.cli.output import console, escaped, say
+from shardkv.observe.overview import Overview, moves, what_waits
+
+CHANGED_SECONDS = 2.0  # Min time between two lines with different texts.
+REPEAT_SECONDS = 10.0  # An unchanged line is repeated at this interval.
+MAX_REASONS = 3
+
+
+class ProgressLine:
+    """A context manager that shows nothing until `show` is called. `output` is the command's -o option."""
+
+    def __init__(self, output: str) -> None:
+        self._on_terminal = output != "json" and console().is_terminal
+        self._bar: Progress | None = None
+        self._text, self._shown_at = "", -math.inf
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Remove the bar from the terminal."""
+        if self._bar is not None:
+            self._bar.stop()
+            self._bar = None
+
+    def show(self, text: str, done: int = 0, total: int | None = None) -> None:
+        if self._on_terminal:
+            if self._bar is None:
+                wrapped = TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
+                self._bar = Progress(
+                    BarColumn(12), TimeElapsedColumn(), wrapped, console=console(), transient=True
+                )
+                self._bar.add_task(escaped(text), completed=done, total=total)
+                self._bar.start()
+            self._bar.update(self._bar.task_ids[0], description=escaped(text), completed=done, total=total)
+            return
+        now = time.monotonic()
+        if done == total or now - self._shown_at >= (REPEAT_SECONDS if text == self._text else CHANGED_SECONDS):
+            self._text, self._shown_at = text, now
+            say(text, err=True)
+
+
+def show_waiting(progress: ProgressLine, overview: Overview) -> None:
+    """Show how many shards are served, and what the others wait for. Shows nothing if all are served."""
+    unserved = overview.unserved()
+    if not unserved or not overview.config.groups:
+        return
+    reasons = what_waits(overview) + moves(overview)
+    reasons = reasons or [f"group {shard.gid} does not serve shard {shard.id} yet" for shard in unserved]
+    serving, total = overview.settled()
+    progress.show(
+        f"waiting: {serving} of {total} shards serve: {'; '.join(reasons[:MAX_REASONS])}", serving, total
+    )

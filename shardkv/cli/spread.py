@@ -1,0 +1,166 @@
+"""Splits shards until every group can have one, and then rebalances.
+
+The controllers only move whole shards, and cannot read keys. So the command chooses the split keys: it splits
+the largest shard at its median key, or an empty one in the middle of its range. Every step is an ordinary admin
+request. If the command is interrupted, the map is valid, and `admin rebalance` does the remaining steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import takewhile
+
+from shardkv.cli.common import Failed, explain
+from shardkv.cli.output import say
+from shardkv.cli.progress import ProgressLine
+from shardkv.cli.session import Session
+from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardKVError, Unavailable
+from shardkv.observe.overview import LOOK_SECONDS, is_partial
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
+from shardkv.shardctrler.shard_map import Shard, between
+
+PRINTABLE, ALL_BYTES = range(0x20, 0x7F), range(0x100)
+DIGITS = 4  # Bytes of a key that count when its position in a range is computed.
+
+Show = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A shard that can be split, with its estimated size in bytes and keys."""
+
+    shard: Shard
+    size: int
+    keys: int
+
+    def priority(self) -> tuple[int, int]:
+        """The shard with the most data comes first, and among empty ones the widest."""
+        low, high = _positions(self.shard.start, self.shard.end, PRINTABLE)
+        return self.size, high - low
+
+
+async def spread_shards(session: Session, num: int, timeout: float, wait_timeout: float, output: str) -> int:
+    """Give every group a shard after a change that made configuration `num`. Returns the last one made.
+
+    `timeout` is for each request. `wait_timeout` limits the wait for a shard that is served. Raises Failed.
+    """
+    try:
+        with ProgressLine(output) as progress:
+            return await _spread(session, timeout, wait_timeout, progress.show) or num
+    except (AdminRefused, ControllerUnavailable, ShardKVError) as error:
+        explained = explain(error)
+        assert explained is not None
+        raise Failed(
+            f"configuration {num} is made, but some groups may have no shard until you run "
+            f"`shardkv admin rebalance`: {explained[0]}",
+            explained[1],
+        ) from error
+
+
+async def _spread(session: Session, timeout: float, wait_timeout: float, show: Show) -> int:
+    """Returns the number of the resulting configuration, or 0 if there are enough shards."""
+    controller = session.controller
+    config = await controller.query(None, timeout)
+    if len(config.by_id) >= len(config.groups):
+        return 0
+    candidates = await _candidates(session, timeout, wait_timeout, show)
+    config = await controller.query(None, timeout)
+    async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
+        while candidates and len(config.by_id) < len(config.groups):
+            largest = max(candidates, key=Candidate.priority)
+            candidates.remove(largest)
+            shard = largest.shard
+            key, keys = await _median(clerk, largest, timeout, show)
+            if not (key := key or midpoint(shard.start, shard.end)):
+                continue
+            await controller.change(pb.AdminRequest(split=pb.SplitShard(shard=shard.id, key=key)), timeout)
+            config = await controller.query(None, timeout)
+            lower, upper = config.lookup_below(key), config.lookup(key)
+            # No operator chose this boundary, so automatic balancing may remove it.
+            await controller.admin(pb.AdminRequest(pin=pb.Pin(shard=upper.id, pinned=False)), timeout)
+            size = largest.size // 2 if keys > 2 else 0  # a single key cannot be divided again
+            candidates += [Candidate(half, size, keys // 2) for half in (lower, upper)]
+    num = await controller.admin(pb.AdminRequest(rebalance=pb.Rebalance()), timeout)
+    if len(config.by_id) < len(config.groups):
+        say(
+            "shardkv: some groups have no shard yet, because only a shard that is served can be split: "
+            "run `shardkv admin rebalance` when `shardkv status` shows no problem",
+            err=True,
+        )
+    return num
+
+
+async def _candidates(session: Session, timeout: float, wait_timeout: float, show: Show) -> list[Candidate]:
+    """The served shards. Waits up to half of `timeout` for migrations to end and for sizes to be measured."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    while True:
+        overview = await session.overview(timeout)
+        unserved = {shard.id for shard in overview.unserved()}
+        rows = [
+            (shard, leader["shards"][str(shard.id)])
+            for shard in overview.config.shards()
+            if shard.id not in unserved and (leader := overview.leader(shard.gid))
+        ]
+        is_complete = not unserved and not any(is_partial(row) for _, row in rows)
+        if is_complete or clock() - began >= (timeout / 2 if rows else wait_timeout):
+            return [Candidate(shard, row.get("bytes", 0), row.get("keys", 0)) for shard, row in rows]
+        show("waiting for the sizes of the shards, to choose one to split")
+        await asyncio.sleep(LOOK_SECONDS[0])
+
+
+async def _median(
+    clerk: AsyncShardClerk, candidate: Candidate, timeout: float, show: Show
+) -> tuple[bytes, int]:
+    """A split key that halves the shard's keys (empty if there is none), and the number of keys.
+
+    If the keys cannot be counted within `timeout`, the split key is the counted one closest to the median.
+    """
+    shard = candidate.shard
+    pages = [(0, shard.start)]  # the number of keys before each page, and where the page begins
+
+    def note_page(count: int, next_key: bytes) -> None:
+        if next_key:
+            pages.append((count, next_key))
+            show(f"finding the median of shard {shard.id}: {count:,} keys counted")
+
+    try:
+        total = await clerk.count(shard.start, shard.end, timeout=timeout, on_progress=note_page)
+    except (DeadlineExceeded, Unavailable):
+        if len(pages) == 1:
+            raise
+        total = max(pages[-1][0], candidate.keys)
+    rank = total // 2
+    before, start = max(page for page in pages if page[0] < max(rank, 1))
+    limit = min(rank - before, pages[1][0] if len(pages) > 1 else rank) + 1
+    keys = [shard.start] + [key async for key in clerk.scan(start, shard.end, limit, keys_only=True)]
+    key = between(*keys[-2:])[:MAX_SPLIT_KEY_BYTES] if len(keys) > 1 else b""
+    return key if key > shard.start else b"", total
+
+
+def midpoint(start: bytes, end: bytes) -> bytes:
+    """A short key near the middle of a range, printable if possible. Empty if the range cannot be split."""
+    prefix = bytes(a for a, _ in takewhile(lambda pair: pair[0] == pair[1], zip(start, end, strict=False)))
+    options = []
+    for alphabet in (PRINTABLE, ALL_BYTES):
+        middle = sum(_positions(start[len(prefix) :], end[len(prefix) :], alphabet)) // 2
+        digits = bytes(alphabet[middle // len(alphabet) ** n % len(alphabet)] for n in reversed(range(DIGITS)))
+        options += [prefix + digits[:length] for length in range(1, DIGITS + 1)]
+    inside = (key for key in (*options, start + b"\0") if start < key and (not end or key < end))
+    return next((key for key in inside if len(key) <= MAX_SPLIT_KEY_BYTES), b"")
+
+
+def _positions(start: bytes, end: bytes, alphabet: range) -> tuple[int, int]:
+    """Both ends of a range as numbers whose digits are the bytes of `alphabet`. An empty `end` is open."""
+
+    def position(key: bytes) -> int:
+        number = 0
+        for byte in key[:DIGITS].ljust(DIGITS, b"\0"):
+            number = number * len(alphabet) + min(max(byte, alphabet[0]), alphabet[-1]) - alphabet[0]
+        return number
+
+    return position(start), position(end or b"\xff" * DIGITS)

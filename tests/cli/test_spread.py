@@ -1,0 +1,78 @@
+"""`admin join` and `admin rebalance` split shards until every group has one, and say what moved."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+
+import pytest
+
+from shardkv.cli.spread import midpoint
+from tests.sim.console import Console
+from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.quick
+
+
+async def join(world: World, *gids: int) -> list[str]:
+    """Start the groups, and return the command line that lets them join."""
+    words = ["admin", "join"]
+    for gid in gids:
+        words += [str(gid), ",".join(await world.start_group(gid))]
+    return words
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None:
+    clerk = world.clerk()
+    async with clerk.batch() as batch:
+        batch.put("0", "in the smaller shard")
+        for number in range(9000):  # more than two pages of a count
+            batch.put(f"user/{number:04}", "v")
+    joined = await Console(world).type(*await join(world, 3), "--wait", "--timeout", "60", "-o", "json")
+    document = json.loads(joined.stdout)
+    assert document["splits"] == [{"shard": 2, "key": "user/45", "new_shard": 3}]
+    assert document["moves"] == [{"shard": 3, "start": "user/45", "end": "", "from": 2, "to": 3}]
+    assert document["served"] and document["num"] == (await world.config()).num
+    assert await clerk.count() == 9001
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=2)
+async def test_several_groups_join_an_empty_cluster(world: World) -> None:
+    joined = await Console(world).type(*await join(world, 2, 3, 4, 5), "--wait")
+    assert joined.exit_code == 0 and joined.stdout.count("is split at") == 3, joined.output
+    assert set((await world.config()).counts().values()) == {1}
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
+async def test_rebalance_splits_once_and_a_rejected_join_changes_nothing(world: World) -> None:
+    console, before = Console(world), await world.config()
+    await world.clerk().put(b"\xff\xfe", "the only key")
+    assert (await console.type("admin", "join", "3", "elsewhere:1")).exit_code == 1
+    assert await world.config() == before
+    first = await console.type("admin", "rebalance", "--wait")
+    assert "(keys from '\\xff') moves from group 1 to group 2" in first.stdout
+    after = await world.config()
+    assert after.counts() == {1: 1, 2: 1, 3: 1}
+    assert (await console.type("admin", "rebalance")).stdout == f"configuration {after.num}\n"
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_join_says_so_if_no_shard_can_be_split(world: World) -> None:
+    console = Console(world)
+    world.kill(world.of(1)[0])
+    joined = await console.type(*await join(world, 2))
+    assert "some groups have no shard yet" in joined.stderr
+    await world.start(world.of(1)[0])
+    assert (await console.type("admin", "rebalance", "--wait")).exit_code == 0
+    assert (await world.config()).counts() == {1: 1, 2: 1}
+
+
+def test_the_midpoint_is_inside_every_range_that_can_be_split() -> None:
+    assert midpoint(b"", b"") == b"O" and midpoint(b"user/a", b"user/e") == b"user/c"
+    rng = Random(0)
+    for _ in range(3000):
+        start, end = sorted(bytes(rng.choices(b"\0\1 ab~\xfe\xff", k=rng.randrange(7))) for _ in range(2))
+        end = b"" if start == end or rng.random() < 0.2 else end
+        key = midpoint(start, end)
+        assert (start < key and (not end or key < end)) if end != start + b"\0" else not key

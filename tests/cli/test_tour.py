@@ -1,0 +1,65 @@
+"""Runs the README's tour as printed, in a shell, beside the command of `make up`."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.testing import SHARDKV
+from tests.check.sources import ROOT
+
+README = (ROOT / "README.md").read_text()
+
+
+def block(language: str) -> str:
+    (text,) = re.findall(rf"^```{language}\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+    return str(text)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
+    # The tour activates the checkout's virtual environment. This one has the commands of the running tests.
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    (tmp_path / ".venv/bin/activate").write_text(f'export PATH="{Path(sys.executable).parent}:$PATH"\n')
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
+    port = free_port_base(12)
+    command = [*SHARDKV, "up", "--port", str(port)]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as up:
+        try:
+            assert up.stdout is not None and any("Ctrl-C stops" in line for line in up.stdout)
+            lines = block("bash").splitlines()
+            script = "\necho =====\n".join(lines)
+            tour = subprocess.run(
+                ["bash", "-ec", script],
+                cwd=tmp_path,
+                env=environment,
+                capture_output=True,
+                text=True,
+                check=False,
+            )
+            assert tour.returncode == 0, tour.stdout + tour.stderr
+            exec(block("python").replace(":7400", f":{port}"), {})
+        finally:
+            up.send_signal(signal.SIGINT)
+            up.wait()
+    assert not any(process.running for process in Cluster.load(tmp_path / "data").processes)
+
+    def output(words: str) -> str:
+        return next(out for line, out in zip(lines, tour.stdout.split("=====\n"), strict=True) if words in line)
+
+    assert "shard 3 (keys from 'g') moves from group 2 to group 3" in output("--groups 3")
+    assert re.search(r"^3 +g +- +3 *$", output("admin query"), re.MULTILINE)
+    assert "where shard 4 begins" in output("admin split")
+    assert "from group 1 to group 3" in output("admin move")
+    assert re.findall(r"^(\d) +[1-9][\d,]* *$", output("bench"), re.MULTILINE) == ["1", "2", "3"]
+    assert "(keys from 'g') moves from group 3" in output("admin leave")
+    assert "group 3 has left and is no longer needed" in output("status")
+    assert output("get greeting").strip() == "hello"
