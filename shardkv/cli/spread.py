@@ -150,7 +150,7 @@ def midpoint(start: bytes, end: bytes) -> bytes:
         middle = sum(_positions(start[len(prefix) :], end[len(prefix) :], alphabet)) // 2
         digits = bytes(alphabet[middle // len(alphabet) ** n % len(alphabet)] for n in reversed(range(DIGITS)))
         options += [prefix + digits[:length] for length in range(1, DIGITS + 1)]
-    inside = (key for key in (*options, start + b"\0") if start < key and (not end or key < end))
+    inside = (key for key in (*options, start + b"\0") if key != start and Shard(0, start, end).contains(key))
     return next((key for key in inside if len(key) <= MAX_SPLIT_KEY_BYTES), b"")
 
 
