@@ -176,12 +176,14 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
         await _join(world, 1)  # all have left: the data waits with the last owners
     if rng.random() < 0.4:
         await _serve_while_a_taker_lacks_space(world, rng, work)
-    if rng.random() < 0.4 and world.settings.replicas >= 3:
+    # A new replica must be able to catch up under load, and many of them take too much CPU under the full load.
+    can_replace = work.rest > 1 and not _trickles(world.settings)
+    if can_replace and rng.random() < 0.7 and world.settings.replicas >= 3:
         await world.settle(SETTLE_SECONDS)
         fault = rng.choice(stalling.FAULTS)
         await stalling.stall_a_follower(world, rng, fault)
         faults.counts[f"stalled follower: {fault}"] += 1
-    if rng.random() < 0.3:
+    if can_replace and rng.random() < 0.6:
         await world.settle(SETTLE_SECONDS)
         faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
     await world.settle(SETTLE_SECONDS)
