@@ -30,8 +30,8 @@ from shardkv.client.transactions import AsyncTransaction
 from shardkv.resp.commands import Work
 from shardkv.resp.in_transaction import Expected, ProxyTransaction, Within, plan_reads
 from shardkv.resp.ranges import Ranged
-from shardkv.resp.reads import Read, ReadBatch
-from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, Answer, Refused
+from shardkv.resp.reads import Read, ReadBatch, ReadBudget
+from shardkv.resp.replies import Answer, Refused
 from shardkv.resp.steps import (
     Atomic,
     Joined,
@@ -183,11 +183,12 @@ class DoorClerk(AsyncShardClerk):
             for key in reads if runs > 1 else ():
                 self.contended.setdefault(key, ended)
             within = Within(tx, self._limits)
-            await within.prefetch(reads)
-            if expected and not tx.has_read(expected):
-                return None
-            answers = [await within.all(work) for work in works]
-            await within.flush()
+            with ReadBudget():
+                await within.prefetch(reads)
+                if expected and not tx.has_read(expected):
+                    return None
+                answers = [await within.all(work) for work in works]
+                await within.flush()
             return answers
 
         try:
@@ -207,7 +208,9 @@ class DoorClerk(AsyncShardClerk):
     async def fingerprints(self, keys: list[bytes]) -> Expected:
         """Expectations that hold while these keys keep their current values and deadlines."""
         found: list[tuple[bytes, bytes | None]] = []
-        for key, entry in (await self._read_entries(keys, FOR_TRANSACTION, None)).items():
+        with ReadBudget():
+            entries = await self._read_entries(keys, FOR_TRANSACTION, None)
+        for key, entry in entries.items():
             if entry is None or entry.stamp is None:
                 found.append((key, entry and fingerprint(entry.value)))
             else:
@@ -249,9 +252,9 @@ class DoorClerk(AsyncShardClerk):
 
     # ---- reads
 
-    async def read_batch(self, asks: Iterable[Ask], max_bytes: int, timeout: float | None = None) -> list[Read]:
-        """Read concurrently. Returns only the first reads if the values exceed `max_bytes` (`reads.py`)."""
-        batch = ReadBatch(asks, self._deadline(timeout), max_bytes)
+    async def read_batch(self, asks: Iterable[Ask], timeout: float | None = None) -> list[Read]:
+        """Read concurrently. Returns only the first reads if the values exceed the current `ReadBudget`."""
+        batch = ReadBatch(asks, self._deadline(timeout))
         return await batch.run(partial(self._core.submit, lane_kind=READ_LANE))
 
     async def held_together(self, expected: Expected) -> bool:
@@ -266,33 +269,23 @@ class DoorClerk(AsyncShardClerk):
     async def _together(
         self, asked: Iterable[Ask], lane: int, timeout: float | None, may_fail: bool = False
     ) -> list[Any]:
-        """All reads of many keys pass through here, so this bounds their memory. Raises Refused."""
-        if lane != READ_LANE:
+        """All reads of many keys pass through here, so this enforces a `ReadBudget`. Raises Refused."""
+        if lane != READ_LANE or ReadBudget.current.get(None) is None:
             return await super()._together(asked, lane, timeout, may_fail)
-        asks, results, size = list(asked), list[Any](), 0
-        deadline = self._deadline(timeout)
-        while len(results) < len(asks):  # A batch also ends early while other batches use much memory.
-            remaining = asks[len(results) :]
-            for read in await self.read_batch(remaining, MAX_REPLY_BYTES - size, self._left(deadline)):
-                if isinstance(read.result, tuple):
-                    size += len(read.result[1])
-                elif read.result is not None and not may_fail:
-                    raise read.result
-                results.append(read.result)
-            if size > MAX_REPLY_BYTES:
-                raise Refused(REPLY_TOO_LARGE)
+        results = [read.result for read in await self.read_batch(asked, timeout)]
+        ReadBudget.current.get().check()
+        for result in results:
+            if isinstance(result, Exception) and not may_fail:
+                raise result
         return results
 
     async def _read_each(self, steps: Sequence[Step]) -> list[Answer]:
         """Do the reads, each at its own moment."""
         found: list[Answer] = []
-        size = 0
-        for start in range(0, len(steps), WINDOW):
-            window = steps[start : start + WINDOW]
-            asked = [(step[0], check_key(step[1], self._limits), step[2]) for step in window]
-            answers = await self._together(asked, READ_LANE, None)
-            size += sum(len(value) for _, value in answers)
-            if size > MAX_REPLY_BYTES:
-                raise Refused(REPLY_TOO_LARGE)
-            found += [step[4](*answer) for step, answer in zip(window, answers, strict=True)]
+        with ReadBudget():
+            for start in range(0, len(steps), WINDOW):
+                window = steps[start : start + WINDOW]
+                asked = [(step[0], check_key(step[1], self._limits), step[2]) for step in window]
+                answers = await self._together(asked, READ_LANE, None)
+                found += [step[4](*answer) for step, answer in zip(window, answers, strict=True)]
         return found

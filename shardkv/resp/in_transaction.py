@@ -50,7 +50,6 @@ from shardkv.wire.transactions import MAX_PARTS, PART_KEYS, Body, inner
 from shardkv.wire.ttl import FOR_EVER, pack_ttl, unpack_ttl, unpack_with_ttl
 
 MAX_OPERATIONS = MAX_PARTS * PART_KEYS  # The reads and writes that the servers accept in one transaction.
-PREFETCH_KEYS = 1024
 
 Expected = Sequence[tuple[bytes, bytes | None]]
 """Keys with the fingerprints that they must have. None means that the key must be absent."""
@@ -120,12 +119,8 @@ class Within:
 
     async def prefetch(self, reads: dict[bytes, bool]) -> None:
         """Read the keys from `plan_reads` in few round trips. Raises Refused if their values are too large."""
-        keys, size = list(reads), 0
-        for start in range(0, len(keys), PREFETCH_KEYS):
-            window = keys[start : start + PREFETCH_KEYS]
-            await self._tx.get_entries([key for key in window if reads[key]])
-            size += sum(len(value or b"") for value in (await self._tx.get_many(window)).values())
-            _check_size(size)
+        await self._tx.get_entries([key for key, needs_ttl in reads.items() if needs_ttl])
+        await self._tx.get_many(reads)
 
     async def get(self, key: bytes) -> bytes | None:
         write = self._writes.get(key)

@@ -17,7 +17,7 @@ from itertools import takewhile
 from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable
 from shardkv.client.operations import READ_LANE
 from shardkv.resp.clerk import DoorClerk
-from shardkv.resp.reads import Read
+from shardkv.resp.reads import Read, ReadBudget
 from shardkv.resp.replies import Answer
 from shardkv.resp.steps import Step, put
 from shardkv.shardctrler.shard_map import NO_GROUP
@@ -100,7 +100,8 @@ class Run:
         clerk = self._clerk
         gets = list(takewhile(lambda step: step[0] == GET, self.steps)) if self._is_optimistic else []
         batch = gets if len(gets) == len(self.steps) else max(gets, self._next_in_one_shard(), key=len)
-        reads = await clerk.read_batch([step[:3] for step in batch], MAX_READ_BYTES)
+        with ReadBudget(MAX_READ_BYTES):
+            reads = await clerk.read_batch([step[:3] for step in batch])
         count = _count_ordered(reads)
         if count < len(reads):
             if batch is gets and await clerk.held_together(_expectations(reads)):

@@ -1,21 +1,55 @@
 """Concurrent reads with a bound on memory.
 
 The size of a value is unknown until it arrives, so a few bytes of commands can request gigabytes. A `ReadBatch`
-counts the bytes that have arrived, and cancels its remaining reads once they exceed its budget.
+counts the bytes that have arrived, and cancels its remaining reads once they exceed the current `ReadBudget`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 
 from shardkv.client.errors import ShardKVError
 from shardkv.client.operations import Operation
 from shardkv.client.requests import Ask
+from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, Refused
 
-MAX_TOTAL_BYTES = 128 << 20  # The budget that all unfinished batches of this process share.
+MAX_TOTAL_BYTES = 128 << 20  # All commands of this process together may hold so many bytes of values.
+SMALL_BYTES = 256 << 10  # A command may hold this much whatever the others do.
 
 Result = tuple[int, bytes] | Exception
+
+
+class ReadBudget:
+    """Counts the bytes that the reads in a `with` block return, until the block ends."""
+
+    current: ContextVar[ReadBudget] = ContextVar("read_budget")
+    total_bytes = 0
+
+    def __init__(self, max_bytes: int = MAX_REPLY_BYTES) -> None:
+        self._max_bytes, self._size = max_bytes, 0
+        self.is_exceeded = False
+
+    def __enter__(self) -> None:
+        self._token = self.current.set(self)
+
+    def __exit__(self, *exception: object) -> None:
+        self.current.reset(self._token)
+        ReadBudget.total_bytes -= self._size
+
+    def add(self, size: int) -> None:
+        self._size += size
+        ReadBudget.total_bytes += size
+        is_crowded = ReadBudget.total_bytes > MAX_TOTAL_BYTES
+        self.is_exceeded |= self._size > (SMALL_BYTES if is_crowded else self._max_bytes)
+
+    def check(self) -> None:
+        """Raises Refused if the budget is exceeded."""
+        if self._size > self._max_bytes:
+            raise Refused(REPLY_TOO_LARGE)
+        if self.is_exceeded:
+            raise Refused("UNAVAILABLE nothing was done: too many large reads are in progress at this proxy")
 
 
 class Read(Operation):
@@ -44,13 +78,9 @@ class Read(Operation):
 class ReadBatch:
     """The first read always gets its result, so that every batch makes progress."""
 
-    total_bytes = 0  # Held by all unfinished batches.
-
-    def __init__(self, asks: Iterable[Ask], deadline: float, max_bytes: int) -> None:
+    def __init__(self, asks: Iterable[Ask], deadline: float) -> None:
         self.reads = [Read(self, ask, deadline) for ask in asks]
-        self.size = 0
-        self._max_bytes, self._arrived = max_bytes, 0
-        self._is_over_budget = False
+        self._budget, self._arrived = ReadBudget.current.get(), 0
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self, submit: Callable[[Operation], None]) -> list[Read]:
@@ -65,19 +95,16 @@ class ReadBatch:
                 await self._finished
         finally:
             self._finished.cancel()
-            ReadBatch.total_bytes -= self.size
             reads, self.reads = self.reads, []  # This breaks the reference cycle, which holds the values.
         return reads[: next((at for at, read in enumerate(reads) if read.result is None), len(reads))]
 
     def wants(self, read: Read) -> bool:
-        return not self._finished.done() and (not self._is_over_budget or read is self.reads[0])
+        return not self._finished.done() and (not self._budget.is_exceeded or read is self.reads[0])
 
     def record(self, read: Read, size: int) -> None:
         if self._finished.done():
             return
         read.arrival, self._arrived = self._arrived, self._arrived + 1
-        self.size += size
-        ReadBatch.total_bytes += size
-        self._is_over_budget |= self.size > self._max_bytes or ReadBatch.total_bytes > MAX_TOTAL_BYTES
-        if self._arrived == len(self.reads) or (self._is_over_budget and self.reads[0].result is not None):
+        self._budget.add(size)
+        if self._arrived == len(self.reads) or (self._budget.is_exceeded and self.reads[0].result is not None):
             self._finished.set_result(None)

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 import redis
+from click.testing import CliRunner
 
+from shardkv.cli.main import main
 from shardkv.process.local_cluster import free_port_base
 from shardkv.resp.commands import COMMANDS
 from shardkv.resp.door import Door
@@ -72,6 +74,22 @@ def test_info_and_time(proxy, two_groups, protocol):
         assert client.info("keyspace") == {"db0": {"keys": 2, "expires": 1, "avg_ttl": 0}}
         began = int(time.time())
         assert began <= client.time()[0] <= time.time()
+
+
+def test_large_pipelines_work_over_tls(tmp_path):
+    assert CliRunner().invoke(main, ["certs", str(tmp_path)]).exit_code == 0
+    port, files = free_port_base(1), {"tls_cert": "node.pem", "tls_key": "node.key", "tls_ca": "ca.pem"}
+    with (
+        ThrowawayCluster(redis_port=port, **{name: tmp_path / file for name, file in files.items()}),
+        redis.Redis("127.0.0.1", port, ssl=True, ssl_ca_certs=tmp_path / "ca.pem", socket_timeout=60) as client,
+    ):
+        pipeline, values = (
+            client.pipeline(transaction=False),
+            [bytes([number]) * 900_000 for number in range(25)],
+        )
+        for value in values:
+            pipeline.set("a", value).get("a")
+        assert pipeline.execute()[1::2] == values
 
 
 def test_correct_logins_are_not_audited_as_denied():

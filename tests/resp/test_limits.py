@@ -1,5 +1,7 @@
 """The sizes that docs/redis.md promises, and the bounds on the proxy's memory."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from shardkv.resp.in_transaction import MAX_OPERATIONS
@@ -62,6 +64,20 @@ def test_a_small_request_cannot_make_a_huge_reply(proxy):
     assert "more than 64 MiB" in proxy("MGET", *"a" * 1000)
     assert proxy("KEYS", "*") == [b"a"]
     assert peak_mib(proxy) < before + 200
+
+
+def test_many_clients_share_one_budget_for_large_reads(proxy, two_groups):
+    proxy("SET", "a", bytes(MIB))
+    before = peak_mib(proxy)
+
+    def read(_):
+        with RawClient(two_groups) as client:
+            return client("MGET", *"a" * 100)
+
+    with ThreadPoolExecutor(16) as pool:
+        assert {reply.split()[0] for reply in pool.map(read, range(16))} <= {"-UNAVAILABLE", "-ERR"}
+    assert peak_mib(proxy) < before + 300
+    assert proxy("MGET", *"a" * 20) == [bytes(MIB)] * 20
 
 
 def test_replies_wait_for_a_client_that_reads_late(proxy, two_groups):

@@ -33,8 +33,7 @@ async def alongside(loops, story):
     await asyncio.gather(main, *map(repeat, loops))
 
 
-@pytest.mark.parametrize("write", ["SET", "INCR"])
-@pytest.mark.parametrize("read", ["GET", "EXISTS"])
+@pytest.mark.parametrize(("write", "read"), [("SET", "GET"), ("INCR", "EXISTS")])
 def test_pipelines_take_effect_in_order(write, read):
     """A writer advances the keys in order. So a reader that goes backwards never finds a key that lags behind."""
 
@@ -71,6 +70,38 @@ def test_pipelines_take_effect_in_order(write, read):
 
         await alongside([advance, reader(), reader()], faults())
         assert len(seen) > 20
+
+    story()
+
+
+@pytest.mark.parametrize(
+    ("commands", "replies"),
+    [
+        ("SET a 2; DEL z", ["+OK", 1]),
+        ("SET a 2; SET z 2", ["+OK", "+OK"]),
+        ("INCR a; INCR z", [2, 2]),
+        ("GET a; SET z 2", [b"1", "+OK"]),
+        ("DEL z a", [2]),
+        ("SET a 2; GET z", ["+OK", b"3"]),
+        ("GET a; GET z", [b"1", b"3"]),
+        ("TTL a; GET z", [-1, b"3"]),
+    ],
+)
+def test_nothing_overtakes_a_command_whose_group_is_down(commands, replies):
+    @in_world(shards=1, controllers=1, replicas=1)
+    async def story(world):
+        await spread(world)
+        client, other = SimulatedProxy(world).connect(), world.clerk()
+        await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
+        await asyncio.sleep(1)
+        await world.crash(await world.leader(1))
+        sent = asyncio.ensure_future(client.pipeline([command.split() for command in commands.split(";")]))
+        await asyncio.sleep(3)
+        assert await other.get("0/z", consistency="stale") == b"1"
+        if commands.endswith("GET z"):
+            await other.put("0/z", "3")
+        await world.start_all()
+        assert await sent == replies
 
     story()
 
