@@ -1,7 +1,7 @@
 """Keeps a server process's list of controller addresses up to date, and stores it for the next start.
 
 The file `controllers` is a checked file (`raft/checked_file.py`) with JSON: "addresses" is the last known list,
-and "configured" is what `--controllers` said at that time. The file is only a cache. If it is missing or
+and "configured" is the value of `--controllers` at that time. The file is only a cache. If it is missing or
 corrupt, the replica starts with `--controllers`, and asks the other replicas of its group if that fails.
 """
 
