@@ -419,13 +419,17 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
     """
 
     async def run(session: Session) -> tuple[Overview, list[DepartedGroup]]:
+        # This runs alongside the query, because the timeout is over once the query has failed.
+        diagnosis = asyncio.ensure_future(without_map(session.dialer, session.addresses, timeout))
         try:
             overview = await session.overview(timeout)
             return overview, await find_departed(overview, session.controller, session.dialer, timeout)
         except ControllerUnavailable as error:
-            if (why := await without_map(session.dialer, session.addresses)) is None:
+            if (why := await diagnosis) is None:
                 raise
             raise Failed(f"{error}\n! {why}", UNREACHABLE) from None
+        finally:
+            diagnosis.cancel()
 
     overview, departed = with_session(controllers, run)
     serving, total = overview.settled()

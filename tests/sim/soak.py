@@ -42,6 +42,7 @@ from tests.sim.network import Weather, three_sites
 from tests.sim.pipelines import Pipelines
 from tests.sim.places import Settings
 from tests.sim.replacing import replace_everyone
+from tests.sim.starving import check_nobody_starves
 from tests.sim.transacting import Transacting
 from tests.sim.watching import Watching
 from tests.sim.workload import Workload
@@ -200,6 +201,7 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
         expired = await expiring.judge(world.clerk())
         watched = await watching.judge(world.clerk())
         held = await holding.judge(world.clerk())
+    contended = await check_nobody_starves(world.clerk(), world.clerk(), Random(seed))
     await world.decide_all(SETTLE_SECONDS)
     # The cluster is healthy again, so keys must expire on time. Between distant sites, the tick's commit adds to it.
     await Lateness(world, rng, allowance=0.03 if seed % 3 == 1 else 0.0).measure(callers=4, keys=1)
@@ -211,6 +213,7 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     outcome.counts["operations"] = work.judge()
     outcome.counts["operations amid faults"] = amid_faults
     outcome.counts["pipelined writes"] = pipelined
+    outcome.counts["calls beside a transaction loop"] = contended
     outcome.counts["expired keys"] = expired
     outcome.counts["held locks"], outcome.counts["lost locks"] = held, holding.lost
     outcome.counts["watched changes"] = watched

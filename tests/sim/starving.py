@@ -79,11 +79,18 @@ class TransactionLoop:
 
 
 async def check_nobody_starves(looping: AsyncShardClerk, other: AsyncShardClerk, rng: Random) -> int:
-    """For the soak: a few random calls are served beside the loop, on a lossy network. Returns their number."""
+    """For the soak: a few random calls are served beside the loop. Returns their number.
+
+    The bound on commits is looser than `MAX_COMMITS`, because the clerk may be far away.
+    """
     names = rng.sample(sorted(BLOCKED_CALLS), 3)
+    for key in (LOW, HIGH):  # Find the leaders, and let the groups enable TTLs, before commits are counted.
+        await other.expire(key, None)
+        await other.get(key)
     async with TransactionLoop(looping, tasks=2) as loop:
         for name in names:
-            await BLOCKED_CALLS[name](other)
+            commits = await loop.commits_during(BLOCKED_CALLS[name](other))
+            assert commits <= 10 * MAX_COMMITS, f"{name} waited for {commits} commits"
         await loop.wait_for_commits(1)
     await loop.check_counters(other)
     return len(names)
