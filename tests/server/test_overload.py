@@ -309,7 +309,20 @@ async def test_an_overloaded_leader_takes_no_lock_away(world: World) -> None:
     async def put(number: int) -> None:
         await clerks[number % len(clerks)].put(b"%d" % (number % 500), b"v")
 
-    async with clerks[0].lock("lock", ttl=5) as lock:
+    # When the overload begins, this slow leader blocks for up to 2.5 s in one apply. No lease of less than three
+    # times that survives it reliably, whatever the leader admits.
+    async with clerks[0].lock("lock", ttl=9) as lock:
         work_slowly(await world.leader(1), CAPACITY)
-        _, errors = await offer(put, 10 * CAPACITY, 10.0, Random(1))
+        _, errors = await offer(put, 10 * CAPACITY, 18.0, Random(1))
         assert errors.total() and lock.held
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_leader_that_rejects_all_other_writes_still_renews_locks(world: World) -> None:
+    clerk, leader = world.clerk(timeout=3.0), await world.leader(1)
+    async with clerk.lock("lock", ttl=2) as lock:
+        leader.group._backlog.too_long = lambda now: 1.0
+        with pytest.raises(TimeoutError, match="overloaded"):
+            await clerk.put("k", "v")
+        await asyncio.sleep(10)
+        assert lock.held
