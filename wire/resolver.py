@@ -1,8 +1,9 @@
 """Opens TCP connections by host name, without letting an unresponsive name server delay anything else.
 
-`getaddrinfo` blocks and cannot be cancelled. Event loops run it in a small thread pool, and wait for that pool when they close
-or when the process exits. Here each lookup has a daemon thread instead, which nothing waits for. Concurrent lookups of one
-name on one loop share a thread, so retries during a DNS outage do not pile up threads. Results are not cached.
+`getaddrinfo` blocks and cannot be cancelled. Event loops run it in a small thread pool, and wait for that pool
+when they close or when the process exits. Here each lookup has a daemon thread instead, which nothing waits
+for. Concurrent lookups of one name on one loop share a thread, so retries during a DNS outage do not pile up
+threads. Results are not cached.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ async def connect(
 
 
 def no_answer(address: str) -> str:
-    """The words for an error about a silent `host:port`. They blame the name server if its lookup is unfinished."""
+    """The error text for an unreachable `host:port`. It blames the name server during a lookup."""
     is_resolving = (asyncio.get_running_loop(), address.rpartition(":")[0]) in _lookups
     return "no answer from the name server" if is_resolving else "no answer"
 

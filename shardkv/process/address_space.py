@@ -1,6 +1,7 @@
 """Lets a replica run under a limit on its virtual memory (`ulimit -v` or `-d`), or explains why it cannot.
 
-RocksDB aborts the process when an allocation fails, without naming the cause. So the limit is checked at startup.
+RocksDB aborts the process when an allocation fails, without naming the cause. So the limit is checked at
+startup.
 """
 
 from __future__ import annotations

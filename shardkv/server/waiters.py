@@ -1,16 +1,18 @@
 """Prevents a loop of cross-group transactions from starving reads and single-group writes.
 
-A clerk sends the commit of one transaction and the prepare of the next in one frame, so their keys are never unlocked
-between two log entries. A blocked operation is rejected with `LOCKED` at once, so that it does not delay the rest of its
-frame, and its clerk retries. When it is rejected a second time, the leader *reserves* its keys: new prepares that conflict
-with it are aborted until a retry is served or the reservation expires. Neither prepares nor decisions ever wait.
+A clerk sends the commit of one transaction and the prepare of the next in one frame, so their keys are never
+unlocked between two log entries. A blocked operation is rejected with `LOCKED` at once, so that it does not
+delay the rest of its frame, and its clerk retries. When it is rejected a second time, the leader *reserves* its
+keys: new prepares that conflict with it are aborted until a retry is served or the reservation expires. Neither
+prepares nor decisions ever wait.
 
-One rejection reserves nothing. Otherwise distant readers could starve a transaction in turn: each attempt would lock its
-keys in one group just long enough to cause the reservation that aborts the next attempt.
+One rejection reserves nothing. Otherwise distant readers could starve a transaction in turn: each attempt would
+lock its keys in one group just long enough to cause the reservation that aborts the next attempt.
 
-Reservations are not replicated, and only affect liveness. The leader aborts a prepare by logging `Verb.DEMAND` in its
-place. That returns the participant's vote if it has voted before, and otherwise aborts it for good. Every version applies a
-demand in the same way, so this needs no cluster version. A follower reports its blocked reads to the leader.
+Reservations are not replicated, and only affect liveness. The leader aborts a prepare by logging `Verb.DEMAND`
+in its place. That returns the participant's vote if it has voted before, and otherwise aborts it for good.
+Every version applies a demand in the same way, so this needs no cluster version. A follower reports its blocked
+reads to the leader.
 """
 
 from __future__ import annotations
@@ -110,7 +112,7 @@ class Waiters:
     # ---- blocked operations
 
     def observe(self, frame: bytes, header: FrameHeader, reply: bytes) -> None:
-        """Record which operations of a frame were blocked, and release the reservations of those that were served."""
+        """Record a frame's blocked operations, and release the reservations of those that were served."""
         self._expire()
         statuses = list(_statuses(reply))
         if not self._waiters and not any(Status.LOCKED in each for each in statuses):
@@ -201,7 +203,7 @@ class Waiters:
     # ---- prepares
 
     def abort_conflicts(self, frame: bytes, header: FrameHeader) -> tuple[bytes, list[Position]]:
-        """Replace the prepares that conflict with a reservation. Returns the frame to log, and their positions."""
+        """Replace prepares that conflict with a reservation. Returns the frame to log and their positions."""
         self._expire()
         if header.plain or not self._reserved:  # A plain frame has no prepares.
             return frame, []
@@ -252,7 +254,7 @@ def as_votes(reply: bytes, aborted: list[Position]) -> bytes:
 
 
 def _waiter_id(session: bytes, kind: int, key: bytes, value: bytes) -> WaiterId:
-    """Identifies an operation across its retries. Reads of gRPC callers and of older clerks share one session."""
+    """Identifies an operation across its retries. Reads of gRPC callers and old clerks share a session."""
     return session, kind, hash(value if kind in NAMES_KEYS else key)
 
 

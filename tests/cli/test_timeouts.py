@@ -63,7 +63,7 @@ ARGUMENTS = {
     "tx": "script.txt",
     "watch": "k",
 }
-# These commands have no `--timeout`: they run until they are stopped, work on files, or take as long as their data needs.
+# These commands have no `--timeout`: they run until they are stopped, or as long as their data needs.
 WITHOUT_TIMEOUT = {
     *("up", "down", "upgrade", "certs", "recover", "restore", "admin abort-restore"),
     *(f"backup {name}" for name in ("archive", "create", "delete", "key", "list", "put-back", "verify")),

@@ -1,4 +1,4 @@
-"""Every public call of a clerk ends by its timeout. A new call fails `test_every_call_is_listed` until it is listed."""
+"""Every public call of a clerk ends by its timeout. A new call must be added to the tables here."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ WITH_OWN_TIMEOUT: dict[str, Call] = {
     "clerk.delete_range": lambda c, t: c.delete_range(b"\x02", b"\xfd", timeout=t),
     "clerk.delete_prefix": lambda c, t: c.delete_prefix(b"\x02", timeout=t),
     "clerk.holder": lambda c, t: c.holder("nobody", timeout=t),
+    "clerk.limits": lambda c, t: c.limits(timeout=t),
     "clerk.get": lambda c, t: c.get(LOW, timeout=t),
     "clerk.ttl": lambda c, t: c.ttl(LOW, timeout=t),
     "clerk.multi_get": lambda c, t: c.multi_get(KEYS, timeout=t),

@@ -1,4 +1,4 @@
-"""A workload in which a loop of cross-group transactions keeps its keys locked, while other clients need those keys."""
+"""A workload in which a loop of cross-group transactions locks keys that other clients need."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ BLOCKED_CALLS: dict[str, Call] = {
 
 
 class TransactionLoop:
-    """Several tasks of one clerk move units from one counter to the other, until the `async with` block ends."""
+    """Tasks of one clerk move units from one counter to the other until the `async with` block ends."""
 
     def __init__(self, clerk: AsyncShardClerk, tasks: int = 4) -> None:
         self._clerk, self._count, self._is_running = clerk, tasks, True
@@ -69,8 +69,12 @@ class TransactionLoop:
             await asyncio.sleep(0.005)
 
     async def commits_during(self, call: Awaitable[object]) -> int:
-        before = self.commits
-        await call
+        """How many transactions commit while the call runs. Fails early if the call starves."""
+        before, task = self.commits, asyncio.ensure_future(call)
+        while not task.done():
+            assert self.commits - before <= 10 * MAX_COMMITS, "the call starves"
+            await asyncio.wait([task], timeout=0.1)
+        task.result()
         return self.commits - before
 
     async def check_counters(self, clerk: AsyncShardClerk) -> None:
@@ -89,8 +93,7 @@ async def check_nobody_starves(looping: AsyncShardClerk, other: AsyncShardClerk,
         await other.get(key)
     async with TransactionLoop(looping, tasks=2) as loop:
         for name in names:
-            commits = await loop.commits_during(BLOCKED_CALLS[name](other))
-            assert commits <= 10 * MAX_COMMITS, f"{name} waited for {commits} commits"
+            await loop.commits_during(BLOCKED_CALLS[name](other))
         await loop.wait_for_commits(1)
     await loop.check_counters(other)
     return len(names)
