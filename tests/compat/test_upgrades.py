@@ -58,7 +58,7 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
     assert fences[0] < fences[1] and 1900 < clerk.ttl(low) <= 2000 and 2900 < clerk.ttl(high) <= 3000
     changes = clerk.watch(high)
     assert next(each for each in changes if isinstance(each, Change)).value == b"2"
-    clerk.expire(high, 0.2)
+    clerk.expire(high, 1)
     assert next(each for each in changes if isinstance(each, Change) and each.value is None).key == high
     changes.close()
 """
@@ -121,5 +121,8 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
         upgrade(cluster, {1, 2})
         work_with_both_clients("after")
         work(cluster, "last", ROOT, PROGRAM_OF_0_3)
-        assert levels(cluster) == {LEVEL}
+        with cluster.clerk() as clerk:
+            while levels(cluster) != {LEVEL}:  # A group's level rises once it is sent a TTL.
+                for first in range(0, 256, 16):
+                    clerk.put(bytes([first]), "1", ttl=1000)
         cluster.run("admin", "check")
