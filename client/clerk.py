@@ -80,12 +80,12 @@ class AsyncShardClerk(AsyncTransactions):
     ) -> None:
         """Set `key` to `value`. After `ttl` seconds the key expires; None: it stays."""
         limits = self._limits
-        kind, data = with_ttl(PUT, check_value(value, limits), ttl)
-        await self._submit(kind, check_key(key, limits), data, WRITE_LANE, timeout)
+        kind, data = with_ttl(PUT, check_value(value, limits, timeout), ttl)
+        await self._submit(kind, check_key(key, limits, timeout), data, WRITE_LANE, timeout)
 
     async def append(self, key: Key, value: Key, *, timeout: float | None = None) -> None:
         """Append `value` to the value of `key`. An absent key counts as empty."""
-        await self._write(APPEND, key, check_value(value, self._limits), timeout)
+        await self._write(APPEND, key, check_value(value, self._limits, timeout), timeout)
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete `key`. Returns whether it existed."""
@@ -102,8 +102,8 @@ class AsyncShardClerk(AsyncTransactions):
         timeout: float | None = None,
     ) -> bool:
         """Set `key` to `new` if its value is `expected` (None: if it is absent). Returns whether it was set. For `ttl` see `put`."""
-        before = None if expected is None else check_value(expected, self._limits)
-        packed = frames.pack_cas(before, check_value(new, self._limits))
+        before = None if expected is None else check_value(expected, self._limits, timeout)
+        packed = frames.pack_cas(before, check_value(new, self._limits, timeout))
         kind, data = with_ttl(CAS_OP, packed, ttl)
         status, _ = await self._write(kind, key, data, timeout)
         return status == Status.OK
@@ -222,7 +222,7 @@ class AsyncShardClerk(AsyncTransactions):
 
     async def holder(self, name: Key, *, timeout: float | None = None) -> Holder | None:
         """Who holds the lock `name`: its `fence` and `text`. None: nobody."""
-        key = check_key(name, self._limits)
+        key = check_key(name, self._limits, timeout)
         status, value = await self._submit(GET, key, b"", READ_LANE, timeout)
         return None if status == Status.NOT_FOUND else holder_of(key, value)
 
@@ -251,13 +251,13 @@ class AsyncShardClerk(AsyncTransactions):
         The read is linearizable: from the leader, or with "any" from any replica. "stale"
         returns what one replica has now, which may be old.
         """
-        data = check_key(key, self._limits)
+        data = check_key(key, self._limits, timeout)
         status, value = await self._submit(GET, data, b"", read_lane(consistency), timeout)
         return default if status == Status.NOT_FOUND else value
 
     async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """For how many seconds `key` stays at least. `math.inf`: it does not expire; None: there is no such key."""
-        found = await self._submit(TTL, check_key(key, self._limits), b"", READ_LANE, timeout)
+        found = await self._submit(TTL, check_key(key, self._limits, timeout), b"", READ_LANE, timeout)
         return seconds_left(*found)
 
     async def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry | None:
@@ -267,7 +267,7 @@ class AsyncShardClerk(AsyncTransactions):
 
     async def get_entries(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, Entry | None]:
         """Like `get_entry` for many keys, as a dict by key. Each read is linearizable by itself."""
-        given = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        given = {key: check_key(key, self._limits, timeout) for key in check_keys(keys)}
         found = await self._read_entries(list(given.values()), FOR_READ, timeout)
         return ByKey((key, to_entry(found[data])) for key, data in given.items())
 
@@ -276,7 +276,7 @@ class AsyncShardClerk(AsyncTransactions):
     ) -> dict[K, bytes | None]:
         """The values of many keys, as a dict by key; None for absent keys. Each read is linearizable by itself."""
         given = check_keys(keys)
-        wanted = [check_key(key, self._limits) for key in given]
+        wanted = [check_key(key, self._limits, timeout) for key in given]
         lane = read_lane(consistency)
         found, deadline = list[tuple[int, bytes]](), self._deadline(timeout)
         for window in in_windows(wanted):
@@ -455,7 +455,7 @@ class AsyncShardClerk(AsyncTransactions):
         return AsyncBatch(self)
 
     async def _write(self, kind: int, key: Key, value: bytes, timeout: float | None) -> tuple[int, bytes]:
-        return await self._submit(kind, check_key(key, self._limits), value, WRITE_LANE, timeout)
+        return await self._submit(kind, check_key(key, self._limits, timeout), value, WRITE_LANE, timeout)
 
 
 class AsyncBatch(Writes):

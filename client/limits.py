@@ -26,6 +26,8 @@ RETRY_SECONDS = (
     0.25  # The backoff after a round without a reply, and the wait for more replies after the first.
 )
 
+Recheck = Callable[[float | None], Limits]  # Its argument is the timeout of the call, or None for the clerk's.
+
 
 class LearnedLimits(Limits):
     """The limits as far as a clerk knows them. `LimitLearner` updates them in place.
@@ -34,7 +36,7 @@ class LearnedLimits(Limits):
     """
 
     __slots__ = ("for_builders", "recheck")
-    recheck: Callable[[], Limits]
+    recheck: Recheck
     for_builders: Limits
 
 
@@ -51,10 +53,10 @@ def advice(limits: Limits) -> str:
     return ""
 
 
-def deciding(limits: Limits, key_bytes: int = 0, value_bytes: int = 0) -> Limits:
+def deciding(limits: Limits, key_bytes: int = 0, value_bytes: int = 0, timeout: float | None = None) -> Limits:
     """The limits that decide about data that exceeds `limits`. Raises Unavailable, PermissionDenied."""
     could_fit = key_bytes <= HIGHEST_LIMITS.key_bytes and value_bytes <= HIGHEST_LIMITS.value_bytes
-    return limits.recheck() if could_fit and isinstance(limits, LearnedLimits) else limits
+    return limits.recheck(timeout) if could_fit and isinstance(limits, LearnedLimits) else limits
 
 
 def for_builders(limits: Limits) -> Limits:
@@ -77,7 +79,7 @@ class LimitLearner:
         self.max_operation_bytes = inf
         """A larger operation must not be sent: its frame could be rejected with all other operations in it."""
 
-    def for_threads(self, wait: Callable[[], Limits]) -> Limits:
+    def for_threads(self, wait: Recheck) -> Limits:
         """Limits for a blocking clerk. `wait` runs `learn` and blocks until it returns."""
         return self._view(wait)
 
@@ -89,12 +91,12 @@ class LimitLearner:
         """
         self._timeout = timeout
 
-        def known() -> Limits:
+        def known(_: float | None) -> Limits:
             return AssumedLimits(*astuple(self._known)) if self.is_refreshing() else self._known
 
-        return self._view(lambda: HIGHEST_LIMITS if self.is_refreshing() else self._known, self._view(known))
+        return self._view(lambda _: HIGHEST_LIMITS if self.is_refreshing() else self._known, self._view(known))
 
-    def _view(self, recheck: Callable[[], Limits], builders: Limits | None = None) -> LearnedLimits:
+    def _view(self, recheck: Recheck, builders: Limits | None = None) -> LearnedLimits:
         view = LearnedLimits()
         object.__setattr__(view, "recheck", recheck)
         object.__setattr__(view, "for_builders", builders or view)

@@ -74,22 +74,22 @@ def to_bytes(value: Key) -> bytes:
     raise TypeError(f"keys and values must be bytes or str, not {type(value).__name__}")
 
 
-def check_key(key: Key, limits: Limits) -> bytes:  # hot: runs per operation
+def check_key(key: Key, limits: Limits, timeout: float | None = None) -> bytes:  # hot: runs per operation
     """Raises KeyTooLarge for an empty or overlong key, TypeError."""
     data = key if type(key) is bytes else to_bytes(key)
     if not 0 < len(data) <= limits.key_bytes:
-        limits = deciding(limits, key_bytes=len(data)) if data else limits
+        limits = deciding(limits, key_bytes=len(data), timeout=timeout) if data else limits
         if not 0 < len(data) <= limits.key_bytes:
             rule = f"a key must have 1 to {limits.key_bytes}{advice(limits)}"
             raise KeyTooLarge(f"key {quoted(data)} has {len(data)} bytes: {rule}")
     return data
 
 
-def check_value(value: Key, limits: Limits) -> bytes:  # hot: runs per operation
+def check_value(value: Key, limits: Limits, timeout: float | None = None) -> bytes:  # hot: runs per operation
     """Raises ValueTooLarge, TypeError."""
     data = value if type(value) is bytes else to_bytes(value)
     if len(data) > limits.value_bytes:
-        limits = deciding(limits, value_bytes=len(data))
+        limits = deciding(limits, value_bytes=len(data), timeout=timeout)
         if len(data) > limits.value_bytes:
             rule = f"a value may have at most {limits.value_bytes}{advice(limits)}"
             raise ValueTooLarge(f"the value has {len(data)} bytes: {rule}")

@@ -243,10 +243,10 @@ def acquired(lock: threading.Lock, timeout: float) -> bool:
     return lock.acquire(timeout=timeout)
 
 
-def _limits_of(clerk: ref[Link]) -> Limits:
+def _limits_of(clerk: ref[Link], timeout: float | None) -> Limits:
     """The reference is weak, so that a clerk that nobody uses is still closed at once."""
     found = clerk()
-    return LIMITS if found is None else found.limits()
+    return LIMITS if found is None else found.limits(timeout=timeout)
 
 
 def _after_callers_of(clerk: ref[Link], send: Callable[[], None]) -> None:

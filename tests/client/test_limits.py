@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
 import pytest
+import redis
 
 from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
 from shardkv.client.limits import FRESH_SECONDS
+from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.frames import Limits
 from tests.client.one_group import OneGroup
@@ -24,11 +27,16 @@ RAISED = Limits(8192, 9 * MIB, 36 * MIB)
 
 
 @pytest.fixture(scope="module")
-def raised() -> Iterator[ThrowawayCluster]:
+def proxy_port() -> int:
+    return free_port_base(1)
+
+
+@pytest.fixture(scope="module")
+def raised(proxy_port: int) -> Iterator[ThrowawayCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SHARDKV_GROUP_MAX_KEY_BYTES", str(RAISED.key_bytes))
         patch.setenv("SHARDKV_GROUP_MAX_VALUE_BYTES", str(RAISED.value_bytes))
-        with ThrowawayCluster() as cluster:
+        with ThrowawayCluster(redis_port=proxy_port) as cluster:
             patch.undo()
             yield cluster
 
@@ -57,6 +65,23 @@ def test_a_blocking_clerk_learns_raised_limits_in_any_call(raised: ThrowawayClus
         assert unused() is None, "no reference cycle keeps the sockets of a clerk open"
     finally:
         gc.enable()
+
+
+def test_learning_the_limits_uses_the_timeout_of_the_call() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with ShardClerk([f"127.0.0.1:{closed.getsockname()[1]}"], timeout=3600) as clerk:
+            with pytest.raises(Unavailable, match="cannot learn the size limits"):
+                clerk.put("k", bytes(2 * MIB), timeout=0.1)
+            with pytest.raises(Unavailable, match="cannot learn the size limits"):
+                clerk.get("k" * 5000, timeout=0.1)
+
+
+def test_the_redis_proxy_learns_raised_limits(raised: ThrowawayCluster, proxy_port: int) -> None:
+    large = bytes(2 * MIB)
+    with redis.Redis("127.0.0.1", proxy_port) as client:
+        assert client.mset({"a": large, "b": "1"})
+        assert client.get("a") == large
 
 
 def test_limits_that_were_given_stay(raised: ThrowawayCluster) -> None:
