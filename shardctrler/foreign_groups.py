@@ -25,7 +25,7 @@ from shardkv.shardctrler.accounts import Accounts
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rebuild import described, plan
 from shardkv.shardctrler.refusals import Refusal, Refused
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse
+from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse
 from shardkv.wire.sealing import Sealing, plainly
 
 ASK_SECONDS = 2.0
@@ -137,7 +137,7 @@ class Strangers:
                 )
             message = plan(told, self._machine.config.num, self._machine.next_shard, request.data_is_lost)
         except Refused as refused:
-            lines = [f"{addresses} does not answer: {why}" for addresses, why in sorted(missing.items())]
+            lines = [f"{addresses} {why}" for addresses, why in sorted(missing.items())]
             return as_json(lines, refused=str(refused))
         lines = described(message, told, missing)
         users, text = self._newest_users(told)
@@ -173,17 +173,21 @@ class Strangers:
 
 
 async def ask_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holdings | str:
-    """What the group at these addresses has, or why it does not say that."""
-    why = "no address is known"
+    """What the group at these addresses has, or the reason for its failure as words that follow its name."""
+    why, rejection = "no address is known", ""
     for address in addresses:
         try:
             code, body = parse(await dialer.call(address, "kv.holdings", b"", ASK_SECONDS))
             if code is Code.OK:
                 return pb.Holdings.FromString(body)
             why = body.decode(errors="replace") or code.name
+            if code is Code.DENIED:
+                rejection = why
+        except HandshakeFailed as error:
+            rejection = str(error)
         except (Unreachable, ValueError, DecodeError) as error:
             why = str(error)
-    return why
+    return f"{REJECTS_LOGIN}: {rejection}" if rejection else f"does not answer: {why}"
 
 
 def as_json(lines: list[str], **more: object) -> bytes:

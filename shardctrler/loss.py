@@ -143,7 +143,7 @@ class Losses:
             if isinstance(said, str):
                 raise Refused(
                     Refusal.UNSAFE,
-                    f"group {group.gid} may still have some of the keys, and does not answer: start it first ({said})",
+                    f"group {group.gid} may still have some of the keys, so it must reply first. It {said}",
                 )
             if said.config_num < machine.config.num:
                 raise Refused(

@@ -175,7 +175,7 @@ def described(message: pb.Rebuild, found: Sequence[pb.Holdings], missing: Mappin
         what = f"{len(mine)} shards: {', '.join(ranges)}{more}" if mine else "no shards"
         state = f"knows configuration {told[group.gid].config_num}" if group.gid in told else "DOES NOT ANSWER"
         lines.append(f"group {group.gid} at {', '.join(group.addresses)} ({state}) has {what}")
-    lines += [f"{address} does not answer: {why}" for address, why in sorted(missing.items())]
+    lines += [f"{address} {why}" for address, why in sorted(missing.items())]
     for move in last.moves:
         lines.append(
             f"the keys from {shown(move.start)} to {shown(move.end) if move.end else 'the end'} are LOST, and become an empty shard"

@@ -274,7 +274,8 @@ class Resolver:
                     hint = reply.gid, reply.addresses
             refusals += 1
             if refusals >= PATIENCE:
-                why = f"group {gid} does not answer for shard {shard.id}, where the transaction has keys too"
+                failure = self._neighbours.failure(gid)
+                why = f"group {gid} {failure} for shard {shard.id}, where the transaction has keys too"
                 self._heard.setdefault(of, Heard()).why = why
                 raise _Silent(why)
             await asyncio.sleep(spread(pause, self._rng))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
 from shardkv.observe.notes import Kind
 from shardkv.observe.overview import problems
+from shardkv.shardctrler.foreign_groups import ask_holdings
 from shardkv.state.ownership import State
+from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, refuse
 from tests.cluster.test_sharded_kv import KEYS, all_there, fill, shards_of
 from tests.server.test_hand_over import freeze, state_at, wait_for
 from tests.sim.lost_groups import give_up
@@ -129,3 +132,17 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     await wait_for(lambda: state_at(world, 1, shard) == {State.SERVING})
     clerk = world.clerk()
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
+
+
+@pytest.mark.parametrize(
+    "rejection", [HandshakeFailed("b:1: wrong secret"), refuse(Code.DENIED, "wrong secret")]
+)
+def test_a_group_that_rejects_the_login_is_not_reported_as_dead(rejection: bytes | Unreachable) -> None:
+    async def call(address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        reply = rejection if address == "b:1" else Unreachable(f"{address}: connection refused")
+        if isinstance(reply, Unreachable):
+            raise reply
+        return reply
+
+    reason = asyncio.run(ask_holdings(mock.Mock(call=call), ["a:1", "b:1", "c:1"]))
+    assert isinstance(reason, str) and reason.startswith("rejects the login") and "wrong secret" in reason
