@@ -166,7 +166,7 @@ async def _check_logins(session: Session, gids: Collection[int], timeout: float)
     overview = await session.overview(timeout, measures=False) if gids else Overview(Config())
     for gid in gids:
         for address, problem in overview.login_problems(gid).items():
-            raise Failed(f"group {gid} has joined, but {address} {problem}. {LOGIN_ADVICE}")
+            raise Failed(f"group {gid} has joined, but cannot serve: {address} {problem}. {LOGIN_ADVICE}")
 
 
 async def _print_departed(session: Session, gids: Collection[int], timeout: float) -> None:
