@@ -166,6 +166,17 @@ class ClerkCore:
             counts[gid] = counts.get(gid, 0) + lane.answered
         return counts
 
+    def locate(self, key: bytes) -> tuple[ShardId, Gid]:  # hot: runs per operation
+        """The shard and the group of a key. Before the map is loaded, they are 0 and NO_GROUP."""
+        if self._router.config is None:
+            return 0, NO_GROUP
+        shard, gid = self._router.lookup(key)
+        return shard.id, gid
+
+    async def ping_controllers(self, timeout: float) -> None:
+        """Make a call that every user may make. Raises AccessDenied, BadQuery, ControllerUnavailable."""
+        await self._controller.changes(self.config_num(), 0.0, timeout, limit=1)
+
     def check_process(self) -> None:  # hot: runs per operation
         if _forks != self._forks:
             raise ForkedClerk("this clerk was created before a fork: create a new one in the child process")

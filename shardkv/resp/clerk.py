@@ -44,7 +44,6 @@ from shardkv.resp.steps import (
     told,
     was_done,
 )
-from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.wire.entries import FOR_TRANSACTION
 from shardkv.wire.frames import DELETE, PUT, Status
 from shardkv.wire.transactions import (
@@ -117,15 +116,11 @@ class DoorClerk(AsyncShardClerk):
 
     async def check_login(self, timeout: float) -> None:
         """Make a call that every user may make. Raises AccessDenied, BadQuery, ControllerUnavailable."""
-        await self._core._controller.changes(self._core.config_num(), 0.0, timeout, limit=1)
+        await self._core.ping_controllers(timeout)
 
     def locate(self, key: bytes) -> tuple[int, int]:
         """The shard and the group of a key, as far as the clerk knows them."""
-        router = self._core._router
-        if router.config is None:
-            return 0, NO_GROUP
-        shard, gid = router.lookup(key)
-        return shard.id, gid
+        return self._core.locate(key)
 
     # ---- transactions
 
