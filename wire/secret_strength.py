@@ -18,11 +18,14 @@ _SEPARATOR = r"[\s_./:,-]"
 _LETTERS = re.compile(rf"{_SEPARATOR}*([A-Z]?[a-z]{{4,}}|[A-Z]{{4,}}){_SEPARATOR}*")
 _SHORT_WORD = re.compile(rf"(?:^|(?<={_SEPARATOR}))[A-Z]?[a-z]{{1,5}}(?:$|{_SEPARATOR}+)")
 _NUMBER = re.compile(rf"[0-9]{{2,}}{_SEPARATOR}*")  # Such as the parts of a date.
+_PLACEHOLDER = re.compile(r"\$[A-Z_]+|\$\{\w+\}|\{\{[\w .]+\}\}")  # A template that was never expanded.
 _UNPRONOUNCEABLE = re.compile("[^aeiouy]{4}", re.IGNORECASE)
 
 
 def estimated_bits(secret: str) -> float:
     """The base-2 logarithm of the number of guesses that `secret` is likely to withstand."""
+    if _PLACEHOLDER.fullmatch(secret):
+        return 0.0
     if re.fullmatch("[0-9a-f-]*[0-9][0-9a-f-]*", secret, re.IGNORECASE):
         alphabet = 10 if secret.isdigit() else 16
     else:

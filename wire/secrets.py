@@ -29,7 +29,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from shardkv.wire.secret_strength import estimated_bits, is_guessable
+from shardkv.wire.secret_strength import TEXT_BITS, estimated_bits, is_guessable
 
 PROOF_BYTES = KEY_BYTES = 32
 KEY_ID_BYTES = 8
@@ -107,6 +107,9 @@ MAX_SECRETS = 4
 _ENCODED = re.compile(r"(?!.*[+/_-]{8})[A-Za-z0-9+/_-]{32,512}={0,2}", re.ASCII)
 _PADDED = re.compile(r"[A-Za-z0-9+/]{22,}={1,2}")  # Base64 of 16 bytes or more.
 RANDOM_BITS = 112  # Any other string must be this strong, so that a stray word never opens the cluster.
+RANDOM_BITS_PER_CHARACTER = 4  # It must also be this dense, because a long URL or path has many bits too.
+# A short random string may contain words by chance, and then looks guessable.
+_SHORT_ENCODED = re.compile(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z0-9+/_-]{16,}={0,2}")
 # `base64` wraps its output after 76 characters, and `openssl` after 64.
 _WRAPPED = re.compile(r"(?:[A-Za-z0-9+/]{64}|[A-Za-z0-9+/]{76})\n[A-Za-z0-9+/]+={0,2}")
 
@@ -116,13 +119,15 @@ def _is_plain_secret(line: str) -> bool:
     if _ENCODED.fullmatch(line) or (_PADDED.fullmatch(line) and not is_guessable(line)):
         return True
     is_one_word = line.isprintable() and " " not in line and not line.startswith("#")
-    return is_one_word and estimated_bits(line) >= RANDOM_BITS
+    return is_one_word and estimated_bits(line) >= max(RANDOM_BITS, RANDOM_BITS_PER_CHARACTER * len(line))
 
 
 def _is_sole_secret(line: str) -> bool:
     """Whether a file's only line is a secret. It may be a passphrase, or happen to begin with #."""
     if line.startswith("#") and (" " in line or _ENCODED.fullmatch(line.lstrip("#"))):
         return False
+    if _SHORT_ENCODED.fullmatch(line) and estimated_bits(line) > TEXT_BITS * len(line):
+        return True
     return line.isprintable() and " #" not in line and not is_guessable(line)
 
 

@@ -26,6 +26,9 @@ STARTS_LIKE_A_COMMENT = "#q7Lw!9z$Tn4&Vb2^Xe8*Rk5"
 NOTES = (
     "production-cluster-secret",
     "https://wiki.example/secrets",
+    "https://vault.example.com/ui/vault/secrets/kv/show/shardkv/prod",
+    "arn:aws:secretsmanager:us-east-1:123456789012:secret:shardkv",
+    "/var/lib/kubelet/pods/shardkv/volumes/kubernetes.io~secret/shardkv",
     "/etc/shardkv/secret.old",
     "rotated_2026-12-25T18:54:19Z",
     "ops@example.com,2026-01-05",
@@ -54,6 +57,15 @@ def test_a_strong_secret_of_0_2_is_accepted_without_a_warning() -> None:
         assert not Secrets(found).any_guessable, text
 
 
+def test_twelve_random_bytes_are_accepted_even_if_they_spell_words() -> None:
+    rng = Random(1)
+    encoders = (base64.b64encode, base64.urlsafe_b64encode)
+    lines = [encode(rng.randbytes(12)).decode() for _ in range(500) for encode in encoders]
+    assert any(Secrets([line]).any_guessable for line in lines)
+    for line in lines:
+        assert secrets_in(f"{line}\n") == [line]
+
+
 def test_the_short_end_of_wrapped_base64_is_no_secret() -> None:
     first, end = base64.encodebytes(Random(1).randbytes(60)).decode().split()
     assert secrets_in(f"{first}\n{end}\n") == [first]
@@ -69,6 +81,14 @@ def test_a_note_beside_a_secret_does_not_open_the_cluster(note: str) -> None:
 @pytest.mark.parametrize("text", ["x", "hunter2", "a" * 20, "# put the secret here", f"#{'Zx81kQ' * 7}="])
 def test_a_weak_line_or_a_comment_is_no_secret_even_alone(text: str) -> None:
     with pytest.raises(ValueError, match=r"not a secret|no secret"):
+        secrets_in(text)
+
+
+@pytest.mark.parametrize(
+    "text", ["${SHARDKV_SECRET}", "$SHARDKV_SECRET", "{{ vault_shardkv_secret }}", "Change-Me-Please"]
+)
+def test_a_placeholder_is_no_secret(text: str) -> None:
+    with pytest.raises(ValueError, match="not a secret"):
         secrets_in(text)
 
 
