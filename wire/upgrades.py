@@ -11,7 +11,9 @@ NOT_YET_REASON = (
 
 # How released servers reject what they do not know. They send no code for it. The controllers' replies are part
 # of their replicated state, so even this version cannot reword them.
-_FROM_OLDER_SERVER = re.compile(r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first")
+_FROM_OLDER_SERVER = re.compile(
+    r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first|may not know keys that expire"
+)
 
 
 def with_upgrade_hint(text: str) -> str:

@@ -33,6 +33,7 @@ from shardkv.wire import frames
 from shardkv.wire.address import Leader
 from shardkv.wire.backoff import longer
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse
+from shardkv.wire.upgrades import UPGRADE_FIRST
 
 BEAT_SECONDS = 1.0
 WATCH_SECONDS = 6.0  # a run without a beat for this time was interrupted
@@ -376,7 +377,13 @@ class Installer:
         digest = hashlib.sha256(page).digest()
         chunk = pb.RestoreChunk(shard=fenced.shard, run=self._run.id, number=number, page=page, digest=digest)
         chunk.ttls = pairs[0][0] >= layout.time_key(b"")
-        self._run.check(fenced, await fenced.target.chunk(chunk.SerializeToString()))
+        reply = await fenced.target.chunk(chunk.SerializeToString())
+        if chunk.ttls and reply.outcome == Reply.MALFORMED:  # 0.2 takes the TTLs for keys outside the shard.
+            raise BackupError(
+                f"the backup has keys that expire, which {fenced.target} does not support: {UPGRADE_FIRST}. "
+                "Then repeat the restore, or open the shards with `shardkv admin abort-restore`"
+            )
+        self._run.check(fenced, reply)
         if not chunk.ttls:
             self.keys, self.size = self.keys + len(pairs), self.size + size - len(pairs)  # without prefixes
             self._installed(size)
