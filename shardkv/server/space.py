@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from shardkv.raft.errors import OutcomeUnknown
-from shardkv.raft.protocol.space import Space
+from shardkv.raft.protocol.space import FULL_PART, Space
 from shardkv.raft.replica import WATCH_SECONDS, Replica
 from shardkv.state import layout
 from shardkv.storage.engine import Engine, Range
@@ -48,7 +48,8 @@ class Reclaimer:
                 if not pending:
                     return
                 step, began, free_bytes = pending.pop(), clock(), node.free_bytes
-                if not await self._engine.free_space(step, free_bytes):
+                # The compaction must leave some space for the log.
+                if not await self._engine.free_space(step, free_bytes - free_bytes // FULL_PART):
                     if not self._postponed:
                         log.warning("cannot compact deleted keys with %d free bytes: delete more", free_bytes)
                     self._postponed.add(step)
