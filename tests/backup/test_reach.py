@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.backup.archive import watermark_name
-from shardkv.backup.manifest import BackupError
+from shardkv.backup.manifest import BackupError, GroupPart, Manifest, RangePart
 from shardkv.backup.reach import Reach
 from tests.backup.test_archive_forks import Cluster, alone, puts
 from tests.backup.test_digests import InMemory
@@ -31,6 +31,27 @@ def test_the_slowest_group_limits_the_reach(tmp_path: Path) -> None:
         assert await Reach(store).of(await made(store, one, two)) is None
 
     asyncio.run(scenario())
+
+
+def test_a_group_that_left_before_the_backup_does_not_limit_the_reach() -> None:
+    """Archivers of 0.3 did not flag the watermark of such a group."""
+
+    async def scenario() -> None:
+        store, log, departed = InMemory(), alone(), Log(2)
+        await departed.archive(store)
+        puts(log, "a", 5)
+        manifest = await made(store, log)
+        end = puts(log, "b", 3)
+        await log.archive(store)
+        assert await Reach(store).of(manifest) == end
+
+    asyncio.run(scenario())
+
+
+def test_the_keys_of_a_migrating_shard_are_counted_once() -> None:
+    source = GroupPart(1, 1, "1", pairs=99, ranges=[RangePart(1, "", "80", 5), RangePart(2, "80", "", 7)])
+    target = GroupPart(1, 1, "2", pairs=99, ranges=[RangePart(2, "80", "", 8)])
+    assert Manifest("id", CLUSTER, 1, 1, 2, {1: source, 2: target}).key_count == 13
 
 
 def test_the_reach_ends_before_a_gap(tmp_path: Path) -> None:

@@ -23,8 +23,9 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, Kind
 from shardkv.shardctrler import machine as controller_state
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.state import commands
+from shardkv.state import commands, layout
 from shardkv.state.machine import LEVEL
+from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 
 
@@ -115,6 +116,39 @@ def test_a_level_is_recorded_before_its_snapshot_is_installed(
     finally:
         for directory in directories:
             directory.close()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("gid", [0, 1])
+def test_a_level_is_recorded_before_its_entry_is_stored_and_never_falls(gid: int, tmp_path: Path) -> None:
+    directory = RealDirectory(tmp_path)
+    machine: Any = store_of(directory, gid, True).open()
+    replica: Any = SimpleNamespace(machine=machine, node=SimpleNamespace())
+    LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+    try:
+        for level, recorded in ((1, 1), (2, 2), (1, 2)):
+            rise = commands.rise(level) if gid else pb.AdminRequest(level=level).SerializeToString()
+            replica.node.before_append([Entry(1, 1, Kind.COMMAND, STAMP.pack(1, 1) + rise)])
+            assert Identity.decode(directory.read(IDENTITY)).level == recorded
+        if gid:  # The state machine's own check of a snapshot still runs, and comes first.
+            newer = SimpleNamespace(scan=lambda start: iter([(layout.LEVEL, bytes([LEVEL + 1]))]))
+            with pytest.raises(ValueError, match="start the newer version"):
+                machine.engine.examine(newer)
+            assert Identity.decode(directory.read(IDENTITY)).level == 2
+    finally:
+        machine.close()
+        directory.close()
+
+
+def test_a_process_does_not_start_on_a_directory_of_a_later_version() -> None:
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
+        plan = cluster.cluster()
+        plan.stop_all()
+        for process in plan.processes:
+            path = Path(process.data) / IDENTITY
+            path.write_bytes(replace(Identity.decode(path.read_bytes()), level=200).encode())
+            rejected = run_with(ROOT, plan.command(process))
+            assert rejected.returncode == 1 and "start the newer version" in rejected.stderr
 
 
 @pytest.mark.quick
