@@ -8,6 +8,7 @@ Limits: a directory of another user, or one with the sticky bit (`/tmp`), stays 
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import stat
@@ -68,6 +69,9 @@ def sync_parent(path: Path) -> None:
         return
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some file systems cannot sync a directory.
+            raise
     finally:
         os.close(descriptor)
 

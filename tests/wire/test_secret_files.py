@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import errno
 import os
+import stat
 import string
 import uuid
 from collections.abc import Callable, Iterator
@@ -122,6 +124,22 @@ def test_the_name_of_a_new_secret_is_synced(
     write(file)
     assert synced[0][0] == file.stat().st_ino
     assert synced[-1] == (tmp_path.stat().st_ino, True)
+
+
+def test_a_file_system_that_cannot_sync_directories_is_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fsync(descriptor: int) -> None:
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            raise OSError(failure, os.strerror(failure))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    failure, secrets = errno.EINVAL, [fresh_secret()]
+    write_secrets(tmp_path / "secret", secrets)
+    assert read_secrets(tmp_path / "secret") == secrets
+    failure = errno.EIO
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        write_secrets(tmp_path / "secret", secrets)
 
 
 def test_the_file_is_read_within_the_documented_five_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
