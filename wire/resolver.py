@@ -8,16 +8,18 @@ threads. Results are not cached.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
+import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
 from ipaddress import ip_address
-from socket import SOCK_STREAM
 from ssl import SSLContext, SSLError
+from types import ModuleType
 from typing import Any
 
+from shardkv.wire.address import host_of
 from shardkv.wire.waiting import shared
 
 _lookups: dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Future[list[str]]] = {}
@@ -43,7 +45,7 @@ async def connect(
 
 def no_answer(address: str) -> str:
     """The error text for an unreachable `host:port`. It blames the name server during a lookup."""
-    is_resolving = (asyncio.get_running_loop(), address.rpartition(":")[0]) in _lookups
+    is_resolving = (asyncio.get_running_loop(), host_of(address)) in _lookups
     return "no answer from the name server" if is_resolving else "no answer"
 
 
@@ -58,7 +60,7 @@ async def resolve(host: str) -> list[str]:
         for key in [key for key in list(_lookups) if key[0].is_closed()]:
             _lookups.pop(key, None)
         lookup = loop.create_future()
-        _unpatched("_thread", "start_new_thread")(_look_up, (loop, host))
+        _unpatched(_thread, "start_new_thread")(_look_up, (loop, host))
         _lookups[loop, host] = lookup
     return await shared(lookup)
 
@@ -67,7 +69,7 @@ def _look_up(loop: asyncio.AbstractEventLoop, host: str) -> None:
     """Runs on the thread of the lookup."""
     result: list[str] | Exception
     try:
-        found = _unpatched("socket", "getaddrinfo")(host, None, 0, SOCK_STREAM)
+        found = _unpatched(socket, "getaddrinfo")(host, None, 0, socket.SOCK_STREAM)
         # An IPv6 socket address ends with its zone, if it is link-local.
         result = [f"{each[0]}%{each[3]}" if len(each) == 4 and each[3] else each[0] for *_, each in found]
     except Exception as error:
@@ -84,7 +86,7 @@ def _finish(loop: asyncio.AbstractEventLoop, host: str, result: list[str] | Exce
         lookup.set_result(result)
 
 
-def _unpatched(module: str, name: str) -> Any:
+def _unpatched(module: ModuleType, name: str) -> Any:
     """A function of the standard library. gevent's replacements do not work on the clerks' native thread."""
     gevent = sys.modules.get("gevent.monkey")
-    return getattr(import_module(module), name) if gevent is None else gevent.get_original(module, name)
+    return getattr(module, name) if gevent is None else gevent.get_original(module.__name__, name)

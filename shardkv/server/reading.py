@@ -285,9 +285,9 @@ def _read_one(
         if found is None:
             return Status.NOT_FOUND, b""
         if value:
-            (entry,) = _entries(machine, [(key, found)])
+            ((_, ttl_ms, is_lock, _),) = _entries(machine, [(key, found)])
             stamp = machine.expiry.stamp(key) if value == FOR_TRANSACTION else None
-            return Status.OK, pack_entry(entry._replace(stamp=stamp))
+            return Status.OK, pack_entry(WireEntry(found, ttl_ms, is_lock, stamp))
         left = machine.expiry.ttl_ms(key)
         return Status.OK, b"" if left is None else pack_ttl(left)
     time, flags = PageTime(now_ms), 0
