@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
 from ssl import SSLContext, SSLError
-from types import ModuleType
 from typing import Any
 
 from shardkv.wire.address import host_of
@@ -60,7 +59,7 @@ async def resolve(host: str) -> list[str]:
         for key in [key for key in list(_lookups) if key[0].is_closed()]:
             _lookups.pop(key, None)
         lookup = loop.create_future()
-        _unpatched(_thread, "start_new_thread")(_look_up, (loop, host))
+        _unpatched("_thread", "start_new_thread", _thread.start_new_thread)(_look_up, (loop, host))
         _lookups[loop, host] = lookup
     return await shared(lookup)
 
@@ -69,7 +68,8 @@ def _look_up(loop: asyncio.AbstractEventLoop, host: str) -> None:
     """Runs on the thread of the lookup."""
     result: list[str] | Exception
     try:
-        found = _unpatched(socket, "getaddrinfo")(host, None, 0, socket.SOCK_STREAM)
+        getaddrinfo = _unpatched("socket", "getaddrinfo", socket.getaddrinfo)
+        found = getaddrinfo(host, None, 0, socket.SOCK_STREAM)
         # An IPv6 socket address ends with its zone, if it is link-local.
         result = [f"{each[0]}%{each[3]}" if len(each) == 4 and each[3] else each[0] for *_, each in found]
     except Exception as error:
@@ -86,7 +86,7 @@ def _finish(loop: asyncio.AbstractEventLoop, host: str, result: list[str] | Exce
         lookup.set_result(result)
 
 
-def _unpatched(module: ModuleType, name: str) -> Any:
+def _unpatched(module: str, name: str, current: object) -> Any:
     """A function of the standard library. gevent's replacements do not work on the clerks' native thread."""
     gevent = sys.modules.get("gevent.monkey")
-    return getattr(module, name) if gevent is None else gevent.get_original(module.__name__, name)
+    return current if gevent is None else gevent.get_original(module, name)

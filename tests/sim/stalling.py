@@ -27,7 +27,7 @@ IN_A_ROW = 12  # So many quick and current reads show that a clerk no longer use
 
 async def stall_a_follower(world: World, rng: Random, fault: str) -> None:
     """Needs groups of at least three replicas, and a settled map."""
-    key = bytes([rng.randrange(0x21, 0x7F)]) + b"/~stalled"
+    key = bytes([rng.randrange(0x21, 0x7F)]) + b"~stalled"  # No other workload deletes a range with this key.
     gid = (await world.config()).lookup(key).gid
     clerks, seen = [world.clerk() for _ in range(CLERKS)], dict[int, bytes | None]()
 
