@@ -16,6 +16,7 @@ from shardkv.raft.protocol.space import Space
 from tests.sim.loop import world_time
 from tests.sim.places import Process
 from tests.sim.replacing import replace
+from tests.sim.workload import Workload
 from tests.sim.world import World
 
 FAULTS = ("removed", "stopped", "cut off", "cannot send", "disk full", "disk hangs")
@@ -27,7 +28,8 @@ IN_A_ROW = 12  # So many quick and current reads show that a clerk no longer use
 
 async def stall_a_follower(world: World, rng: Random, fault: str) -> None:
     """Needs groups of at least three replicas, and a settled map."""
-    key = bytes([rng.randrange(0x21, 0x7F)]) + b"~stalled"  # No other workload deletes a range with this key.
+    # The workload deletes ranges of keys, but never between one of its letters and that letter with "/key".
+    key = rng.choice(Workload(0).keys)[:1] + b"/a-stalled"
     gid = (await world.config()).lookup(key).gid
     clerks, seen = [world.clerk() for _ in range(CLERKS)], dict[int, bytes | None]()
 
