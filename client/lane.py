@@ -447,7 +447,10 @@ class Lane:
         self._owner.lanes_out += not self._frames
         self._frames += 1
         self._operations_out += len(operations)
-        issued_ms = least_ms = self._owner.heard.issue_ms(self._gid)
+        # Without a recent time, use that of a retry: a frame without any would make the retry look expired.
+        issued_ms = least_ms = self._owner.heard.issue_ms(self._gid) or min(
+            (each.issued_ms for each in operations if each.issued_ms), default=0
+        )
         for operation in operations:  # hot: runs per operation
             if not operation.issued_ms:
                 operation.issued_ms = issued_ms

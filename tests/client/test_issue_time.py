@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from shardkv.client.errors import Claim
 from shardkv.wire.calls import Code, Unreachable
 from tests.sim.world import START_MS, in_world
 
@@ -71,3 +72,13 @@ async def test_a_wall_clock_that_is_far_ahead_costs_one_more_entry_per_group(wor
     assert machine.operations - before == 6 and await clerk.get(LOW) == b"5"
     await add_in_a_transaction(clerk)
     assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"6", HIGH: b"1"}
+
+
+@in_world(shards=2, controllers=1)
+async def test_a_new_clerk_that_doubts_its_time_settles_a_recent_claim(world):
+    """A retry keeps its own time of issue, even while new writes are sent without one."""
+    first, second = world.clerk(), world.clerk()
+    await first.put(LOW, "0")
+    never_sent = Claim(bytes(range(16)), 1, LOW, first._core.heard.highest_ms)
+    second._core.heard.wall_clock = lambda: (START_MS + DAY_MS) / 1000
+    assert await asyncio.gather(second.settle(never_sent), second.incr(LOW + b"count")) == [False, 1]
