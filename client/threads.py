@@ -95,7 +95,7 @@ class Link(Clerk):
 
     def _begin_to_close(self) -> Future[None] | None:
         """The closing that has begun; None if there is nothing to close."""
-        if self._closed or is_finalizing():  # at the end of the interpreter the connections are closed already
+        if self._closed or _is_stopped or is_finalizing():  # The connections close with the process.
             return None
         try:
             self._core.check_process()
@@ -281,6 +281,9 @@ STOP_SECONDS = 5.0  # An exiting program waits at most this long for the thread 
 
 _background: asyncio.AbstractEventLoop | None = None
 _threads: set[int] = set()
+_is_stopped = (
+    False  # Whether `_StopAtExit` has stopped the thread. That happens before `is_finalizing()` is true.
+)
 # The timeout of a wait for the clerks' thread, which bounds each call itself. gevent needs one: it does not know of
 # that thread, and raises LoopExit if a greenlet waits while no timer or socket is active.
 _max_wait: float | None = None
@@ -357,7 +360,8 @@ class _StopAtExit:
         frame = inspect.currentframe()
         if os.getpid() != self._pid or (frame is not None and frame.f_back is not None):
             return
-        stopped, forever = self._stopped, self._forever
+        global _is_stopped
+        _is_stopped, stopped, forever = True, self._stopped, self._forever
 
         def block() -> None:
             stopped.release()
@@ -387,7 +391,7 @@ def check_caller() -> None:  # hot: runs per operation
             "a blocking clerk was called on the clerks' own thread, by a finalizer or a handler of log lines:"
             " let such code hand the call to another thread"
         )
-    if is_finalizing():
+    if _is_stopped or is_finalizing():
         raise ClerkClosed("the interpreter is exiting, and its clerks are closed: use `atexit` for last calls")
 
 

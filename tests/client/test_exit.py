@@ -36,6 +36,15 @@ atexit.register(last_call)  # This runs after anything that shardkv registers.
 libc = ctypes.CDLL(None)
 libc.__cxa_atexit(libc.usleep, ctypes.c_void_p(600_000), None)  # A C library that is slow to unload.
 clerk = None if mode == "first use at exit" else connect()
+if mode == "finalizer":
+    class Cache:
+        def __del__(self):
+            from shardkv import ClerkClosed
+            try:
+                clerk.put("late", "1")
+            except ClerkClosed:
+                clerk.close()
+    atexit.register(id, Cache())  # CPython releases this object after the clerks' thread has stopped.
 if mode == "fork":
     if not os.fork():
         atexit.unregister(last_call)
@@ -52,7 +61,9 @@ def controller():
         yield cluster.controllers[0]
 
 
-@pytest.mark.parametrize("mode", ["uvloop", "without uvloop", "gevent", "fork", "first use at exit"])
+@pytest.mark.parametrize(
+    "mode", ["uvloop", "without uvloop", "gevent", "fork", "first use at exit", "finalizer"]
+)
 def test_a_program_with_an_open_clerk_exits_with_its_own_status(controller, mode):
     if mode == "gevent":
         pytest.importorskip("gevent")
