@@ -48,7 +48,7 @@ from shardkv.client.requests import (
 from shardkv.client.transaction_parts import pieces_of
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire import backoff, frames
-from shardkv.wire.entries import WireEntry
+from shardkv.wire.entries import NO_TTL_STAMP, WireEntry
 from shardkv.wire.frames import (
     APPEND,
     COMPARE,
@@ -369,8 +369,10 @@ class Draft:
     def body(self) -> Body:
         expected = {key: None if value is None else fingerprint(value) for key, value in self._read.items()}
         for key, entry in self._entries.items():
-            if entry is not None and entry.stamp is not None and (value := self._read[key]) is not None:
-                expected[key] = fingerprint_of_entry(value, entry.stamp)
+            # A key that vanished after its value was read appears to have no TTL, so that is what is expected.
+            stamp = NO_TTL_STAMP if entry is None else entry.stamp
+            if stamp is not None and (value := self._read[key]) is not None:
+                expected[key] = fingerprint_of_entry(value, stamp)
         writes = [(kind, key, value) for key, each in self._writes.items() for kind, value in each]
         return Body(tuple(expected.items()), tuple(self._ranges()), tuple(writes))
 

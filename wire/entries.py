@@ -24,6 +24,7 @@ from shardkv.wire.frames import MalformedFrame
 HEADER = struct.Struct("<BQB")
 HAS_TTL, IS_LOCK, HAS_STAMP = 1, 2, 4
 FOR_READ, FOR_TRANSACTION = b"\1", b"\2"  # Only a read for a transaction gets a stamp.
+NO_TTL_STAMP = b""  # The stamp of every key that does not expire.
 
 
 class WireEntry(NamedTuple):

@@ -142,6 +142,31 @@ def test_a_commit_fails_if_and_only_if_the_deadline_has_changed(written, before,
     scenario()
 
 
+@in_world(groups=(1,), shards=1, controllers=1)
+async def test_a_key_that_was_absent_between_two_reads_does_not_become_permanent(world):
+    clerk, other = world.clerk(), world.clerk()
+    await clerk.put("k", "1", ttl=100)
+    with pytest.raises(TransactionConflict):
+        async with clerk.transaction() as tx:
+            await tx.get("k")
+            await other.delete("k")
+            await tx.get_entry("k")
+            await other.put("k", "1", ttl=100)
+            put_keeping_ttl(tx, b"k", b"2")
+    assert (await clerk.get_entry("k")).ttl is not None
+
+
+@in_world(groups=(1,), shards=1, controllers=1)
+async def test_a_value_and_a_ttl_that_were_read_apart_are_validated(world):
+    clerk, other = world.clerk(), world.clerk()
+    await clerk.put("k", "permanent")
+    with pytest.raises(TransactionConflict):
+        async with clerk.transaction() as tx:
+            await tx.get("k")
+            await other.put("k", "expiring", ttl=100)
+            await tx.get_entry("k")
+
+
 @in_world(shards=2, controllers=1)
 async def test_a_transaction_sees_the_ttls_of_its_own_writes(world):
     clerk = world.clerk()
