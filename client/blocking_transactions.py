@@ -25,10 +25,12 @@ from shardkv.client.errors import (
     Claim,
     CounterOverflow,
     DeadlineExceeded,
+    KeyTooLarge,
     NotANumber,
     OutcomeUnknown,
     ShardKVError,
     TransactionConflict,
+    TransactionTooLarge,
     ValueTooLarge,
     claim_of,
 )
@@ -139,6 +141,7 @@ class Transactions(Link):
         for attempt in count(1):
             tx = self.transaction(timeout=timeout)
             tx._final_deadline = deadline
+            assumed = self._limits.key_bytes, self._limits.value_bytes
             try:
                 with self._turn_at(conflict_at, self._left(deadline)) as tx.turn, tx:
                     return function(tx)
@@ -146,6 +149,9 @@ class Transactions(Link):
                 if attempt >= attempts:
                     raise
                 conflict_at = conflict.key or None
+            except (KeyTooLarge, ValueTooLarge, TransactionTooLarge):
+                if attempt >= attempts or not self._allows_more(*assumed, tx._call_timeout()):
+                    raise
             except ShardKVError:
                 raise
             except Exception:
@@ -157,6 +163,14 @@ class Transactions(Link):
                     f"the transaction was not done before the timeout: it had {attempt} conflicts with other writes"
                 )
         raise AssertionError("it is counted without end")
+
+    def _allows_more(self, key_bytes: int, value_bytes: int, timeout: float) -> bool:
+        """Whether one of the servers' limits is above these. False if the servers do not reply."""
+        try:
+            limits = self.limits(timeout=timeout)
+        except ShardKVError:
+            return False
+        return limits.key_bytes > key_bytes or limits.value_bytes > value_bytes
 
     def _read_entries(
         self, keys: list[bytes], purpose: bytes, timeout: float | None

@@ -22,10 +22,12 @@ from shardkv.client.errors import (
     Claim,
     CounterOverflow,
     DeadlineExceeded,
+    KeyTooLarge,
     NotANumber,
     OutcomeUnknown,
     ShardKVError,
     TransactionConflict,
+    TransactionTooLarge,
     ValueTooLarge,
     claim_of,
 )
@@ -136,6 +138,7 @@ class AsyncTransactions(AsyncLink):
         for attempt in count(1):
             tx = self.transaction(timeout=timeout)
             tx._final_deadline = deadline
+            assumed = self._limits.key_bytes, self._limits.value_bytes
             try:
                 async with self._turn_at(conflict_at, self._left(deadline)) as tx.turn, tx:
                     return await function(tx)
@@ -143,6 +146,9 @@ class AsyncTransactions(AsyncLink):
                 if attempt >= attempts:
                     raise
                 conflict_at = conflict.key or None
+            except (KeyTooLarge, ValueTooLarge, TransactionTooLarge):
+                if attempt >= attempts or not await self._allows_more(*assumed, tx._call_timeout()):
+                    raise
             except ShardKVError:
                 raise
             except Exception:
@@ -154,6 +160,14 @@ class AsyncTransactions(AsyncLink):
                     f"the transaction was not done before the timeout: it had {attempt} conflicts with other writes"
                 )
         raise AssertionError("it is counted without end")
+
+    async def _allows_more(self, key_bytes: int, value_bytes: int, timeout: float) -> bool:
+        """Whether one of the servers' limits is above these. False if the servers do not reply."""
+        try:
+            limits = await self.limits(timeout=timeout)
+        except ShardKVError:
+            return False
+        return limits.key_bytes > key_bytes or limits.value_bytes > value_bytes
 
     async def _read_entries(
         self, keys: list[bytes], purpose: bytes, timeout: float | None

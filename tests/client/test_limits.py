@@ -15,6 +15,7 @@ import redis
 
 from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
 from shardkv.client.limits import FRESH_SECONDS
+from shardkv.client.transactions import AsyncTransaction
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.frames import Limits
@@ -127,6 +128,25 @@ def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
             async with clerk.batch() as batch:
                 batch.put("batch", bytes(2 * MIB))
             assert group.value(b"batch") == bytes(2 * MIB)
+
+    loop.run(scenario(), 1000)
+
+
+@pytest.mark.quick
+def test_an_async_transactional_function_runs_again_only_if_the_limits_were_too_low() -> None:
+    async def scenario() -> None:
+        group, sizes = OneGroup(), list[int]()
+        group.limits = RAISED
+
+        async def write(tx: AsyncTransaction, size: int) -> None:
+            sizes.append(size // MIB)
+            tx.put("k", bytes(size))
+
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+            await clerk.transactional()(write)(2 * MIB)
+            with pytest.raises(ValueTooLarge, match=f"at most {9 * MIB}$"):
+                await clerk.transactional()(write)(10 * MIB)
+        assert group.value(b"k") == bytes(2 * MIB) and sizes == [2, 2, 10]
 
     loop.run(scenario(), 1000)
 
