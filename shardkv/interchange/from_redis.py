@@ -132,8 +132,11 @@ class RedisSource:
         if "path" in self._options:
             raise RedisFailure(f"{self.name} is a node of a Redis Cluster: give its host and port")
         options = {name: value for name, value in self._options.items() if name != "db"}
+        settings = dict(options)
+        if settings.pop("connection_class", None):  # The cluster client of redis-py 6 takes only `ssl`.
+            settings["ssl"] = True
         try:
-            self._cluster = RedisCluster(**options)
+            self._cluster = RedisCluster(**settings)
         except (RedisError, RedisClusterException) as error:
             raise RedisFailure(
                 f"{self.name} is a node of a Redis Cluster whose primaries cannot be listed. All slots must be "

@@ -136,6 +136,21 @@ def test_tls_with_a_private_ca_and_a_client_certificate(tmp_path: Path) -> None:
             copy(url)
 
 
+def test_a_cluster_with_tls(tmp_path: Path) -> None:
+    authority, secure = Authority(tmp_path), free_port()
+    authority.for_process(NodeName("redis"), ["127.0.0.1"], tmp_path / "node")
+    ca, cert, key = authority.certificate, tmp_path / "node.pem", tmp_path / "node.key"
+    options = ["--tls-port", secure, "--tls-ca-cert-file", ca, "--tls-cert-file", cert, "--tls-key-file", key]
+    options += ["--tls-cluster", "yes", "--cluster-enabled", "yes", "--cluster-port", free_port()]
+    with redis_server(*options) as port, redis.Redis("127.0.0.1", port, protocol=2) as node:
+        node.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        while b"cluster_state:ok" not in node.execute_command("CLUSTER", "INFO"):
+            time.sleep(0.05)
+        node.set("a", "1")
+        url = f"rediss://127.0.0.1:{secure}?ssl_ca_certs={ca}&ssl_certfile={cert}&ssl_keyfile={key}"
+        assert copy(url) == {b"a": (b"1", None)}
+
+
 def test_a_cluster_is_copied_whole_or_the_copy_fails() -> None:
     with ExitStack() as stack:
         buses = [free_port(), free_port()]
