@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import math
 import os
 import shlex
 import signal
@@ -32,11 +31,10 @@ from shardkv.interchange.files import (
     read_records,
     writer_for,
 )
-from shardkv.interchange.records import BadRecord, Columns, Record, Report
+from shardkv.interchange.records import BadRecord, Columns, Record, Report, dumped_ttl
 from shardkv.resp import PREFIX as PROXY_PREFIX
 from shardkv.wire.frames import Limits
 from shardkv.wire.text_files import UnreadableText
-from shardkv.wire.ttl import MOST_MS
 
 BATCH_KEYS, BATCH_BYTES = 8192, 4 << 20  # The most that is sent together.
 
@@ -380,7 +378,7 @@ def dump(
     """Write keys and values to FILE, as JSON Lines or CSV.
 
     Without FILE, they go to standard output. A name that ends in .gz is compressed. TTLs are rounded up to
-    whole seconds. Locks, semaphores and registrations are skipped, because nobody would hold their copies.
+    0.01 seconds. Locks, semaphores and registrations are skipped, because nobody would hold their copies.
 
     A dump is not a snapshot. `shardkv backup` takes one of the whole cluster, with users and quotas.
 
@@ -410,8 +408,7 @@ def dump(
             if entry.is_lock:
                 locks += 1
                 continue
-            ttl = None if entry.ttl is None else min(max(1, math.ceil(entry.ttl)), MOST_MS // 1000)
-            write(line_of(key, entry.value, ttl).encode())
+            write(line_of(key, entry.value, dumped_ttl(entry.ttl)).encode())
             keys += 1
             if keys % 1000 == 0:
                 count(keys, b"")

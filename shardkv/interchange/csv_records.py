@@ -179,7 +179,7 @@ def csv_header(separator: str = ",") -> str:
     return separator.join(COLUMNS) + "\n"
 
 
-def as_csv(key: bytes, value: bytes, ttl: int | None, separator: str = ",") -> str:
+def as_csv(key: bytes, value: bytes, ttl: float | None, separator: str = ",") -> str:
     """One row of a dump."""
     try:
         cells = [key.decode(), value.decode()]

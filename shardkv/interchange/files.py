@@ -131,7 +131,7 @@ def format_for(name: str) -> str:
     return EXTENSIONS.get(extension(name), "jsonl")
 
 
-def writer_for(form: str) -> tuple[str, Callable[[bytes, bytes, int | None], str]]:
+def writer_for(form: str) -> tuple[str, Callable[[bytes, bytes, float | None], str]]:
     """The header of a format, and the function that makes a line from a key, a value and a TTL."""
     if form == "jsonl":
         return "", as_json

@@ -135,7 +135,7 @@ def _ttl(value: Any) -> float | None:
     return parse_ttl(value if isinstance(value, str) else serialize(value), isinstance(value, Number))
 
 
-def as_json(key: bytes, value: bytes, ttl: int | None) -> str:
+def as_json(key: bytes, value: bytes, ttl: float | None) -> str:
     """One line of a dump."""
     fields: dict[str, object] = {"key": _text_or_base64(key), "value": _text_or_base64(value)}
     if ttl is not None:

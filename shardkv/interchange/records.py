@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
+from math import ceil
 from typing import NamedTuple
 
 from shardkv.wire.ttl import LEAST_MS, MOST_MS
@@ -76,6 +77,18 @@ def from_base64(text: object) -> bytes:
 
 def to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
+
+
+def dumped_ttl(ttl: float | None) -> float | None:
+    """The remaining TTL of a key as a dump has it: rounded up to 10 ms, and an int if it is whole.
+
+    A third decimal would make an `AMBIGUOUS_NUMBER`, which version 0.3 rejects even in JSON.
+    """
+    if ttl is None:
+        return None
+    ttl_ms = min(max(round(ttl * 1000), LEAST_MS), MOST_MS)
+    hundredths = ceil(ttl_ms / 10)
+    return hundredths / 100 if hundredths % 100 else hundredths // 100
 
 
 def parse_ttl(text: str, is_json_number: bool = False) -> float | None:

@@ -8,19 +8,22 @@ import gzip
 import io
 import json
 import lzma
+import re
 from typing import Any
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from shardkv.client.requests import check_ttl
 from shardkv.interchange import json_records
 from shardkv.interchange.csv_records import as_csv, csv_header
 from shardkv.interchange.files import read_records
 from shardkv.interchange.json_records import as_json
-from shardkv.interchange.records import BadRecord, Columns, Report
+from shardkv.interchange.records import BadRecord, Columns, Report, dumped_ttl
 from shardkv.wire import text_files
 from shardkv.wire.text_files import UnreadableText
+from shardkv.wire.ttl import MOST_MS
 from tests.saved_files import FORMS, forms
 
 pytestmark = pytest.mark.quick
@@ -152,6 +155,19 @@ def test_json_numbers_keep_their_digits(key: str, value: str) -> None:
 )
 def test_a_ttl_keeps_its_milliseconds(text: str, ttl: float) -> None:
     assert read(text.encode()) == [(b"a", b"1", ttl)]
+
+
+@given(st.integers(0, 2000) | st.integers(0, MOST_MS + 1000))
+@example(0)
+@example(1800)
+@example(299_873)
+@example(MOST_MS + 1)
+def test_a_dumped_ttl_loads_again_and_is_at_most_10_ms_longer(left_ms: int) -> None:
+    ttl = dumped_ttl(left_ms / 1000)
+    assert min(left_ms, MOST_MS) <= check_ttl(ttl) <= left_ms + 10
+    assert re.fullmatch(r"[0-9]+(\.[0-9]?[1-9])?", str(ttl)), "no locale reads it as thousands"
+    for text in (as_json(b"a", b"1", ttl), csv_header() + as_csv(b"a", b"1", ttl)):
+        assert read(text.encode()) == [(b"a", b"1", ttl)]
 
 
 @given(data, data, st.sampled_from(",\t"))

@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from shardkv.cli import portable
 from shardkv.cli.main import main
-from shardkv.client import ShardClerk
+from shardkv.client import Entry, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report
 from shardkv.testing import SHARDKV, ThrowawayCluster
@@ -131,6 +131,15 @@ def test_a_dump_keeps_the_ttls_of_keys_that_appear_meanwhile_and_skips_locks(
         assert dump.stderr.read() == b"shardkv: skipped 3 locks and registrations\n"
     (session,) = [row for row in rows if not row["key"].startswith("a/")]
     assert dump.returncode == 0 and session["key"] == "session" and 1600 < session["ttl"] <= 1803
+
+
+def test_a_dump_keeps_fractions_of_a_second(
+    shardkv_cluster: ThrowawayCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries = [(b"a", Entry(b"1", 0.25)), (b"b", Entry(b"2", 0.0)), (b"c", Entry(b"3", 60.0))]
+    monkeypatch.setattr(ShardClerk, "scan_entries", lambda clerk, prefix: entries)
+    rows = run(shardkv_cluster, "dump", "--format", "csv").stdout.splitlines()
+    assert rows[1:] == ["a,1,0.25,", "b,2,0.01,", "c,3,60,"]
 
 
 def test_sigterm_says_how_to_resume(
