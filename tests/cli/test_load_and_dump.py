@@ -142,6 +142,15 @@ def test_a_dump_keeps_fractions_of_a_second(
     assert rows[1:] == ["a,1,0.25,", "b,2,0.01,", "c,3,60,"]
 
 
+def test_after_skips_lines_of_the_first_file_only(
+    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
+) -> None:
+    for name in "ab":
+        (tmp_path / name).write_text(f"key,value\nafter/{name}1,1\nafter/{name}2,1\n")
+    assert run(shardkv_cluster, "load", "--after", "2", str(tmp_path / "a"), str(tmp_path / "b")).exit_code == 0
+    assert [key for key, _ in shardkv_clerk.scan(prefix="after/")] == [b"after/a2", b"after/b1", b"after/b2"]
+
+
 def test_sigterm_says_how_to_resume(
     shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
 ) -> None:

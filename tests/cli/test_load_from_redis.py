@@ -18,6 +18,7 @@ from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.auth import NodeName
 from shardkv.wire.frames import Limits
+from shardkv.wire.ttl import MOST_MS
 from tests.cli.test_load_and_dump import run
 from tests.real_redis import free_port, redis_server
 
@@ -94,6 +95,13 @@ def test_a_key_that_changes_between_two_commands_never_becomes_permanent(
     else:
         value, ttl = copied[b"k"]
         assert (ttl is None) == (value == b"permanent")
+
+
+def test_a_ttl_of_more_than_ten_years_is_shortened(client: redis.Redis, port: int) -> None:
+    client.set("a", "1", px=2 * MOST_MS)
+    report = Report()
+    assert copy(f"redis://127.0.0.1:{port}", report) == {b"a": (b"1", MOST_MS / 1000)}
+    assert report.notes == ["TTLs of more than 10 years were shortened to 10 years"]
 
 
 def test_a_read_only_user_copies_its_prefix(client: redis.Redis, port: int) -> None:

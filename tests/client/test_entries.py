@@ -8,16 +8,17 @@ from unittest import mock
 import pytest
 
 from shardkv import Entry, TransactionConflict
-from shardkv.client.entries import EntryReads
+from shardkv.client.entries import EntryReads, to_entry
 from shardkv.client.errors import BadRequest
 from shardkv.client.transaction_bodies import put_keeping_ttl
 from shardkv.server import reading
 from shardkv.server.group import GroupServer
 from shardkv.state import commands
 from shardkv.state.machine import LEVEL
+from shardkv.state.marks import deadline_range
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire import frames
-from shardkv.wire.entries import FOR_READ, WireEntry, pack_entry, unpack_entry
+from shardkv.wire.entries import FOR_READ, NO_TTL_STAMP, WireEntry, pack_entry, unpack_entry
 from shardkv.wire.frames import EXPIRE, HOLD, PREPARE, PUT, RENEW, SETTLE, MalformedFrame, Status
 from shardkv.wire.transactions import (
     PUT_KEEP_TTL,
@@ -27,6 +28,7 @@ from shardkv.wire.transactions import (
     Whole,
     fingerprint,
     fingerprint_of_entry,
+    fingerprint_of_pairs,
     pack,
     pack_prepare,
     pack_settle,
@@ -221,6 +223,30 @@ def test_only_a_prepared_read_of_the_deadline_blocks_expire_and_renew(reads_dead
     group.part(SETTLE, b"lock", pack_settle(Verb.COMMIT, 1000))
     assert group.write(RENEW, b"lock", renewal) is Status.OK
     assert group.keys() == [b"lock", b"other"]
+
+
+def test_below_level_3_a_range_of_one_key_does_not_block_expire():
+    """Replicas of 0.3 let it pass, and all replicas must agree."""
+    group = Group(level=2)
+    group.write(PUT, b"k", b"v")
+    scanned = (*deadline_range(b"k"), fingerprint_of_pairs([(b"k", b"v")]))
+    share = pack(Body((), (scanned,), ((PUT, b"other", b"1"),)))
+    group.part(PREPARE, b"k", pack_prepare(Prepare(1000, Whole(1, ((b"k", b"p"), (b"x", b"y"))), share)))
+    assert group.write(PUT, b"k", b"w") is Status.LOCKED
+    assert group.write(EXPIRE, b"k", pack_ttl(9000)) is Status.OK
+
+
+def test_a_stamp_changes_with_the_holder_even_if_the_deadline_does_not():
+    group = Group()
+    group.write(HOLD, b"lock", pack_hold(10_000, 0, b"me"))
+    held = group.machine.expiry.stamp(b"lock")
+    assert group.write(frames.APPEND, b"lock", b"") is Status.OK
+    assert group.machine.expiry.stamp(b"lock") not in (held, NO_TTL_STAMP)
+    assert group.machine.expiry.stamp(b"permanent") == NO_TTL_STAMP
+
+
+def test_a_key_with_no_time_left_is_not_permanent():
+    assert to_entry(unpack_entry(pack_entry(WireEntry(b"v", 0)))) == Entry(b"v", 0.0)
 
 
 def test_below_level_3_a_group_applies_new_transactions_as_03_does():

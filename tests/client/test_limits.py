@@ -152,6 +152,13 @@ def test_an_async_transactional_function_runs_again_only_if_the_limits_were_too_
 
 
 @pytest.mark.quick
+@in_world(groups=(1, 2), controllers=1)
+async def test_the_highest_limits_of_any_replica_count(world: World) -> None:
+    world.of(2)[0].group._limits = RAISED
+    assert await world.clerk().limits() == RAISED
+
+
+@pytest.mark.quick
 @in_world(groups=(1,))
 async def test_one_replica_is_enough_to_learn_the_limits(world: World) -> None:
     *others, last = world.of(1)
