@@ -302,10 +302,12 @@ async def test_malformed_arguments_are_refused_one_by_one(group: OneGroup, clerk
         (INCR, b"k", b""), (INCR, b"k", bytes(9)), (DELETE_RANGE, b"k", b"x"), (99, b"l", b""), first=7
     )
     assert statuses(group.arrive(bad)) == [Status.BAD_OPERATION] * 4
+    flag_of_reads = command((DELETE_RANGE, b"k", frames.pack_look(b"", 0, frames.ENTRIES)), first=11)
+    assert statuses(group.arrive(flag_of_reads)) == [Status.BAD_OPERATION]
     assert group.value(b"k") == b"5"
     for kind, value in (
         (frames.RANGE, b""),
-        (frames.RANGE, frames.pack_look(b"", 0, 8)),
+        (frames.RANGE, frames.pack_look(b"", 0, frames.FLAGS + 1)),
         (frames.RANGE_BACK, b"x"),
     ):
         with pytest.raises(BadRequest):
