@@ -108,8 +108,8 @@ _ENCODED = re.compile(r"(?!.*[+/_-]{8})[A-Za-z0-9+/_-]{32,512}={0,2}", re.ASCII)
 _PADDED = re.compile(r"[A-Za-z0-9+/]{22,}={1,2}")  # Base64 of 16 bytes or more.
 RANDOM_BITS = 112  # Any other string must be this strong, so that a stray word never opens the cluster.
 RANDOM_BITS_PER_CHARACTER = 4  # It must also be this dense, because a long URL or path has many bits too.
-# A short random string may contain words by chance, and then looks guessable.
-_SHORT_ENCODED = re.compile(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z0-9+/_-]{16,}={0,2}")
+# A short random string may contain words by chance, and then looks guessable. It mixes cases, or letters and digits.
+_SHORT_ENCODED = re.compile(r"(?=.*[a-z].*[A-Z]|.*[A-Z].*[a-z]|.*[0-9][a-zA-Z])[A-Za-z0-9+/_-]{16,}={0,2}")
 # `base64` wraps its output after 76 characters, and `openssl` after 64.
 _WRAPPED = re.compile(r"(?:[A-Za-z0-9+/]{64}|[A-Za-z0-9+/]{76})\n[A-Za-z0-9+/]+={0,2}")
 

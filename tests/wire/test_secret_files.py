@@ -68,6 +68,13 @@ def test_twelve_random_bytes_are_accepted_even_if_they_spell_words() -> None:
         assert secrets_in(f"{line}\n") == [line]
 
 
+def test_twenty_random_lowercase_letters_and_digits_are_accepted() -> None:
+    rng = Random(1)
+    for _ in range(500):
+        secret = "".join(rng.choices("abcdefghijklmnopqrstuvwxyz0123456789", k=20))
+        assert secrets_in(secret) == [secret]
+
+
 def test_the_short_end_of_wrapped_base64_is_no_secret() -> None:
     first, end = base64.encodebytes(Random(1).randbytes(60)).decode().split()
     assert secrets_in(f"{first}\n{end}\n") == [first]
