@@ -267,7 +267,7 @@ def _expire_by_grpc(stub: Any) -> None:
     stays = stub.Ttl(pb.TtlRequest(key=b"grpc"), timeout=5)
     assert stays.found and not stays.HasField("ttl_ms")
     with pytest.raises(grpc.RpcError) as refused:
-        stub.Incr(pb.IncrRequest(key=b"grpc", by=1, ttl_ms=1), timeout=5)
+        stub.Incr(pb.IncrRequest(key=b"grpc", by=1, ttl_ms=1 << 62), timeout=5)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     stub.Delete(pb.DeleteRequest(key=b"grpc"), timeout=5)
     assert not stub.Ttl(pb.TtlRequest(key=b"grpc"), timeout=5).found
