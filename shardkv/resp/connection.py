@@ -4,6 +4,9 @@ Backpressure works in both directions. The connection stops reading while comman
 stops running commands while replies wait for the client. Many clients write a whole pipeline before they read the
 first reply, so in the second case it keeps reading. If both buffers are full, it rejects commands, because
 waiting would deadlock.
+
+A write with an unknown outcome may still take effect. So the commands that wait behind it are rejected, because
+they could overtake it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any
 
-from shardkv.client.errors import ShardKVError
+from shardkv.client.errors import OutcomeUnknown, ShardKVError
 from shardkv.resp.clerk import DoorClerk
 from shardkv.resp.commands import COMMANDS, work_of
 from shardkv.resp.parser import Command, Parser, ProtocolError
@@ -29,6 +32,7 @@ WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of r
 MAX_BUFFER_BYTES = 64 << 20  # The hard limit of each of the two buffers.
 MOST_BEFORE_LOGIN = 64 << 10
 UNREAD = f"ERR nothing was done: {MAX_BUFFER_BYTES >> 20} MB of answers wait to be read"
+BEHIND_UNKNOWN = "UNAVAILABLE nothing was done: the outcome of an earlier write in this pipeline is unknown"
 BROWSER = (
     b"POST",
     b"HOST:",
@@ -45,7 +49,9 @@ class Connection(asyncio.Protocol):
         self._input: deque[bytes] = deque()  # It is parsed on demand, because parsed commands take more memory.
         self._input_bytes = 0
         self._commands: deque[Command] = deque()
-        self._parsed_bytes = 0  # Bytes that were parsed since `_commands` was last empty.
+        self._parsed_bytes = 0  # An upper bound on the bytes in `_commands` and in the parser.
+        self._running_bytes = 0  # An estimate of the bytes of the commands that have started.
+        self._is_behind_unknown = False
         self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
         self._run: Run | None = None
         self._replies: list[bytes] = []
@@ -103,9 +109,12 @@ class Connection(asyncio.Protocol):
         if self._is_closed or self._transport.is_closing():
             return
         self._flush()
+        self._update_sizes()
         self._parse()
         while (self._commands or self._run) and self._may_start():
             self._start_next()
+        if self._is_behind_unknown and not (self._has_waiting_commands() or self._parser.held_bytes):
+            self._is_behind_unknown = False
         if self._input and self._may_start():
             self._loop.call_soon(self._advance)  # Other connections get a turn first.
         self._flush()
@@ -122,12 +131,22 @@ class Connection(asyncio.Protocol):
         return self._is_idle() and not is_waiting and not self._session.is_over
 
     def _is_finished(self) -> bool:
-        return self._session.is_over or (self._has_ended and not (self._input or self._commands or self._run))
+        return self._session.is_over or (self._has_ended and not self._has_waiting_commands())
+
+    def _has_waiting_commands(self) -> bool:
+        return bool(self._input or self._commands or self._run)
+
+    def _update_sizes(self) -> None:  # hot: runs per command
+        """Track the memory of parsed commands without measuring each of them."""
+        if not self._commands:
+            unfinished = self._parser.held_bytes
+            self._running_bytes = max(self._running_bytes, self._parsed_bytes - unfinished)
+            self._parsed_bytes = unfinished
+        if self._run is None and self._is_idle():
+            self._running_bytes = 0
 
     def _parse(self) -> None:
         """Parse enough for one batch, but only a bounded number of bytes ahead."""
-        if not self._commands:
-            self._parsed_bytes = 0
         while self._input and len(self._commands) < MAX_STEPS:
             if self._commands and self._parsed_bytes > READ_AHEAD_BYTES:
                 return
@@ -149,9 +168,8 @@ class Connection(asyncio.Protocol):
 
     def _limit_input(self) -> None:
         session = self._session
-        waiting = self._input_bytes + self._parser.held_bytes
         if session.clerk is None:
-            has_room = waiting <= MOST_BEFORE_LOGIN
+            has_room = self._input_bytes + self._parser.held_bytes <= MOST_BEFORE_LOGIN
             if not has_room and self._is_idle():
                 self._spawn(self._enter_or_abort())
         else:
@@ -159,8 +177,9 @@ class Connection(asyncio.Protocol):
         if has_room != self._is_reading and not self._has_ended:
             self._is_reading = has_room
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
-        queued = session.queue.size if session.queue is not None else 0
-        self._inbound.hold(waiting + queued + self._transport.get_write_buffer_size())
+        self._update_sizes()
+        commands = self._input_bytes + self._parsed_bytes + self._running_bytes
+        self._inbound.hold(commands + session.held_bytes + self._transport.get_write_buffer_size())
 
     async def _enter_or_abort(self) -> None:
         """Only a client that needs no login may send much data without one."""
@@ -180,11 +199,13 @@ class Connection(asyncio.Protocol):
     # ---- commands
 
     def _start_next(self) -> None:  # hot: runs per command
-        is_full = self._is_client_slow and self._transport.get_write_buffer_size() > MAX_BUFFER_BYTES
+        rejection = BEHIND_UNKNOWN if self._is_behind_unknown else None
+        if self._is_client_slow and self._transport.get_write_buffer_size() > MAX_BUFFER_BYTES:
+            rejection = UNREAD
         if self._run is not None:
-            if is_full:
+            if rejection:
                 for _ in self._run.steps:
-                    self._reply(Refused(UNREAD))
+                    self._reply(Refused(rejection))
                 self._run = None
             else:
                 self._spawn(self._continue(self._run))
@@ -194,11 +215,11 @@ class Connection(asyncio.Protocol):
         if name in BROWSER:
             self._commands.clear()
             self._transport.abort()
-        elif is_full and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
+        elif rejection and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
             self._commands.popleft()
             if session.queue is not None:
                 session.queue.fail()
-            self._reply(Refused(UNREAD))
+            self._reply(Refused(rejection))
         elif session.queue is not None and name not in AFTER_MULTI:
             try:
                 self._reply(session.queue.add(self._commands.popleft(), session.prefix))
@@ -291,6 +312,7 @@ class Connection(asyncio.Protocol):
             outcome = outcome.answer
         elif isinstance(outcome, Exception):
             assert isinstance(outcome, ShardKVError)
+            self._is_behind_unknown |= isinstance(outcome, OutcomeUnknown)
             outcome = refusal(outcome, self._session.has_login)
         self._statistics.commands += 1
         self._replies.append(encode(outcome, self._session.version))

@@ -36,7 +36,7 @@ class Queue:
     def __init__(self, alone: Container[bytes]) -> None:
         """`alone`: commands that cannot be a part of a transaction, as they are about the connection."""
         self._alone = alone
-        self._works: list[Joined] = []
+        self._commands: list[tuple[Command, bytes]] = []  # Each has the prefix of its database.
         self.size = 0  # The approximate memory of the queued commands, in bytes.
         self._once = b""
         self._has_failed = False
@@ -47,7 +47,8 @@ class Queue:
             self.size += sum(map(len, command)) + STRING_OVERHEAD_BYTES * len(command)
             if self.size > MAX_QUEUE_BYTES:
                 raise Refused(TOO_MANY)
-            self._works.append(self._work_of(command, prefix))
+            self._work_of(command, prefix)  # This only validates the command.
+            self._commands.append((command, prefix))
         except (Refused, ShardKVError):
             self.fail()
             raise
@@ -56,7 +57,7 @@ class Queue:
     def fail(self) -> None:
         """A command was rejected, so EXEC will do nothing."""
         self._has_failed = True
-        self._works.clear()
+        self._commands.clear()
         self.size = min(self.size, MAX_QUEUE_BYTES)
 
     def _work_of(self, command: Command, prefix: bytes) -> Joined:
@@ -83,7 +84,11 @@ class Queue:
         if self._has_failed:
             raise Refused("EXECABORT Transaction discarded because of previous errors.")
         try:
-            answers = await clerk.atomically([self._done_once(version)] if self._once else self._works, watched)
+            # The works are built only now, because they convert timestamps such as PXAT to TTLs.
+            works = [self._work_of(*each) for each in self._commands]
+            answers = await clerk.atomically(
+                [self._done_once(works, version)] if self._once else works, watched
+            )
         except (Refused, NotANumber, CounterOverflow, ValueTooLarge) as error:
             why = error.answer if isinstance(error, Refused) else refusal(error, True)
             raise Refused(f"EXECABORT nothing was done: {why.text.removeprefix('ERR ')}") from None
@@ -91,8 +96,8 @@ class Queue:
             return NULL_ARRAYS[version]
         return answers[0] if self._once else answers
 
-    def _done_once(self, version: int) -> Reading:
-        works, once = self._works, self._once
+    def _done_once(self, works: list[Joined], version: int) -> Reading:
+        once = self._once
 
         async def run(inside: Inside) -> Answer:
             done = await inside.get(once)

@@ -59,7 +59,8 @@ class Run:
                 if answers is not None:
                     return [*answers]
             except (DeadlineExceeded, Unavailable) as error:
-                return [error] * len(batch)  # Each write alone would time out as well.
+                # The batch may have been done, and retrying each write could take one timeout for each.
+                return [error] * len(batch)
             except ShardKVError:
                 pass
             self._is_optimistic = False

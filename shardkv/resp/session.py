@@ -13,7 +13,7 @@ from shardkv.resp.commands import ANY_NUMBER, COMMANDS, work_of
 from shardkv.resp.database import KeyPrefix, select
 from shardkv.resp.expiration import current_time
 from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
-from shardkv.resp.multi import Queue
+from shardkv.resp.multi import STRING_OVERHEAD_BYTES, Queue
 from shardkv.resp.parser import Command
 from shardkv.resp.ranges import count_keys
 from shardkv.resp.refusals import wrong_count
@@ -58,8 +58,21 @@ class Session:
         self.is_over = False  # after QUIT
         self.queue: Queue | None = None  # after MULTI
         self._watched: dict[bytes, bytes | None] = {}
+        self._watched_bytes = 0
         self.has_login = self.has_failed_login = False
         self._name = b""
+
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory that the client's commands have left in the session."""
+        return len(self._name) + self._watched_bytes + (self.queue.size if self.queue is not None else 0)
+
+    def _forget_watches(self) -> None:
+        self._watched, self._watched_bytes = {}, 0
+
+    def _end_transaction(self) -> None:
+        self.queue = None
+        self._forget_watches()
 
     async def enter(self) -> None:
         """Use the cluster without a login, if it lets everybody in."""
@@ -85,6 +98,10 @@ class Session:
         if told is not None:
             least, most, tell = told
             if not least <= len(arguments) <= most:
+                if name == b"EXEC":  # In Redis, even a malformed EXEC ends the transaction.
+                    self._end_transaction()
+                    reason = str(wrong_count(name)).removeprefix("ERR ")
+                    raise Refused(f"EXECABORT Transaction discarded because of: {reason}")
                 if self.queue is not None:
                     self.queue.fail()
                 raise wrong_count(name)
@@ -168,8 +185,7 @@ class Session:
 
     async def _reset(self, arguments: list[bytes]) -> Answer:
         self.leave()
-        self.queue = None
-        self._watched.clear()
+        self._end_transaction()
         self.version, self._name, self.prefix = 2, b"", self._door.prefix_of(0)
         return Word(b"RESET")
 
@@ -226,15 +242,15 @@ class Session:
     async def _exec(self, arguments: list[bytes]) -> Answer:
         if self.queue is None:
             raise Refused("ERR EXEC without MULTI")
-        queue, self.queue = self.queue, None
-        watched, self._watched = self._watched, {}
-        return await queue.execute(self._cluster(), list(watched.items()), self.version)
+        try:
+            return await self.queue.execute(self._cluster(), list(self._watched.items()), self.version)
+        finally:
+            self._end_transaction()
 
     async def _discard(self, arguments: list[bytes]) -> Answer:
         if self.queue is None:
             raise Refused("ERR DISCARD without MULTI")
-        self.queue = None
-        self._watched.clear()
+        self._end_transaction()
         return OK
 
     async def _watch(self, arguments: list[bytes]) -> Answer:
@@ -245,19 +261,24 @@ class Session:
         if len(new) + len(self._watched) > MAX_WATCHED:
             raise Refused(f"ERR at most {MAX_WATCHED} keys can be watched")
         self._watched |= await self._cluster().fingerprints(new)
+        self._watched_bytes += sum(map(len, new)) + STRING_OVERHEAD_BYTES * len(new)
         return OK
 
     async def _unwatch(self, arguments: list[bytes]) -> Answer:
-        self._watched.clear()
+        self._forget_watches()
         return OK
 
     async def _script(self, arguments: list[bytes]) -> Answer:
         match arguments[0].upper(), arguments[1:]:
             case b"LOAD", [text]:
                 return load(text)
+            case b"EXISTS", []:
+                raise wrong_count(b"script|exists")
             case b"EXISTS", names:
                 return [int(is_loaded(name)) for name in names]
-            case b"FLUSH", _:
+            case b"FLUSH", mode:
+                if [word.upper() for word in mode] not in ([], [b"SYNC"], [b"ASYNC"]):
+                    raise Refused("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
                 return OK
         raise Refused("ERR unknown subcommand or wrong number of arguments for 'SCRIPT'")
 

@@ -43,7 +43,8 @@ class SimulatedClient:
     def __init__(self, proxy):
         self._received, self._has_data = b"", asyncio.Event()
         self.is_reading = True
-        self.connection = Connection(proxy, Inbound("client:1", "client", 0.0), 1)
+        self.inbound = Inbound("client:1", "client", 0.0)
+        self.connection = Connection(proxy, self.inbound, 1)
         self.connection.connection_made(self)
 
     async def pipeline(self, commands):

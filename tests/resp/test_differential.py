@@ -154,6 +154,8 @@ def test_transactions_get_the_same_replies(proxy, real):
         "WATCH a; SET a 1; UNWATCH; MULTI; MULTI; WATCH a; GET a; EXEC; DISCARD",
         "MULTI; SET a 1; GET; EXEC; GET a; MULTI; EXEC",
         "MULTI; SET a 1; WATCH; EXEC; GET a",
+        "WATCH a; MULTI; SET a 1; EXEC x; GET a; EXEC; SET a 2; EXEC x; MULTI; GET a; EXEC",
+        "SCRIPT EXISTS; SCRIPT FLUSH x; SCRIPT FLUSH async",
         "SELECT x; SELECT -1; SELECT 1; SET a 1; RESET; GET a",
         "SCAN x; SCAN 0 COUNT 0; SCAN 0 COUNT x; SCAN 0 MATCH; SET a 1; SCAN 0 TYPE list; SCAN 0 COUNT 50",
         "CLIENT GETNAME; CLIENT SETNAME é; CLIENT SETNAME a; CLIENT GETNAME; HELLO x; HELLO 4; HELLO 2 x",

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from shardkv.resp import connection
+from shardkv.resp import connection, expiration
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
@@ -102,6 +102,33 @@ def test_nothing_overtakes_a_command_whose_group_is_down(commands, replies):
             await other.put("0/z", "3")
         await world.start_all()
         assert await sent == replies
+
+    story()
+
+
+@pytest.mark.parametrize(
+    ("commands", "replies"),
+    [
+        ("INCR a; DEL z", "-UNKNOWN -UNAVAILABLE"),
+        ("INCR a; INCR a; DEL z; GET z; PING", "-UNKNOWN -UNKNOWN -UNAVAILABLE -UNAVAILABLE +PONG"),
+        ("MULTI; INCR a; EXEC; MULTI; DEL z; EXEC", "+OK +QUEUED -UNKNOWN +OK -UNAVAILABLE -EXECABORT"),
+    ],
+)
+def test_nothing_in_a_pipeline_overtakes_a_write_whose_outcome_is_unknown(commands, replies):
+    @in_world(shards=1, controllers=1)
+    async def story(world):
+        await spread(world)
+        proxy = SimulatedProxy(world)
+        client = proxy.connect()
+        assert await client.pipeline([["INCR", "a"], ["INCR", "z"]]) == [1, 1]
+        await asyncio.sleep(1)
+        leader = await world.leader(1)
+        for follower in [each for each in world.processes.values() if each.gid == 1 and each is not leader]:
+            await world.crash(follower)
+        proxy.clerk.timeout = 0.2  # The leader accepts the write, but cannot commit it.
+        found = await client.pipeline([command.split() for command in commands.split(";")])
+        assert [str(reply).split()[0] for reply in found] == replies.split()
+        assert await client("GET", "z") == b"1"
 
     story()
 
@@ -205,3 +232,51 @@ async def test_a_long_pipeline_is_held_back_and_batched(world):
     assert await client.read(200 * chunks) == list(range(1, 200 * chunks + 1))
     assert client.is_reading
     assert sum(proxy.clerk.answered_by_group().values()) < 2 * chunks
+
+
+@in_world(groups=[1], shards=1)
+async def test_commands_count_as_buffered_until_they_are_done(world):
+    """The proxy closes connections by this count when all of them together buffer too much."""
+    client, size = SimulatedProxy(world).connect(), 500_000
+    keys = [f"{number:01000}" for number in range(size // 1000)]
+    await client("GET", "a")
+
+    def send(*command):
+        data = encode_commands([command])
+        for at in range(0, len(data), 50_000):
+            client.connection.data_received(data[at : at + 50_000])
+
+    def held():
+        return round(client.inbound.held_bytes / size)
+
+    client.connection.pause_writing()
+    send("SET", "a", bytes(size))
+    assert held() == 1  # The command is parsed, and waits for the client to read.
+    client.connection.resume_writing()
+    assert (await client.read(1), held()) == (["+OK"], 0)
+    send("SET", "a", bytes(size))
+    assert held() == 1  # The command waits for the cluster.
+    assert (await client.read(1), held()) == (["+OK"], 0)
+    assert (await client("WATCH", *keys), held()) == ("+OK", 1)
+    assert (await client.pipeline([["MULTI"], ["SET", "a", bytes(size)]]), held()) == (["+OK", "+QUEUED"], 2)
+    send("EXEC")
+    await asyncio.sleep(0)
+    send("PING")
+    assert held() == 2
+    assert (await client.read(2), held()) == ([["+OK"], "+PONG"], 0)
+
+
+def test_a_queued_timestamp_is_converted_at_exec(monkeypatch):
+    monkeypatch.setattr(expiration, "now_ms", lambda: int(1000 * asyncio.get_running_loop().time()))
+
+    @in_world(groups=[1], shards=1)
+    async def story(world):
+        client, deadline = SimulatedProxy(world).connect(), expiration.now_ms() + 60_000
+        await client.pipeline([["SET", "b", 1], ["MULTI"], ["SET", "a", 1, "PXAT", deadline]])
+        await client("PEXPIREAT", "b", deadline)
+        await asyncio.sleep(5)
+        assert await client("EXEC") == ["+OK", 1]
+        for key in "ab":
+            assert await client("PEXPIRETIME", key) == pytest.approx(deadline, abs=500)
+
+    story()
