@@ -106,7 +106,9 @@ def test_correct_logins_are_not_audited_as_denied():
                 assert client.pipeline(commands)[-2:] == ["+OK", None]
         with RawClient(port) as client:
             assert client("AUTH", "app", token) == "+OK"
+            deadline = time.monotonic() + 60
             while client("SET", "a", 1) == "+OK":  # This ends once the group enforces access control.
+                assert time.monotonic() < deadline
                 time.sleep(0.05)
 
         def denials():
@@ -118,6 +120,5 @@ def test_correct_logins_are_not_audited_as_denied():
             assert time.monotonic() < deadline
             time.sleep(0.1)
         assert not [line for line in denials() if '"app"' in line and "write" not in line]
-        assert (
-            len(denials()) <= 3
-        )  # These are the write, and the proxy's own anonymous watch of the controllers.
+        # The others are the write, and the proxy's own anonymous watch of the controllers.
+        assert len(denials()) <= 3

@@ -34,6 +34,13 @@ def test_a_transaction_writes_16000_keys_and_del_has_no_limit(proxy):
     assert proxy("DBSIZE") == 0
 
 
+def test_del_takes_more_bytes_of_keys_than_one_transaction(proxy):
+    keys = [key.ljust(4000, "-") for key in names(4500)]
+    assert proxy("MSET", keys[0], 1, keys[-1], 1) == "+OK"
+    assert proxy("DEL", *keys) == 2
+    assert proxy("DBSIZE") == 0
+
+
 @pytest.mark.parametrize(("count", "letters"), [(8192, "a"), (8192 - 128, "aaaz")])
 def test_a_transaction_reads_and_writes_8192_keys_less_128_for_each_further_group(proxy, count, letters):
     assert transaction(proxy, [["INCR", key] for key in names(count, letters)]) == [1] * count

@@ -3,10 +3,11 @@
 import asyncio
 import itertools
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
-from shardkv.resp import connection, expiration
+from shardkv.resp import clerk, connection, expiration, pipeline
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
@@ -180,7 +181,7 @@ async def test_del_is_not_starved_by_the_writers_of_another_proxy(world):
     async def delete():
         for _ in range(5):
             await client.pipeline([["SET", "a", 1], ["INCR", "z"]])
-            assert await client("DEL", "a", "z") == 2
+            assert await client("DEL", "a", "z", "a") == 2
             assert await client("GET", "a") is None
 
     await alongside([partial(other.connect(), "INCR", "z") for _ in range(6)], delete())
@@ -278,5 +279,34 @@ def test_a_queued_timestamp_is_converted_at_exec(monkeypatch):
         assert await client("EXEC") == ["+OK", 1]
         for key in "ab":
             assert await client("PEXPIRETIME", key) == pytest.approx(deadline, abs=500)
+
+    story()
+
+
+@in_world(groups=[1], shards=1)
+async def test_ttl_is_rounded_to_the_nearest_second(world):
+    client = SimulatedProxy(world).connect()
+    for ttl_ms, seconds in ((1900, 2), (1400, 1)):
+        assert await client.pipeline([["SET", "a", 1, "PX", ttl_ms], ["TTL", "a"]]) == ["+OK", seconds]
+
+
+def test_reads_of_one_frame_are_accepted_only_in_the_order_of_their_results():
+    """A frame is sorted by shard, and the server may apply writes between two shards."""
+    reads = [SimpleNamespace(result=(0, b""), frame=1, arrival=arrival) for arrival in (0, 2, 1)]
+    assert pipeline._count_ordered(reads) == 2
+
+
+def test_a_del_that_fails_after_its_first_piece_does_not_claim_that_nothing_was_done(monkeypatch):
+    monkeypatch.setattr(clerk, "MAX_KEYS", 2)
+
+    @in_world(shards=1, controllers=1, replicas=1)
+    async def story(world):
+        await spread(world)
+        client = SimulatedProxy(world).connect()
+        await client("MSET", "z", 1, "y", 1)
+        await world.crash(await world.leader(1))
+        await asyncio.sleep(3)
+        assert "-UNKNOWN the write may have been done: the first 2 keys" in await client("DEL", "z", "y", "a")
+        assert await client("EXISTS", "z", "y") == 0
 
     story()
