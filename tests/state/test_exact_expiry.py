@@ -10,6 +10,9 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.backup.manifest import BackupError
+from shardkv.client.requests import check_ttl
+from shardkv.raft.reconfigure import transfer
 from shardkv.server import hand_over
 from shardkv.server.group import GroupServer
 from shardkv.server.migrating_ttls import remaining_ttls
@@ -49,6 +52,7 @@ from shardkv.wire.transactions import (
     pack_settle,
 )
 from shardkv.wire.ttl import pack_hold, pack_ttl, pack_with_ttl
+from tests.backup.test_restore import KEYS, restore
 from tests.sim import lateness, loop
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
@@ -125,6 +129,19 @@ def test_a_lock_keeps_its_slack() -> None:
     group = TimedGroup()
     group.write(HOLD, b"a", pack_hold(2000, 0, b"me"))
     assert [group.tick(ms) for ms in (1000, 1000, MOST_TICK_MS - 1, 1)] == [[b"a"]] * 3 + [[]]
+
+
+def test_the_reported_ttl_excludes_rounding_and_the_slack_of_a_lock() -> None:
+    group = TimedGroup()
+    group.machine.measure_with(lambda: 29.5)
+    group.put(b"a", 2000)
+    group.write(HOLD, b"b", pack_hold(2000, 0, b"me"))
+    assert [group.machine.expiry.ttl_ms(key) for key in (b"a", b"b")] == [1970, 1970]
+
+
+def test_the_clerk_rounds_a_ttl_up_to_a_whole_millisecond() -> None:
+    assert [check_ttl(ttl) for ttl in (0.001, 0.0011, 0.9999)] == [1, 2, 1000]
+    assert all(check_ttl(ms / 1000) == ms for ms in range(1, 5000)), "floating-point error changes nothing"
 
 
 def test_a_key_that_fell_due_in_a_closed_shard_expires_when_the_shard_opens() -> None:
@@ -315,6 +332,24 @@ def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_rises_by_
         story()
 
 
+@pytest.mark.parametrize("rounds_up", [True, False])
+def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up: bool) -> None:
+    """Replicas of 0.3 reject a chunk with a shorter TTL, so newer ones must reject it too."""
+
+    @in_world(groups=(1,), controllers=1, shards=1)
+    async def story(world: World) -> None:
+        assert {process.group.machine.level for process in world.of(1)} <= {0, 2}
+        if rounds_up:
+            await restore(world, left={KEYS[0]: 1})
+            assert await world.clerk().get(KEYS[0]) is not None
+        else:
+            with mock.patch("shardkv.backup.restore.COARSE_MIN_MS", 1), pytest.raises(BackupError):
+                await restore(world, left={KEYS[0]: 1})
+
+    with running_0_3({"g1-3:1"}):
+        story()
+
+
 # ---- the leader
 
 
@@ -356,3 +391,32 @@ async def test_writes_that_pile_up_behind_a_hung_disk_do_not_advance_the_time(wo
     process.disk.faults.sync_seconds = usual
     await asyncio.gather(*writes)
     assert (await clerk.ttl("a") or 0) > 2
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_change_of_leader_expires_no_key_early(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put("far", "1", ttl=3600)
+    for _ in range(4):  # So at least one replica leads for the second time.
+        old = await world.leader(1)
+        new = world.of(1)[(world.of(1).index(old) + 1) % 3]
+        earliest = loop.world_time() + 0.9 / (1 + world.settings.drift)
+        await clerk.put("a", "1", ttl=0.9)
+        transfer(old.raft, new.raft.core.id)
+        await asyncio.sleep(earliest - 0.05 - loop.world_time())
+        assert new.raft.is_leader and new.group.machine.engine.get(layout.data_key(b"a")) == b"1"
+        await asyncio.sleep(1.5)
+        assert await clerk.get("a") is None
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_the_reported_ttl_deducts_the_time_in_uncommitted_entries(world: World) -> None:
+    clerk, (process,) = world.clerk(), world.of(1)
+    await clerk.put("a", "1", ttl=5)
+    await asyncio.sleep(0.1)
+    process.disk.faults.sync_seconds = (1.0, 1.0)
+    await asyncio.sleep(0.2)
+    write = asyncio.ensure_future(process.raft.propose(commands.learn([])))
+    await asyncio.sleep(0.1)
+    assert not write.done() and (process.group.machine.expiry.ttl_ms(b"a") or 0) == pytest.approx(4600, abs=50)
+    await write
