@@ -15,7 +15,8 @@ millisecond. A due key that cannot expire, because its shard is migrating or a t
 
 Below that level only ticks count time, including up to `MOST_TICK_MS` from before a write. So a key gets that much
 slack, and again whenever it migrates, and a blocked key is retried every `REST_MS`. Locks keep these rules at
-every level, so that their holders have time to renew them.
+every level, so that their holders have time to renew them. But from `DEADLINE_LEVEL` on, a lock that is blocked
+only by a transaction is parked too, because a loop of transactions could block every retry.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class Expiry:
             _, reminder, held = TIME.unpack(time or NOTHING)
             if not PARKED < reminder <= due or bool(held) != bool(fence):
                 if reminder:
-                    changes[layout.reminder_key(reminder, key, bool(held))] = None
+                    changes[_reminder_key(reminder, key, held)] = None
                 changes[layout.reminder_key(due, key, bool(fence))] = b""
                 reminder = due
                 if first_ms is None or due < first_ms:
@@ -131,7 +132,7 @@ class Expiry:
             if time is not None:
                 _, reminder, fence = TIME.unpack(time)
                 self._batch.delete(item)
-                self._batch.delete(layout.reminder_key(reminder, key, bool(fence)))
+                self._batch.delete(_reminder_key(reminder, key, fence))
 
     def change(self, row: Row, ttls_ms: Mapping[bytes, int], unchanged: Collection[bytes] = ()) -> None:
         """Each key stays for its ttl from now on, or for ever. `unchanged`: keys with the same value, which their holders keep."""
@@ -298,10 +299,11 @@ class Expiry:
         gone = dict[bytes, Row]()
         for row, some in _by_row(sorted(due), row_of):
             blocked = set(some if row is None else held(row, some))
-            if row is not None and row.rests_until > self.counted_ms:
+            is_resting = row is not None and row.rests_until > self.counted_ms
+            if is_resting:
                 blocked.update(key for key in some if not self._is_exact_for(due[key]))
             for key in sorted(blocked):
-                parks = self._is_exact_for(due[key])
+                parks = self._is_exact_for(due[key]) if row is None or is_resting else self.is_exact
                 self._remind(key, due[key], PARKED if parks else self.counted_ms + REST_MS)
                 self.has_parked |= parks
             if row is not None:
@@ -372,7 +374,7 @@ class Expiry:
         """Look at the key again then. `time`: its entry."""
         due, _, fence = TIME.unpack(time)
         self._batch.put(layout.time_key(key), TIME.pack(due, at_ms, fence))
-        self._batch.put(layout.reminder_key(at_ms, key, bool(fence)), b"")
+        self._batch.put(_reminder_key(at_ms, key, fence), b"")
 
     def _expire(self, gone: Mapping[bytes, Row], order: Sequence[bytes]) -> None:
         """Delete these keys of these shards. `order`: that of their reminders, of which a key may have two.
@@ -398,6 +400,11 @@ class Expiry:
 
     def _has_parked(self) -> bool:
         return bool(self._batch.first_keys(*_parked_range(b"", b""), 1))
+
+
+def _reminder_key(at_ms: int, key: bytes, fence: int) -> bytes:
+    """Parked locks share one range with the other parked keys."""
+    return layout.reminder_key(at_ms, key, bool(fence) and at_ms != PARKED)
 
 
 def _parked_range(start: bytes, end: bytes) -> tuple[bytes, bytes]:

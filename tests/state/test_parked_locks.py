@@ -1,0 +1,40 @@
+"""A lock that falls due while a transaction reads it is parked, like any other key with a TTL."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.state import commands
+from shardkv.state.expiry import REST_MS
+from shardkv.wire.frames import HOLD, RELEASE, RENEW
+from shardkv.wire.transactions import Body
+from shardkv.wire.ttl import pack_hold, pack_release, pack_renew
+from tests.state.one_machine import LOST, learn
+from tests.state.test_exact_expiry import TimedGroup, commit, votes_yes
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.mark.parametrize("ending", ["expires", "is renewed", "is released", "rests"])
+def test_back_to_back_transactions_do_not_keep_a_lock_alive(ending: str) -> None:
+    group, reads_lock = TimedGroup(), Body(((b"a", b"me"),))
+    group.write(HOLD, b"a", pack_hold(2000, 0, b"me"))
+    (fence,) = group.machine.expiry.fences([b"a"])
+    assert votes_yes(group, 1, reads_lock)
+    assert [group.tick(1000) for _ in range(4)] == [[b"a"]] * 4
+    commit(group, 1)
+    assert not votes_yes(group, 3, reads_lock), "the lock would be blocked again at the next tick"
+    if ending == "is renewed":
+        group.write(RENEW, b"a", pack_renew(fence, 2000))
+        assert votes_yes(group, 5, reads_lock)
+        commit(group, 5)
+        assert [group.tick(1000) for _ in range(2)] == [[b"a"]] * 2
+    elif ending == "is released":
+        group.write(RELEASE, b"a", pack_release(fence))
+        assert group.left_over() == []
+    elif ending == "rests":  # The holder could not renew the lock while its shard was closed.
+        group.do(learn(LOST))
+        group.do(commands.close(1, 2))
+        group.do(commands.thaw(1, 2, 1))
+        assert [group.tick(1000) for _ in range(REST_MS // 1000)] == [[b"a"]] * (REST_MS // 1000)
+    assert group.tick(1000) == group.left_over() == []
