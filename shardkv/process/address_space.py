@@ -9,30 +9,47 @@ from __future__ import annotations
 import ctypes
 import logging
 import resource
+from typing import NamedTuple
 
 from shardkv.process.identity import CannotStart
 
 log = logging.getLogger(__name__)
 
 # A group replica peaks at about 500 MiB under sustained large writes, and a controller at about 150 MiB.
-MIN_GROUP_BYTES = 768 << 20
-MIN_CONTROLLER_BYTES = 384 << 20
-LIMITS = {resource.RLIMIT_AS: "`ulimit -v`, `LimitAS=`", resource.RLIMIT_DATA: "`ulimit -d`, `LimitDATA=`"}
+RECOMMENDED_GROUP_MIB = 768
+RECOMMENDED_CONTROLLER_MIB = 384
 M_ARENA_MAX = -8  # A parameter of glibc's `mallopt`.
+
+
+class Limit(NamedTuple):
+    """A kind of limit. Its minimums must not exclude a deployment that runs with an earlier version."""
+
+    setting: str
+    min_group_mib: int
+    min_controller_mib: int
+
+
+# `ulimit -d` counts only writable memory, so the same process needs much less of it.
+LIMITS = {
+    resource.RLIMIT_AS: Limit("`ulimit -v`, `LimitAS=`", 512, 256),
+    resource.RLIMIT_DATA: Limit("`ulimit -d`, `LimitDATA=`", 200, 80),
+}
 
 
 def fit_address_space(is_controller: bool) -> None:
     """Call this before any thread starts. Raises CannotStart if a limit is too low."""
-    needed = MIN_CONTROLLER_BYTES if is_controller else MIN_GROUP_BYTES
-    for kind, setting in LIMITS.items():
+    recommended = RECOMMENDED_CONTROLLER_MIB if is_controller else RECOMMENDED_GROUP_MIB
+    for kind, (setting, min_group_mib, min_controller_mib) in LIMITS.items():
         limit, _ = resource.getrlimit(kind)
         if limit == resource.RLIM_INFINITY:
             continue
         described = f"virtual memory is limited to {limit >> 20} MiB ({setting})"
-        if limit < needed:
+        needed = min_controller_mib if is_controller else min_group_mib
+        if limit >> 20 < needed:
             role = "a controller" if is_controller else "a replica of a group"
-            raise CannotStart(f"{described}, but {role} needs at least {needed >> 20} MiB: raise the limit")
-        log.warning("%s: if this process aborts under load, raise the limit", described)
+            raise CannotStart(f"{described}, but {role} needs at least {needed} MiB: raise the limit")
+        advice = f" to at least {recommended} MiB" if limit >> 20 < recommended else ""
+        log.warning("%s: if this process aborts, raise the limit%s", described, advice)
         _use_one_malloc_arena()
 
 
