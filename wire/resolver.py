@@ -59,13 +59,16 @@ async def resolve(host: str) -> list[str]:
         for key in [key for key in list(_lookups) if key[0].is_closed()]:
             _lookups.pop(key, None)
         lookup = loop.create_future()
-        _unpatched("_thread", "start_new_thread", _thread.start_new_thread)(_look_up, (loop, host))
+        try:
+            _unpatched("_thread", "start_new_thread", _thread.start_new_thread)(_look_up, (loop, host))
+        except RuntimeError:  # Python 3.12 starts no thread while `atexit` functions run.
+            _look_up(loop, host)
         _lookups[loop, host] = lookup
     return await shared(lookup)
 
 
 def _look_up(loop: asyncio.AbstractEventLoop, host: str) -> None:
-    """Runs on the thread of the lookup."""
+    """Blocks until the name server replies, and passes the result to the loop."""
     result: list[str] | Exception
     try:
         getaddrinfo = _unpatched("socket", "getaddrinfo", socket.getaddrinfo)

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -96,3 +97,13 @@ def test_the_next_address_is_tried_if_one_refuses(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses("127.0.0.2", "127.0.0.1"))
         asyncio.run(resolver.connect(Client, "two.invalid", port, None))
     assert peers == ["127.0.0.1"]
+
+
+@pytest.mark.quick
+def test_a_name_is_resolved_when_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(resolver, "_thread", SimpleNamespace(start_new_thread=fail))
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses("127.0.0.1"))
+    assert asyncio.run(resolver.resolve("at-exit.invalid")) == ["127.0.0.1"]
