@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from shardkv.client.routing import STALE_SECONDS
 from shardkv.process import controller_addresses
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.protocol.state import Follower
+from shardkv.raft.stall import STALL_SECONDS, StallDetector
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
+from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
+from shardkv.wire.calls import answer
 from tests.sim import stalling
-from tests.sim.loop import world_time
+from tests.sim.loop import run, world_time
 from tests.sim.places import CONTROLLER
 from tests.sim.replacing import change_users, replace, replace_everyone
 from tests.sim.world import World, in_world
@@ -137,7 +144,44 @@ def test_hints_are_bounded_and_never_displace_the_current_addresses() -> None:
     assert len(addresses.with_fallbacks()) == 2 + MAX_HINTS + 1
 
 
+def test_configured_names_stay_while_the_controllers_have_not_moved() -> None:
+    addresses = ControllerAddresses(["public-name:1"])
+    addresses.update(["private-name:1"], have_moved=False)
+    assert list(addresses) == ["public-name:1", "private-name:1"]
+
+
+def test_an_outdated_controller_does_not_replace_the_list() -> None:
+    async def call(*_: object) -> bytes:
+        reply = pb.ChangesReply(num=1, controllers=["old:1"], voters=["old:1"], may_be_outdated=True)
+        return answer(reply.SerializeToString())
+
+    async def main() -> None:
+        client = ControllerClient(["new:1"], SimpleNamespace(call=call), Random(1))
+        await client.changes(0, 0.0, 1.0)
+        assert client.address_list.with_fallbacks() == ("new:1", "old:1") and client.addresses == ("new:1",)
+
+    run(main())
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_long_poll_that_has_missed_a_change_of_controllers_returns_at_once(world: World) -> None:
+    request = pb.ChangesRequest(since=NO_CHANGES, wait_ms=20_000, known_voters=["old:1"])
+    began = world_time()
+    await world.controller._changes(request, 20.0, 1.0)
+    assert world_time() - began < 1.0
+
+
 # ---- replicas that cannot make progress
+
+
+def test_a_follower_that_lags_but_advances_is_not_stalled() -> None:
+    detector, role = StallDetector(), mock.Mock(Follower, reads=SimpleNamespace(out=False))
+    core = SimpleNamespace(role=role, leader_commit=100)
+    for applied in range(10):
+        detector.update(core, applied, now=applied * STALL_SECONDS)
+        assert not detector.is_stalled
+    detector.update(core, 9, now=10 * STALL_SECONDS)
+    assert detector.is_stalled
 
 
 @pytest.mark.parametrize("fault", stalling.FAULTS)
@@ -183,3 +227,17 @@ async def test_a_replica_gets_reads_again_when_it_has_recovered(world: World) ->
     world.set_space(follower, Space.ENOUGH)
     await world.converge(10.0)
     assert await reads_at_follower() >= 5
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_a_follower_that_rejects_a_stale_read_gets_only_probes(world: World) -> None:
+    clerk, leader = world.clerk(), await world.leader(1)
+    follower = next(each for each in world.of(1) if each is not leader)
+    world.set_space(follower, Space.FULL)
+    await asyncio.sleep(1.0)
+    await clerk.put("k", "v")
+    await asyncio.sleep(2.0)
+    with mock.patch.object(follower.group, "read_stale", wraps=follower.group.read_stale) as reads:
+        for _ in range(30):
+            assert await clerk.get("k", consistency="stale") == b"v"
+    assert 1 <= reads.call_count <= 2

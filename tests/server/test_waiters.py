@@ -12,7 +12,7 @@ from shardkv.server import waiters
 from shardkv.server.grpc_service import KVService
 from shardkv.wire import frames
 from shardkv.wire.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limits, Status
-from shardkv.wire.transactions import Body, Prepare, Whole, pack, pack_prepare
+from shardkv.wire.transactions import Body, Fact, Prepare, Whole, pack, pack_prepare
 from tests.cluster.test_grpc_transactions import Context, Gateway, leader
 from tests.sim.loop import run
 from tests.sim.starving import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
@@ -203,3 +203,27 @@ def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
         assert not leader
 
     run(main())
+
+
+def test_a_served_read_frees_its_reservation_at_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiters, "MAX_RESERVED_BYTES", 1)  # Only one reservation fits.
+
+    async def main() -> None:
+        leader, get = waiters.Waiters(lambda report: None), frame_of(READ, GET, b"k")
+        follower = waiters.Waiters(lambda report: leader.on_report(report, Limits()))
+        for _ in range(3):
+            follower.observe(*get, reply_of(Status.LOCKED))
+            follower.observe(*get, reply_of(Status.LOCKED))
+            assert is_aborted(leader, WRITES_K)
+            follower.observe(*get, reply_of(Status.OK))
+            assert not is_aborted(leader, WRITES_K)
+
+    run(main())
+
+
+@pytest.mark.parametrize("fact", [Fact.YES, Fact.COMMITTED, Fact.ABORTED])
+def test_a_repeated_prepare_keeps_its_earlier_vote(fact: Fact) -> None:
+    """Otherwise the clerk would abort a transaction that the groups may commit."""
+    reply = frames.pack_reply(0, [frames.pack_results(bytes([Status.OK]), [bytes([fact])])])
+    (section,) = frames.unpack_reply(waiters.as_votes(reply, [(0, 0)]))[1]
+    assert section.values[0] == (waiters.VOTE_LOCKED if fact is Fact.ABORTED else bytes([fact]))
