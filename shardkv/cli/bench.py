@@ -200,7 +200,9 @@ class Rate(Seconds):
     type=click.Choice(list(SHAPES)),
     default="spread",
     show_default=True,
-    help="Form of the keys. `time`, and the new keys of `decimal` and `big-endian`, are sequential.",
+    help="Form of the keys. `time`, and the new keys of `decimal` and `big-endian`, are sequential. "
+    "Only `spread` keys are unique to the run: with the others, it overwrites and deletes any of your keys "
+    "that has the same name.",
 )
 @click.option(
     "--distribution",
@@ -353,7 +355,11 @@ def bench(
 
 
 def _query_map(controllers: str | None, timeout: float) -> Config:
-    return with_session(controllers, lambda session: session.controller.query(None, timeout))
+    """Raises Unavailable, as the load itself does: programs read that name in the JSON output."""
+    try:
+        return with_session(controllers, lambda session: session.controller.query(None, timeout))
+    except ControllerUnavailable as error:
+        raise Unavailable(str(error)) from None
 
 
 def _restore_map(controllers: str | None, before: Config, timeout: float, output: str) -> None:

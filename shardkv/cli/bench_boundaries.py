@@ -3,21 +3,25 @@
 The balancer cannot tell a benchmark from real load, and splits shards for it. Once the keys are deleted, such a
 boundary divides nothing. A boundary stays if an operator created it, if a shard next to it is pinned, or if
 removing it would migrate more than a few keys of other users or leave a group without a shard.
+
+Each merge is requested as an automatic change (`pb.Act`). So it is atomic, it leaves the operators' pins and
+boundaries alone, and it is rejected if someone else has changed the map meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 from shardkv.cli.map_changes import changes_between
 from shardkv.cli.session import Session
 from shardkv.client import AsyncShardClerk
-from shardkv.observe.overview import controllers_say
+from shardkv.observe.overview import LOOK_SECONDS, controllers_say
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance_memory import ON
-from shardkv.shardctrler.shard_map import Config, Shard
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.refusals import Refusal
+from shardkv.shardctrler.shard_map import Config, Gid, Shard
 
 MAX_MIGRATED_KEYS = 1000
 # The balancer decides when a load report arrives, so it can still split for the last second of the load.
@@ -32,53 +36,58 @@ async def remove_boundaries(
     Raises AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError.
     """
     controller = session.controller
-    if (await _balancer_status(session)).get("mode") == ON:
+    statuses = (await controllers_say(session.dialer, session.addresses)).values()
+    if any(status and status.get("auto", {}).get("mode") == ON for status in statuses):
         await asyncio.sleep(LAST_REPORT_SECONDS)
     config = await controller.query(None, timeout)
-    changes = await changes_between(controller, since, config.num, timeout)
-    boundaries = [change.split.key for change in changes if change.split is not None and change.reason]
-    if not boundaries:
-        return []
-    pinned = set((await _balancer_status(session)).get("pinned", ()))
+    boundaries = await _automatic_boundaries(session, since, config, timeout)
     remaining = []
-    async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
-        for key in reversed(boundaries):
-            show("merging the shards that were split for the benchmark")
-            config = await controller.query(None, timeout)
-            lower, upper = config.lookup_below(key), config.lookup(key)
-            if upper.start != key:
-                continue
-            plan = await _plan_merge(clerk, config, lower, upper)
-            if plan is None or pinned & {lower.id, upper.id}:
-                remaining.append(key)
-            else:
-                await _merge(session, lower, *plan, timeout)
+    for key in reversed(boundaries):
+        show("merging the shards that were split for the benchmark")
+        if not await _remove(session, key, since, timeout):
+            remaining.append(key)
     return remaining
 
 
-async def _balancer_status(session: Session) -> dict[str, Any]:
-    statuses = (await controllers_say(session.dialer, session.addresses)).values()
-    return next((status.get("auto", {}) for status in statuses if status and status["role"] == "leader"), {})
+async def _automatic_boundaries(session: Session, since: int, config: Config, timeout: float) -> list[bytes]:
+    """The boundaries of `config` that the balancer created after configuration `since`, oldest first."""
+    changes = await changes_between(session.controller, since, config.num, timeout)
+    splits = [change.split for change in changes if change.split is not None and change.reason]
+    # Shard ids are never reused, so this excludes a boundary that an operator has created again at the same key.
+    return [split.key for split in splits if split.new_shard in config.by_id]
 
 
-async def _plan_merge(
-    clerk: AsyncShardClerk, config: Config, lower: Shard, upper: Shard
-) -> tuple[Shard, int] | None:
-    """The shard that joins its neighbour, and the neighbour's group. None if the boundary should stay."""
+async def _remove(session: Session, key: bytes, since: int, timeout: float) -> bool:
+    """Merge the two shards at `key` once both are served. Returns False if the automatic boundary stays."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout
+    while clock() < deadline:
+        overview = await session.overview(timeout, measures=False)
+        config = overview.config
+        if key not in await _automatic_boundaries(session, since, config, timeout):
+            return True
+        lower, upper = config.lookup_below(key), config.lookup(key)
+        if {lower.id, upper.id} & {shard.id for shard in overview.unserved()}:
+            await asyncio.sleep(LOOK_SECONDS[0])
+            continue
+        async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
+            gid = await _merged_owner(clerk, config, lower, upper)
+        if gid is None:
+            return False
+        act = pb.Act(num=config.num, merge=pb.MergeShard(shard=lower.id), to=gid)
+        try:
+            await session.controller.change(pb.AdminRequest(act=act), timeout)
+            return True
+        except AdminRefused as error:
+            if error.kind != Refusal.OUTDATED:
+                return False
+    return False
+
+
+async def _merged_owner(clerk: AsyncShardClerk, config: Config, lower: Shard, upper: Shard) -> Gid | None:
+    """The group that gets the merged shard. None if the boundary should stay."""
     for shard, gid in ((upper, lower.gid), (lower, upper.gid)):
         keys = [key async for key in clerk.scan(shard.start, shard.end, MAX_MIGRATED_KEYS + 1, keys_only=True)]
         if len(keys) <= MAX_MIGRATED_KEYS and config.counts().get(shard.gid, 0) > 1:
-            return shard, gid
+            return gid
     return None
-
-
-async def _merge(session: Session, lower: Shard, moved: Shard, gid: int, timeout: float) -> None:
-    """A move and a merge both pin their shard, so the pins are removed even if a step fails."""
-    controller, pinned = session.controller, moved.id
-    try:
-        if moved.gid != gid:
-            await controller.change(pb.AdminRequest(move=pb.MoveShard(shard=moved.id, gid=gid)), timeout)
-        await controller.change(pb.AdminRequest(merge=pb.MergeShard(shard=lower.id)), timeout)
-        pinned = lower.id
-    finally:
-        await controller.admin(pb.AdminRequest(pin=pb.Pin(shard=pinned, pinned=False)), timeout)

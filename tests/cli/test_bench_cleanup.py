@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -10,10 +12,13 @@ import pytest
 
 from shardkv.cli.bench import LiveView
 from shardkv.cli.bench_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
+from shardkv.cli.session import Session
 from shardkv.load.driver import clear
 from shardkv.load.workload import SHAPES, WORKLOADS, Workload
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance_rules import is_tail
+from shardkv.shardctrler.client import ControllerClient
+from tests.sim.console import Console
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
@@ -35,22 +40,35 @@ def test_the_deletes_do_not_look_like_sequential_keys(shape: str) -> None:
     assert not is_tail([deleted[start : start + 2000] for start in (6000, 4000, 2000)])
 
 
+async def act(world: World, **fields: Any) -> None:
+    """Change the map as the balancer does."""
+    replica = world.of(0)[0].controller.replica
+    change = pb.Act(num=(await world.config()).num, reason="load", **fields)
+    session = change.num.to_bytes(16, "big")
+    request = pb.AdminRequest(session=session, seq=1, issued_ms=replica.now_ms(), act=change)
+    assert not pb.AdminReply.FromString(await replica.propose(request.SerializeToString())).refusal
+    await world.settle()
+
+
+async def split_automatically(world: World, key: bytes, to: int = 0) -> None:
+    await act(world, split=pb.SplitShard(shard=(await world.config()).lookup(key).id, key=key), to=to)
+
+
+async def clean_up(world: World, since: int, name: str = "bench:1") -> list[bytes]:
+    dialer = SimDialer(world.network, name)
+    controller = ControllerClient(world.controllers, dialer, Random(name))
+    session = SimpleNamespace(controller=controller, dialer=dialer, addresses=world.controllers)
+    session.overview = partial(Session.overview, cast(Any, session))
+    return await remove_boundaries(cast(Any, session), since, 60, print)
+
+
+async def starts(world: World) -> list[bytes]:
+    return [shard.start for shard in (await world.config()).shards()]
+
+
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_only_automatic_boundaries_without_much_data_are_removed(world: World) -> None:
-    async def split_automatically(key: bytes, to: int) -> None:
-        config = await world.config()
-        split = pb.SplitShard(shard=config.lookup(key).id, key=key)
-        await world.controller.admin(
-            pb.AdminRequest(act=pb.Act(num=config.num, reason="load", split=split, to=to)), 60
-        )
-        await world.settle()
-
-    async def admin(request: pb.AdminRequest) -> bytes:
-        """Only the balancer may request an act, so this bypasses the controller's check."""
-        return await controller.replica.propose(request.SerializeToString())
-
-    clerk, controller = world.clerk(), world.of(0)[0].controller
-    controller.admin = admin  # type: ignore[method-assign]
+    clerk, machine = world.clerk(), world.of(0)[0].controller.machine
     await world.set_auto("on")
     async with clerk.batch() as batch:
         batch.put("5", "moves back")
@@ -59,20 +77,64 @@ async def test_only_automatic_boundaries_without_much_data_are_removed(world: Wo
             batch.put(f"z{number}", "v")
     before = await world.config()
     for key, to in ((b"3", 2), (b"4", 1), (b"m", 1)):
-        await split_automatically(key, to)
+        await split_automatically(world, key, to)
     await world.split(1, b"1")
-    del controller.admin
-    dialer = SimDialer(world.network, "bench:1")
-    session = SimpleNamespace(controller=world.controller, dialer=dialer, addresses=world.controllers)
-    assert await remove_boundaries(cast(Any, session), before.num, 60, print) == [b"m"]
-    assert [shard.start for shard in (await world.config()).shards()] == [
-        b"",
-        b"1",
-        before.by_id[2].start,
-        b"m",
-    ]
-    assert not controller.machine.auto.pinned
+    assert await clean_up(world, before.num) == [b"m"]
+    assert await starts(world) == [b"", b"1", before.by_id[2].start, b"m"]
+    assert not machine.auto.pinned
+    assert machine.auto.kept == {(await world.config()).lookup(b"1").id}, "the balancer must not merge it"
     assert await clerk.get("5") == b"moves back"
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_the_operators_pins_and_recreated_boundaries_stay(world: World) -> None:
+    await world.set_auto("on")
+    before = await world.config()
+    await split_automatically(world, b"a")
+    await act(world, merge=pb.MergeShard(shard=1))
+    await world.split(1, b"a")
+    await split_automatically(world, b"m")
+    pinned = (await world.config()).lookup(b"m").id
+    await world.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=pinned, pinned=True)), 60)
+    assert await clean_up(world, before.num) == [b"m"]
+    assert await starts(world) == [b"", b"a", b"m"]
+    assert world.of(0)[0].controller.machine.auto.pinned == {pinned}
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=2)
+async def test_two_benchmarks_that_end_together_remove_only_their_boundaries(world: World) -> None:
+    await world.set_auto("on")
+    before, original = await world.config(), await starts(world)
+    for key in (b"1", b"2"):
+        await split_automatically(world, key)
+    assert await asyncio.gather(*(clean_up(world, before.num, f"bench:{n}") for n in (1, 2))) == [[], []]
+    assert await starts(world) == original
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_a_shard_is_not_merged_while_it_migrates(world: World) -> None:
+    await world.set_auto("on")
+    before, (source,), (target,) = await world.config(), world.of(1), world.of(2)
+    await split_automatically(world, b"3")
+    world.network.cut = {(target.address, source.address), (source.address, target.address)}
+    await world.controller.admin(pb.AdminRequest(move=pb.MoveShard(shard=3, gid=2)), 60)
+    await world.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=3, pinned=False)), 60)
+    assert await clean_up(world, before.num) == [b"3"]
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
+async def test_every_group_keeps_a_shard(world: World) -> None:
+    await world.set_auto("on")
+    before = await world.config()
+    await split_automatically(world, b"m", to=2)
+    assert await clean_up(world, before.num) == [b"m"]
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_without_controllers_the_error_has_the_same_kind_as_before(world: World) -> None:
+    world.kill(world.of(0)[0])
+    ended = await Console(world).type("bench", "-o", "json")
+    assert ended.exit_code == 3 and '"Unavailable"' in ended.output
 
 
 def test_loading_is_shown_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
