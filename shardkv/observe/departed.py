@@ -93,10 +93,13 @@ def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[
         if row.get("peer") == gid
     }
     leader = overview.leader(gid)
+    unserved = {shard.id for shard in overview.unserved()}
+    if unserved:
+        needed |= set(map(int, _rows(leader)))
     if leader is None or leader["config_num"] < overview.config.num:
         needed |= unfinished  # the group cannot confirm that it has released them
-    if overview.unserved():
-        needed |= set(map(int, _rows(leader)))
+        if not needed and any(overview.groups[gid].values()):
+            needed = unserved  # a shard may have been moved on before it had arrived, which hides its source
     return sorted(needed)
 
 

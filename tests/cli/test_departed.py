@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from unittest import mock
 
 import pytest
 
@@ -47,3 +49,35 @@ async def test_leave_with_wait_says_that_the_group_can_be_stopped(world: World) 
 async def test_the_last_group_is_needed_until_another_one_has_its_data(world: World) -> None:
     await world.leave(2, force=True)
     assert "group 2 has left, but is still needed" in (await Console(world).type("status")).stdout
+
+
+@in_world(groups=(1, 2, 3), replicas=3, controllers=1, shards=1)
+async def test_a_group_without_a_leader_is_needed_while_its_shard_is_moved_on(world: World) -> None:
+    """The only copy is at group 1, but the map's last move of the shard names group 2 as its source."""
+    console = Console(world)
+    await world.clerk().put("k", "v")
+    for server in (*world.of(1)[1:], *world.of(2)):
+        world.kill(server)
+    await world.leave(1, force=True)
+    assert (await world.config()).by_id[1].gid == 2
+    assert (await console.type("admin", "move", "1", "3")).exit_code == 0
+    await asyncio.sleep(10)
+    assert "group 1 has left, but is still needed" in (await console.type("status")).stdout
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
+async def test_a_stopped_group_is_needed_while_another_one_waits_for_it(world: World) -> None:
+    console = Console(world)
+    world.kill(world.of(1)[0])
+    await world.leave(1, force=True)
+    assert (await console.type("admin", "move", "1", "3")).exit_code == 0
+    await asyncio.sleep(10)
+    assert "group 1 has left, but is still needed" in (await console.type("status")).stdout
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_another_group_at_the_same_address_is_not_reported_as_stoppable(world: World) -> None:
+    console, addresses = Console(world), world.of(0)[0].controller.machine.known_groups
+    await console.type("admin", "leave", "2", "--wait")
+    with mock.patch.dict(addresses, {2: addresses[1]}):
+        assert "group 2" not in (await console.type("status")).stdout
