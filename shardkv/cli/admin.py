@@ -111,7 +111,12 @@ def _change(
                 await _check_logins(session, [group.gid for group in request.join.groups], timeout)
         made.append(num)
         if operation in ("join", "rebalance"):
-            num = await spread_shards(session, num, timeout, wait_timeout if wait else timeout / 2, output)
+            try:
+                num = await spread_shards(session, num, timeout, wait_timeout if wait else timeout / 2, output)
+            except Failed as error:
+                if wait:
+                    raise
+                say(f"shardkv: {error.message}", err=True)  # the requested change itself has succeeded
         changed = await changes_between(session.controller, before, num, timeout)
         if output != "json":
             print_changes(changed)

@@ -21,10 +21,14 @@ from shardkv.observe.overview import LOOK_SECONDS, is_partial
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
+from shardkv.shardctrler.refusals import Refusal
 from shardkv.shardctrler.shard_map import Shard, between
 
 PRINTABLE, ALL_BYTES = range(0x20, 0x7F), range(0x100)
 DIGITS = 4  # Bytes of a key that count when its position in a range is computed.
+# A split is rejected in these ways if another command, or the balancer, has changed the shard meanwhile.
+CONFLICTS = (Refusal.KEY_OUTSIDE_SHARD, Refusal.UNKNOWN_SHARD)
+MAX_CONFLICTS = 20
 
 Show = Callable[[str], None]
 
@@ -50,7 +54,14 @@ async def spread_shards(session: Session, num: int, timeout: float, wait_timeout
     """
     try:
         with ProgressLine(output) as progress:
-            return await _spread(session, timeout, wait_timeout, progress.show) or num
+            conflicts = 0
+            while True:
+                try:
+                    return await _spread(session, timeout, wait_timeout, progress.show, conflicts > 0) or num
+                except AdminRefused as error:
+                    conflicts += 1
+                    if error.kind not in CONFLICTS or conflicts > MAX_CONFLICTS:
+                        raise
     except (AdminRefused, ControllerUnavailable, ShardKVError) as error:
         explained = explain(error)
         assert explained is not None
@@ -61,12 +72,12 @@ async def spread_shards(session: Session, num: int, timeout: float, wait_timeout
         ) from error
 
 
-async def _spread(session: Session, timeout: float, wait_timeout: float, show: Show) -> int:
-    """Returns the number of the resulting configuration, or 0 if there are enough shards."""
+async def _spread(session: Session, timeout: float, wait_timeout: float, show: Show, is_retry: bool) -> int:
+    """Returns the number of the resulting configuration, or 0 if there were enough shards from the start."""
     controller = session.controller
     config = await controller.query(None, timeout)
     if len(config.by_id) >= len(config.groups):
-        return 0
+        return await controller.admin(pb.AdminRequest(rebalance=pb.Rebalance()), timeout) if is_retry else 0
     candidates = await _candidates(session, timeout, wait_timeout, show)
     config = await controller.query(None, timeout)
     async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:

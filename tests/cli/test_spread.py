@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 from random import Random
+from typing import Any
+from unittest import mock
 
 import pytest
 
+from shardkv.cli import spread
 from shardkv.cli.spread import midpoint
+from shardkv.client import Unavailable
 from tests.sim.console import Console
 from tests.sim.world import World, in_world
 
@@ -35,6 +39,7 @@ async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None
     assert document["moves"] == [{"shard": 3, "start": "user/45", "end": "", "from": 2, "to": 3}]
     assert document["served"] and document["num"] == (await world.config()).num
     assert await clerk.count() == 9001
+    assert not world.of(0)[0].controller.machine.auto.kept, "the balancer may remove this boundary"
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=2)
@@ -66,6 +71,29 @@ async def test_join_says_so_if_no_shard_can_be_split(world: World) -> None:
     await world.start(world.of(1)[0])
     assert (await console.type("admin", "rebalance", "--wait")).exit_code == 0
     assert (await world.config()).counts() == {1: 1, 2: 1}
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_join_continues_if_another_operator_makes_the_same_split(world: World) -> None:
+    async def overtaken(*arguments: Any) -> tuple[bytes, int]:
+        if len((await world.config()).by_id) == 1:
+            await world.split(1, midpoint(b"", b""))
+        return await median(*arguments)
+
+    median = spread._median
+    with mock.patch.object(spread, "_median", overtaken):
+        joined = await Console(world).type(*await join(world, 2), "--wait")
+    assert joined.exit_code == 0, joined.output
+    assert (await world.config()).counts() == {1: 1, 2: 1}
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_failed_split_fails_the_command_only_with_wait(world: World) -> None:
+    with mock.patch.object(spread, "_median", side_effect=Unavailable("no leader")):
+        joined = await Console(world).type(*await join(world, 2), "-o", "json")
+        waited = await Console(world).type("admin", "rebalance", "--wait")
+    assert joined.exit_code == 0 and json.loads(joined.stdout)["ok"] and "admin rebalance" in joined.stderr
+    assert waited.exit_code == 3
 
 
 def test_the_midpoint_is_inside_every_range_that_can_be_split() -> None:
