@@ -49,8 +49,9 @@ def rebuild_map(
 ) -> None:
     """Make the controllers' map again from the groups.
 
-    Use this after the controllers have lost all of their disks: start the controllers on empty directories with their usual commands, then run this. The groups serve meanwhile. They
-    also give the users back. Groups find the controllers by themselves; give HOST:PORT for one that does not.
+    Use this after the controllers have lost all of their disks: start the controllers on empty directories with
+    their usual commands, including the same --cluster, then run this. The groups serve meanwhile. They also give
+    the users back. Groups find the controllers by themselves; give HOST:PORT for one that does not.
 
     Also run this after `shardkv recover` of a controller.
     """

@@ -61,6 +61,7 @@ from shardkv.wire.auth import names_in
 from shardkv.wire.tls import BadCertificate
 
 READY_SECONDS = 60.0
+QUIET_SECONDS = 10.0  # A start that takes longer than this shows what it waits for.
 SPLIT_SECONDS = 20.0  # Timeout of each step that splits a shard for a new group.
 MOST_REPLICAS = 31  # of a group: each write goes to all of them
 MOST_PROCESSES = 500  # of a cluster on one machine
@@ -98,7 +99,7 @@ data_option = click.option(
     type=click.IntRange(1, MOST_REPLICAS),
     default=3,
     show_default=True,
-    help="Replicas in each group.",
+    help="Replicas in each new group.",
 )
 @click.option(
     "--controllers",
@@ -652,7 +653,7 @@ def _wait_ready(
     """
 
     changes: list[Change] = []
-    progress = ProgressLine(output)
+    progress, quiet_until = ProgressLine(output), time.monotonic() + QUIET_SECONDS
     joined = {0}  # groups that serve shards, and the controllers
     check_quorums = partial(_check_quorums, cluster, started, joined)
 
@@ -668,7 +669,7 @@ def _wait_ready(
             if dead:
                 lines = [without_leader(f"group {gid}", gid, overview.groups[gid]) for gid in dead]
                 raise Failed("\n! ".join(["not every shard serves", *lines]))
-            if changes:
+            if changes or time.monotonic() >= quiet_until:
                 show_waiting(progress, overview)
             return overview
 

@@ -208,10 +208,20 @@ def moves(overview: Overview) -> list[str]:
     return found
 
 
+# Describes each phase of a migration, by the name that a replica's status has under "copying".
+PHASES = {
+    "begun": "starting",
+    "exactly-once records": "copying client sessions",
+    "data": "copying keys",
+    "changes since": "catching up on recent writes",
+}
+
+
 def _progress(row: Mapping[str, Any], given: Mapping[str, Any]) -> str:
     """`given`: the shard at the group that has it. The taker's `left_bytes` lack what is not in tables there yet."""
     copied, told = row.get("copied_bytes", 0), str(row.get("copying", "begun"))
     left = max(row.get("left_bytes", 0), given.get("bytes", 0) - copied if told == "data" else 0)
+    told = PHASES.get(told, told)
     if not copied:
         return told
     told += f", {100 * copied // (copied + left)} % copied"

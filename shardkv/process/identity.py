@@ -32,7 +32,7 @@ from shardkv.raft.incarnations import KnownDisks
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.membership import Membership, in_hex
 from shardkv.raft.wal import begin_log, has_only_begun
-from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.auth import NodeLogin
 from shardkv.wire.bounded_json import parse_json
 from shardkv.wire.dialer import TcpDialer
@@ -208,7 +208,7 @@ async def learn_cluster(
 ) -> str:
     """The cluster that our data belongs to, or for a new replica that of the controllers.
 
-    Raises CannotStart, WrongDirectory.
+    Raises AccessDenied, CannotStart, WrongDirectory.
     """
     found = read_identity(directory, str(options.data))
     if found is not None:
@@ -224,6 +224,11 @@ async def learn_cluster(
     except ControllerUnavailable as error:
         raise CannotStart(
             f"cannot get the cluster's id from the controllers: {error}. Start the controllers, or use --cluster"
+        ) from None
+    except AccessDenied as error:
+        raise AccessDenied(
+            "the controllers reject this replica's login, so it has not started. Give it the cluster's "
+            f"--secret-file, or TLS files from the cluster's CA. A controller replied: {error}"
         ) from None
     finally:
         await dialer.close()

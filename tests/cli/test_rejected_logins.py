@@ -79,3 +79,11 @@ def test_a_wrong_secret_is_named(cluster: ThrowawayCluster, tmp_path: Path, gid:
     with serve(cluster, gid, address, data, cluster.secret_file):
         cluster.run("admin", "rebalance", "--wait")
         cluster.run("admin", "leave", str(gid), "--wait")
+
+
+def test_a_new_replica_says_who_rejects_its_secret(cluster: ThrowawayCluster, tmp_path: Path) -> None:
+    write_secrets(tmp_path / "wrong", [fresh_secret()])
+    replica = ["--gid", "4", "--id", "1", "--peers", f"127.0.0.1:{free_port_base(1)}"]
+    files = ["--data", str(tmp_path / "data"), "--secret-file", str(tmp_path / "wrong")]
+    status, output = run(cluster, "serve", "group", *replica, *files)
+    assert status == 1 and "the controllers reject this replica's login" in output, output

@@ -313,10 +313,11 @@ def test_the_status_says_how_far_a_move_is_and_names_pinned_shards_that_are_too_
     leader = {"role": "leader", "term": 1, "shards": {"1": row}}
     auto = {"pinned": [1], "done": [], "would": "", "notes": []}
     overview = Overview(config, {"c:1": {"role": "leader", "auto": auto, "wall_ms": 0}}, {2: {"b:1": leader}})
-    assert moves(overview) == ["shard 1 is moving to group 2 from group 1: data, 75 % copied, about 3 s left"]
+    moving = "shard 1 is moving to group 2 from group 1: copying keys"
+    assert moves(overview) == [f"{moving}, 75 % copied, about 3 s left"]
     giver = {"role": "leader", "term": 1, "shards": {"1": {"state": "LENDING", "bytes": 60 << 20}}}
     new = Overview(config, {}, {1: {"a:1": giver}, 2: {"b:1": leader}})
-    assert moves(new) == ["shard 1 is moving to group 2 from group 1: data, 50 % copied, about 8 s left"]
+    assert moves(new) == [f"{moving}, 50 % copied, about 8 s left"]
     assert not automatic(overview)
     leader["shards"] = {"1": {"state": "SERVING", "epoch": 3, "waiting": 0, "bytes": 300 << 20}}
     (line,) = automatic(overview)
