@@ -307,7 +307,7 @@ def _copy(url: str, under: bytes, report: Report, controllers: str | None, timeo
     expected = f"{PROXY_PREFIX}{redis.database}/"
     where = f"by default, the Redis proxy looks for the keys of database {redis.database} under {expected}"
     if under == expected.encode():
-        report.note(f"{where}, where they are now")
+        report.note(f"the keys are under {expected}, where the Redis proxy looks for them by default")
     else:
         report.note(f"{where}. To use them through it, copy with --under {expected}")
     return loaded

@@ -50,7 +50,8 @@ def read_csv(lines: Lines, columns: Columns, separators: str = SEPARATORS) -> It
         try:
             cells = next(rows, None)
         except csv.Error as error:
-            raise BadRecord(number, f"a quotation mark is wrong, or has no counterpart: {error}") from None
+            reason = f"a quotation mark is wrong, or has no counterpart ({error})"
+            raise BadRecord(number, f"{reason}: quote the whole cell, and double each mark in it") from None
         if cells is None:
             return
         try:
@@ -77,7 +78,9 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
                     )
                 return table
         previous = line
-    hint = "" if columns.are_chosen else f". If they have other names, {CHOOSE}"
+    hint = f". If they have other names, {CHOOSE}"
+    if columns.are_chosen:
+        hint = ". Check --key-column and --value-column against the header"
     example = f"{columns.key},{columns.value}"
     raise BadRecord(
         first, f"expected JSON objects, or a line with the names of the columns, like {example}{hint}"

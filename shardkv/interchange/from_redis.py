@@ -172,13 +172,13 @@ class RedisSource:
             self._report.note(f"only database {self.database} was copied. Listing the others needs INFO")
             return
         others = [
-            f"{name[2:]} ({facts['keys']:,} keys)"
+            f"{name[2:]} ({facts['keys']:,} {'key' if facts['keys'] == 1 else 'keys'})"
             for name, facts in keyspace.items()
             if re.fullmatch(r"db[0-9]+", name) and int(name[2:]) != self.database
         ]
         if others:
             self._report.note(
-                f"these databases were not copied: {', '.join(others)}. Each needs its number in the URL"
+                f"these databases were not copied: {', '.join(others)}. Copy each with its number in the URL"
             )
 
     # ---- the keys

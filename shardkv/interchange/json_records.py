@@ -38,7 +38,11 @@ def read_json(first: tuple[int, str], rest: Lines, columns: Columns, report: Rep
         except BadRecord:
             raise error from None
         if not exports.is_etcd_export(head):
-            raise
+            reason = (
+                "this is not one JSON object on one line: join the lines of a record with `jq -c .`, "
+                "or convert a map of keys to values with `jq -c 'to_entries[]'`"
+            )
+            raise BadRecord(number, reason) from None
     objects = chain([(number, head)], ((at, _parse_line(at, text)) for at, text in rest if text.strip()))
     if exports.is_etcd_export(head):
         yield from exports.etcd_records(_etcd_exports(objects), report)
@@ -89,7 +93,10 @@ def _record(number: int, unit: str, item: Any, columns: Columns, report: Report)
             )
         key, value = fields.get(columns.key), fields.get(columns.value)
         if key is None or value is None:
-            raise ValueError(f"it has no {columns.key if key is None else columns.value}")
+            name = columns.key if key is None else columns.value
+            if name in fields:
+                raise ValueError(f"its {name} is null: write a string, or leave the record out")
+            raise ValueError(f"it has no {name}")
         if isinstance(key, Object | list) and not _is_base64(key):
             raise ValueError(
                 "the key is an object or an array, so this looks like a table stored by column: "

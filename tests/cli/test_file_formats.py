@@ -89,6 +89,8 @@ def test_files_come_as_people_save_them(text: str) -> None:
         ('[{"key": "a", "value": "1"},\n{"key": "b"}]', "record 2: it has no value"),
         ('[{"key": "a", "value": "1"},\n', "line 2: this is not JSON"),
         ('{\n"key": "a"}\n', "line 1: this is not one JSON object on one line"),
+        ('{\n"a": "1",\n"b": "2"\n}\n', "line 1: this is not one JSON object on one line: join the lines"),
+        ('{"key": "a", "value": null}\n', "line 1: its value is null"),
         ("key,value,,\na,Hello, world,\n", "line 2: cell 3 is under a column without a name: quote"),
         (",key,value\n0,a,1\n", "line 2: cell 1 is under a column without a name: delete"),
         ("key,,value\na,1,5\n", "line 2: cell 2 is under a column without a name"),

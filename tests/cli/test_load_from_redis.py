@@ -57,7 +57,7 @@ def test_strings_are_copied_and_everything_else_is_named(
         "1 of type list, such as queue",
         "1 whose value is larger than 1,048,576 bytes, such as huge",
         "1 whose key is empty or longer than 4,096 bytes",
-        "these databases were not copied: 3 (1 keys)",
+        "these databases were not copied: 3 (1 key)",
         "copy with --under redis/0/",
     ):
         assert part in result.stderr
@@ -67,7 +67,7 @@ def test_strings_are_copied_and_everything_else_is_named(
     )
     assert [key for key, _ in shardkv_clerk.ttls(prefix="copy/")] == [b"copy/k7"]
     result = run(shardkv_cluster, "load", "--from", f"{url}?db=3&protocol=3", "--under", "redis/3/")
-    assert result.exit_code == 0 and "under redis/3/, where they are now" in result.stderr
+    assert result.exit_code == 0 and "under redis/3/, where the Redis proxy looks" in result.stderr
     assert shardkv_clerk.get("redis/3/elsewhere") == b"1"
 
 
