@@ -183,7 +183,11 @@ def test_a_join_is_watched_as_it_happens(live: LiveCluster, browser: webdriver.C
     assert "leader" in text_of(browser, "[data-group='0']")
     wait.until(lambda _: "MB" in text_of(browser, "#shards"))
 
+    # The new group has no quorum at first, so its migrations last until the page has drawn them.
     addresses = live.start_group(3)
+    cluster = live.cluster()
+    late = [process for process in cluster.processes if process.address in addresses[1:]]
+    cluster.stop(late)
     joined = in_background(
         lambda: live.run("admin", "join", "3", ",".join(addresses), "--wait", "--timeout", "60")
     )
@@ -195,6 +199,9 @@ def test_a_join_is_watched_as_it_happens(live: LiveCluster, browser: webdriver.C
             seen.append(now)
         return {gid for _, gid, _, _ in now} == {1, 2, 3} and all(state == "SERVING" for _, _, state, _ in now)
 
+    wait.until(lambda _: all_serve_with_group_3(_) or any(gid == 3 for _, gid, _, _ in seen[-1]))
+    for process in late:
+        cluster.start(process)
     wait.until(all_serve_with_group_3)
     joined()
     moved = [bar for now in seen for bar in now if bar[1] == 3 and bar[2] != "SERVING"]
