@@ -62,7 +62,8 @@ class ElapsedTime:
     def uncounted_ms(self) -> float:
         """How far the time is ahead of the count in the applied state. It never overestimates real time.
 
-        The leader knows this exactly. A follower measures from when it applied its last entry.
+        The leader knows this exactly. A follower measures from when it applied its last entry, so it misses
+        the time that the entry took to commit, and overstates remaining TTLs by that much.
         """
         if not self._replica.is_leader:
             self.observe()

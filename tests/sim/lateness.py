@@ -94,7 +94,9 @@ class Lateness:
         await asyncio.sleep(self._rng.uniform(0, ttl))
         asked, left = world_time(), await clerk.ttl(key)
         assert left is None or left <= ttl, f"{key!r} has {left} s left of a TTL of {ttl} s"
-        earliest = max(earliest, asked + left / (1 + drift) if left else 0)
+        # Between distant sites a follower may serve this read, and overstate the TTL by the time of a commit.
+        if left and not self._allowance:
+            earliest = max(earliest, asked + left / (1 + drift))
 
         await asyncio.sleep(max(0.0, earliest - 0.02 - world_time()))
         late = 0.0

@@ -40,7 +40,7 @@ def test_random_walks_over_bare_cores(first: int) -> None:
         raft_walk.run_seed(seed)
 
 
-@pytest.mark.parametrize("seed", [0, 1])  # cheap ones
+@pytest.mark.parametrize("seed", [0, 3])  # cheap ones
 def test_a_seed_repeats_itself_byte_for_byte_in_another_process(seed: int) -> None:
     """The processes have different hash seeds. If one message differs in content or time, so does the trace's hash."""
     here = loop.run(soak.story(seed), limit=soak.LIMIT_SECONDS)
