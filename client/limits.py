@@ -22,9 +22,8 @@ from shardkv.wire.frames import Limits
 DEFAULT_LIMITS = Limits()
 HIGHEST_LIMITS = Limits(65_535, 16 << 20, 64 << 20)  # The most that a server can be configured to accept.
 FRESH_SECONDS = 30.0  # For this long, the clerk rejects oversized data without asking the servers again.
-RETRY_SECONDS = (
-    0.25  # The backoff after a round without a reply, and the wait for more replies after the first.
-)
+# The backoff after a round without a reply, and the wait for more replies after the first.
+RETRY_SECONDS = 0.25
 
 Recheck = Callable[[float | None], Limits]  # Its argument is the timeout of the call, or None for the clerk's.
 
@@ -32,7 +31,7 @@ Recheck = Callable[[float | None], Limits]  # Its argument is the timeout of the
 class LearnedLimits(Limits):
     """The limits as far as a clerk knows them. `LimitLearner` updates them in place.
 
-    `recheck` is called for data that exceeds them, and returns the limits that decide.
+    `recheck` is called for data that exceeds them, and returns the limits to enforce.
     """
 
     __slots__ = ("for_builders", "recheck")
@@ -41,7 +40,7 @@ class LearnedLimits(Limits):
 
 
 class AssumedLimits(Limits):
-    """Limits that had to decide before the servers confirmed them."""
+    """Limits that are enforced although the servers have not confirmed them yet."""
 
     __slots__ = ()
 
@@ -54,7 +53,7 @@ def advice(limits: Limits) -> str:
 
 
 def deciding(limits: Limits, key_bytes: int = 0, value_bytes: int = 0, timeout: float | None = None) -> Limits:
-    """The limits that decide about data that exceeds `limits`. Raises Unavailable, PermissionDenied."""
+    """The limits to enforce for data that exceeds `limits`. Raises Unavailable, PermissionDenied."""
     could_fit = key_bytes <= HIGHEST_LIMITS.key_bytes and value_bytes <= HIGHEST_LIMITS.value_bytes
     return limits.recheck(timeout) if could_fit and isinstance(limits, LearnedLimits) else limits
 

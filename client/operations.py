@@ -494,7 +494,7 @@ class HeardClocks:
         return self._highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
 
     def needs_probe(self, gid: int) -> bool:
-        """Whether a transaction should hear from this group before it prepares anything."""
+        """Whether a transaction should probe this group before it prepares anything."""
         return gid in self.silent or self._is_outdated(gid, self._highest_ms)
 
     @property

@@ -21,7 +21,7 @@ from shardkv.wire.dialer import Way
 
 REFRESH_SECONDS = 0.02  # between two questions about changes, at least
 NEWS_SECONDS = 1.0  # the controllers wait this long for a change before they answer that there is none
-MAX_REJECTIONS = 3  # After this many without a hint, the client tries the shard's previous owner.
+MAX_REJECTIONS = 3  # After this many rejections without a hint, the client tries the previous owner.
 LOOK_BACK_SECONDS = 0.5  # between two searches for previous owners, at least
 MAX_EPOCHS = 64  # looked up in one such search, and remembered
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.

@@ -55,7 +55,7 @@ class Levels:
     ) -> None:
         """`call`: for a replica's status. `level`: returns the present one. `entry`: begins the newest one.
 
-        `earlier`: the entries that begin the levels of earlier releases, for while some replicas run one of them.
+        `earlier`: the entries that begin lower levels. They are used while a replica runs an earlier release.
         """
         self._replica, self._dialer, self._call = replica, dialer, call
         self._level, self._newest, self._entries = level, newest, {**(earlier or {}), newest: entry}

@@ -1,6 +1,6 @@
 """Estimates how hard a secret is to guess, to tell random strings from words and patterns.
 
-This is a small relative of zxcvbn without its dictionaries, which the client package should not depend on.
+It works like zxcvbn, but without dictionaries, which would be too heavy a dependency for the client package.
 It recognizes repetitions, sequences and text that looks like words. It cannot know that a random-looking
 string has been published.
 """

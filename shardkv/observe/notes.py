@@ -72,7 +72,7 @@ class Problem(str):
 
 
 def old_users(status: Mapping[str, Any], controllers: Iterable[Mapping[str, Any] | None]) -> list[Problem]:
-    """A line if a replica has missed a change of the users. Versions before 0.4 do not report what they have."""
+    """A warning if a replica has missed a change of the users. Replicas before 0.4 cannot be checked."""
     own = status.get("users_version")
     leaders = [each for each in controllers if each and each["role"] == "leader" and "users_version" in each]
     leader = max(leaders, key=lambda each: each["term"], default=None)

@@ -21,7 +21,7 @@ from shardkv.wire.text_files import UnreadableText, read_text
 
 log = logging.getLogger(__name__)
 
-WATCH_SECONDS = 4.0  # `rest` adds at most a second, and the docs promise five.
+WATCH_SECONDS = 4.0  # The sleep may last a second longer (`rest`), and the docs promise 5 s.
 MAX_BYTES = 16 << 10
 MANIFEST, SECRET = "cluster.json", "secret"  # files of `shardkv up` in its directory
 

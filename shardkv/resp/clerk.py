@@ -82,7 +82,7 @@ class DoorClerk(AsyncShardClerk):
         if len(step[1]) > limits.key_bytes:
             check_key(step[1], limits)
         if len(step[2]) > limits.value_bytes + PACKED_BYTES:
-            check_value(step[2], limits)  # a value that is too large by less is refused by the server
+            check_value(step[2], limits)  # The server rejects a value that is only slightly too large.
 
     def begin(self, step: Step, waiter: Waiter) -> None:  # hot: runs per command
         """Begin one operation, whose answer goes to `waiter`. Raises ShardKVError if nothing was sent."""

@@ -1,6 +1,6 @@
 """The commands that go over a whole database: its keys are those with one prefix.
 
-A cursor is a number, so it cannot contain a key. So the place where a SCAN goes on is a key of the cluster
+A cursor is a number, so it cannot contain a key. So the position of a SCAN is a key of the cluster
 itself, which expires: any door can go on there. These keys lie among those of the database, because a user may be allowed
 no others, and no command shows them. Who may not write them has to go on at the same door, which keeps the place.
 """

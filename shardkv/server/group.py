@@ -401,7 +401,8 @@ class GroupServer:
         """Answer a read frame from the state here, however old it is. Raises MalformedFrame, RaftError.
 
         A stalled replica sends the caller elsewhere. But if it knows no leader, the whole group may have none, and
-        stale reads must still work. So then it rejects only a first attempt: only that has `left_ms`.
+        stale reads must still work. In that case it rejects only a first attempt, which it recognizes by
+        `left_ms`.
         """
         header = frames.check_frame(frame, frames.READ, self._limits)
         self.replica.check_running()

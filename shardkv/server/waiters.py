@@ -11,7 +11,7 @@ lock its keys in one group just long enough to cause the reservation that aborts
 
 Reservations are not replicated, and only affect liveness. The leader aborts a prepare by logging `Verb.DEMAND`
 in its place. That returns the participant's vote if it has voted before, and otherwise aborts it for good.
-Every version applies a demand in the same way, so this needs no cluster version. A follower reports its blocked
+Every version applies a demand in the same way, so this needs no new level. A follower reports its blocked
 reads to the leader.
 """
 

@@ -6,10 +6,10 @@ key. Any other write takes the key away from its holder. So a holder needs no se
 Fences only grow, for each key. They follow the group's time in microseconds, so that they are above those of a group that has
 lost its disks or its newest entries. The next owner of a shard takes over the last fence.
 
-After a restore, `shardkv recover` or the loss of a group, the newest tokens are unknown. Then the next ones begin at the
-*ceiling*, twice the wall time in microseconds plus a month. It depends on nothing but the time, and it grows faster than
-a group can issue tokens. So it is above the tokens of every earlier restore and recovery, also of those that
-a backup does not know. The first ceiling is decades ahead of any clock, and it stays below 2^53 until the year 2112.
+After a restore, `shardkv recover` or the loss of a group, the newest tokens are unknown. The next ones then
+begin at the *ceiling*: twice the wall time in microseconds, plus a month. It depends only on the time, and grows
+faster than a group can issue tokens. So it exceeds the tokens of every earlier restore and recovery, including
+those after the backup. The first ceiling is decades ahead of any clock, and it stays below 2^53 until 2112.
 """
 
 from __future__ import annotations

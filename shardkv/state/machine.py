@@ -558,7 +558,7 @@ def in_doubt(machine: ShardMachine, entries: Sequence[Entry], wall_ms: int = 0) 
         for entry in entries
     )
     clock_ms = max([machine.clock_ms, *(unstamp(entry)[0].clock_ms for entry in entries)])
-    command = commands.leap() if machine.level or rises else commands.learn([])  # The latter has no effect.
+    command = commands.leap() if machine.level or rises else commands.learn([])  # `learn([])` is a no-op.
     return STAMP.pack(clock_ms, wall_ms) + command if clock_ms else b""
 
 

@@ -116,10 +116,8 @@ class Writing:
 
     def free_part(self, row: Row, marks: Marks, kind: int, key: bytes) -> Row | None:
         """The part of the shard in which a write that begins at `key` may work; None if a transaction holds `key`."""
-        if kind in (
-            EXPIRE,
-            RENEW,
-        ):  # These change only the deadline, so a read of the value does not block them.
+        # These change only the deadline, so a read of the value does not block them.
+        if kind in (EXPIRE, RENEW):
             is_locked = self._expiry.level >= DEADLINE_LEVEL and marks.locks_deadline(key)
             return row if marks.let_read([key]) and not is_locked else None
         if kind != DELETE_RANGE:
