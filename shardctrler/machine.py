@@ -119,13 +119,22 @@ class ControllerMachine(InMemoryMachine):
 
     def joined_since(self, at_ms: int) -> set[Gid]:
         """The groups that joined after this time. Changes without a time (below level 1) count as old."""
-        joined: set[Gid] = set()
+        return {group.gid for change in self._changes_after(at_ms) for group in change.joined}
+
+    def left_since(self, at_ms: int) -> set[Gid]:
+        """The groups that left after this time, and have not joined again."""
+        departed = self._last_addresses.keys() - self.config.groups.keys()
+        if not departed:
+            return departed
+        return departed & {gid for change in self._changes_after(at_ms) for gid in change.left}
+
+    def _changes_after(self, at_ms: int) -> Iterator[pb.Change]:
+        """The changes after this time, newest first."""
         for data in reversed(self._changes):
             change = pb.Change.FromString(data)
             if change.at_ms <= at_ms:
-                break
-            joined.update(group.gid for group in change.joined)
-        return joined
+                return
+            yield change
 
     def claims(self) -> list[pb.Claim]:
         """All joins of all groups, and the incarnation of each."""

@@ -47,6 +47,7 @@ from shardkv.wire.waiting import shared
 
 log = logging.getLogger(__name__)
 
+RECENTLY_DEPARTED_MS = 24 * 3_600_000  # After this time, `status` shows a departed group only if it is needed.
 MAX_WAIT_MS = 60_000
 MAX_CHANGES = 256
 MAX_WAITING = 20_000  # long polls at a time, shared among users; with more, the answer is BUSY
@@ -517,6 +518,7 @@ class ControllerServer:
                 for gid, group in self.machine.known_groups.items()
                 if gid not in self.machine.config.groups
             },
+            "recently_departed": sorted(self.machine.left_since(self.replica.now_ms() - RECENTLY_DEPARTED_MS)),
         }
         told["auto"] = sight.auto(self._balancer.status())
         return told

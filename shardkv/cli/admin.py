@@ -179,7 +179,7 @@ async def _print_departed(session: Session, gids: Collection[int], timeout: floa
     deadline = asyncio.get_running_loop().time() + RELEASE_SECONDS
     while True:
         overview = await session.overview(timeout, measures=False)
-        departed = await find_departed(overview, session.controller, session.dialer, timeout)
+        departed = await find_departed(overview, session.controller, session.dialer, timeout, gids)
         departed = [group for group in departed if group.gid in gids]
         if all(group.can_stop for group in departed) or asyncio.get_running_loop().time() >= deadline:
             break
@@ -419,7 +419,7 @@ def _doors(addresses: Iterable[str]) -> list[str]:
 def status(controllers: str | None, timeout: float, output: str) -> None:
     """Show the processes, the leaders and the moving shards.
 
-    A group that has left is shown for as long as it is needed or running.
+    A group that has left is shown for as long as it is needed, and for a day after it left if it is running.
     Of the processes for Redis clients (`serve redis`), those on this machine are shown.
     """
 

@@ -1,13 +1,14 @@
 """Tracks groups that have left the map, and decides when their processes can be stopped.
 
 A departed group is needed while it is the source of an unfinished migration, or while another group waits for
-its reply about a shard. It is reported for as long as it is needed or running.
+its reply about a shard. It is reported for as long as it is needed, and for a day after it left if it is running.
+After that day it is not contacted while every shard is served and no group waits for it: its hosts may be gone.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -42,11 +43,15 @@ class DepartedGroup:
 
 
 async def find_departed(
-    overview: Overview, controller: ControllerClient, dialer: Dialer, timeout: float
+    overview: Overview,
+    controller: ControllerClient,
+    dialer: Dialer,
+    timeout: float,
+    wanted: Collection[Gid] = (),
 ) -> list[DepartedGroup]:
     """The departed groups that are running or needed. Adds to `overview.rejections`.
 
-    Raises ControllerUnavailable.
+    The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
     """
     addresses: dict[Gid, Sequence[str]] = {
         int(gid): where
@@ -76,12 +81,18 @@ async def find_departed(
         return dict(zip(addresses[gid], replies, strict=True))
 
     gids = sorted(addresses.keys() - overview.config.groups.keys())
+    recent = set(wanted).union(
+        *(status.get("recently_departed", ()) for status in overview.controllers.values() if status)
+    )
+    if not unserved:  # Otherwise any departed group may hold the data.
+        peers = {row.get("peer") for gid in overview.groups for row in _rows(overview.leader(gid)).values()}
+        gids = [gid for gid in gids if gid in recent or gid in peers]
     groups = dict(zip(gids, await asyncio.gather(*map(ask_group, gids)), strict=True))
     everyone = Overview(overview.config, groups=overview.groups | groups)
     found = [
         DepartedGroup(gid, groups[gid], _needed_for(gid, everyone, sources.get(gid, set()))) for gid in gids
     ]
-    return [group for group in found if group.shards or any(group.replicas.values())]
+    return [group for group in found if group.shards or (group.gid in recent and any(group.replicas.values()))]
 
 
 def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[ShardId]:

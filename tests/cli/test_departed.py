@@ -81,3 +81,21 @@ async def test_another_group_at_the_same_address_is_not_reported_as_stoppable(wo
     await console.type("admin", "leave", "2", "--wait")
     with mock.patch.dict(addresses, {2: addresses[1]}):
         assert "group 2" not in (await console.type("status")).stdout
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_group_that_left_long_ago_is_asked_only_while_it_may_be_needed(world: World) -> None:
+    console = Console(world)
+    await console.type("admin", "leave", "3", "--wait")
+    world.kill(world.of(2)[0])
+    await world.leave(2, force=True)
+    await asyncio.sleep(10)
+    with mock.patch("shardkv.shardctrler.server.RECENTLY_DEPARTED_MS", 5000):
+        status = (await console.type("status")).stdout
+        assert "group 2 has left, but is still needed" in status and "group 3" not in status
+        await world.start_all()
+        await world.settle()
+        await asyncio.sleep(10)
+        with mock.patch("shardkv.observe.departed.ask_status", return_value=None) as ask:
+            assert "left" not in (await console.type("status")).stdout
+        ask.assert_not_called()
