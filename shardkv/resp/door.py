@@ -153,26 +153,28 @@ class Door:
         clerk = self.clerk_of(login)
         try:
             if self._loop.time() - clerk.verified_at > CACHE_SECONDS:
-                if not await self._check_login(clerk, login):
+                deadline = self._loop.time() + self._timeout
+                if not await self._check_login(clerk, login, deadline):
                     return False
-                with suppress(ShardKVError):  # Transactions use the default limits until a group replies.
-                    await clerk.limits(timeout=CHECK_SECONDS)
+                if (left := deadline - self._loop.time()) > 0:
+                    with suppress(ShardKVError):  # Transactions use the default limits until a group replies.
+                        await clerk.limits(timeout=min(CHECK_SECONDS, left))
                 clerk.verified_at = self._loop.time()
             return True
         finally:
             self.give_back(clerk)
 
-    async def _check_login(self, clerk: DoorClerk, login: Login | None) -> bool:
+    async def _check_login(self, clerk: DoorClerk, login: Login | None, deadline: float) -> bool:
         """The controllers answer every user, whatever its prefix, so a correct login is not audited as denied."""
         try:
-            await clerk.check_login(CHECK_SECONDS)
+            await clerk.check_login(min(CHECK_SECONDS, self._timeout / 2))
             return True
         except AccessDenied:
             return False
         except (BadQuery, ControllerUnavailable):
             pass  # The groups keep serving without the controllers.
         try:
-            await clerk.get(self.prefix_of(0))
+            await clerk.get(self.prefix_of(0), timeout=deadline - self._loop.time())
         except PermissionDenied as error:  # A user may be denied this key, and is still one.
             return login is not None and WRONG_LOGIN not in str(error)
         except ShardKVError as error:

@@ -17,6 +17,8 @@ from shardkv.resp.session import TOLD
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire import acceptor
 from tests.resp.raw_client import RawClient
+from tests.sim.network import SimDialer
+from tests.sim.world import in_world
 
 
 def test_the_manual_lists_exactly_the_commands_of_the_table():
@@ -47,6 +49,21 @@ def test_a_connection_that_has_sent_nothing_outlives_the_usual_login_deadline():
         await door.close()
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize("timeout", [0.5, 4.0])
+def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeout, monkeypatch):
+    @in_world(groups=(1,), replicas=1, controllers=1)
+    async def story(world):
+        world.kill(world.of(0)[0])
+        monkeypatch.setattr("shardkv.resp.door.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1"))
+        door, clock = Door(world.controllers, timeout), asyncio.get_running_loop().time
+        began = clock()
+        await door.log_in(b"ada", b"token")
+        assert clock() - began <= timeout + 0.1
+        await door.close()
+
+    story()
 
 
 def test_scan_cursors_survive_a_double(proxy):
