@@ -42,6 +42,7 @@ from shardkv.client.requests import (
     in_windows,
     pack_step,
     seconds_left,
+    to_bytes,
     watched,
     with_ttl,
 )
@@ -79,13 +80,15 @@ class ShardClerk(Transactions):
 
     def put(self, key: Key, value: Key, *, ttl: float | None = None, timeout: float | None = None) -> None:
         """Set `key` to `value`. After `ttl` seconds the key expires; None: it stays."""
-        limits = self._limits
-        kind, data = with_ttl(PUT, check_value(value, limits, timeout), ttl)
-        self._submit(kind, check_key(key, limits, timeout), data, WRITE_LANE, timeout)
+        data, timeout = self._checked_value(value, timeout)
+        kind, data = with_ttl(PUT, data, ttl)
+        name, timeout = self._checked_key(key, timeout)
+        self._submit(kind, name, data, WRITE_LANE, timeout)
 
     def append(self, key: Key, value: Key, *, timeout: float | None = None) -> None:
         """Append `value` to the value of `key`. An absent key counts as empty."""
-        self._write(APPEND, key, check_value(value, self._limits, timeout), timeout)
+        data, timeout = self._checked_value(value, timeout)
+        self._write(APPEND, key, data, timeout)
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete `key`. Returns whether it existed."""
@@ -102,8 +105,9 @@ class ShardClerk(Transactions):
         timeout: float | None = None,
     ) -> bool:
         """Set `key` to `new` if its value is `expected` (None: if it is absent). Returns whether it was set. For `ttl` see `put`."""
-        before = None if expected is None else check_value(expected, self._limits, timeout)
-        packed = frames.pack_cas(before, check_value(new, self._limits, timeout))
+        before, timeout = (None, timeout) if expected is None else self._checked_value(expected, timeout)
+        after, timeout = self._checked_value(new, timeout)
+        packed = frames.pack_cas(before, after)
         kind, data = with_ttl(CAS_OP, packed, ttl)
         status, _ = self._write(kind, key, data, timeout)
         return status == Status.OK
@@ -449,7 +453,28 @@ class ShardClerk(Transactions):
         return Batch(self)
 
     def _write(self, kind: int, key: Key, value: bytes, timeout: float | None) -> tuple[int, bytes]:
-        return self._submit(kind, check_key(key, self._limits, timeout), value, WRITE_LANE, timeout)
+        name, timeout = self._checked_key(key, timeout)
+        return self._submit(kind, name, value, WRITE_LANE, timeout)
+
+    def _checked_key(
+        self, key: Key, timeout: float | None
+    ) -> tuple[bytes, float | None]:  # hot: runs per operation
+        """The key as bytes, and the timeout that remains: the check may have to ask the servers for their limits."""
+        data = key if type(key) is bytes else to_bytes(key)
+        if 0 < len(data) <= self._limits.key_bytes:
+            return data, timeout
+        deadline = self._deadline(timeout)
+        return check_key(data, self._limits, timeout), self._left(deadline)
+
+    def _checked_value(
+        self, value: Key, timeout: float | None
+    ) -> tuple[bytes, float | None]:  # hot: runs per operation
+        """Like `_checked_key`, for a value."""
+        data = value if type(value) is bytes else to_bytes(value)
+        if len(data) <= self._limits.value_bytes:
+            return data, timeout
+        deadline = self._deadline(timeout)
+        return check_value(data, self._limits, timeout), self._left(deadline)
 
 
 class Batch(Writes):

@@ -6,9 +6,10 @@ import asyncio
 import gc
 import socket
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import pytest
 import redis
@@ -76,6 +77,32 @@ def test_learning_the_limits_uses_the_timeout_of_the_call() -> None:
                 clerk.put("k", bytes(2 * MIB), timeout=0.1)
             with pytest.raises(Unavailable, match="cannot learn the size limits"):
                 clerk.get("k" * 5000, timeout=0.1)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda clerk: clerk.put("k", bytes(2 * MIB), timeout=10),
+        lambda clerk: clerk.put("k" * 5000, "1"),
+        lambda clerk: clerk.append("k", bytes(2 * MIB)),
+        lambda clerk: clerk.cas("k", bytes(2 * MIB), "1"),
+        lambda clerk: clerk.cas("k", None, bytes(2 * MIB)),
+        lambda clerk: clerk.delete("k" * 5000),
+    ],
+)
+def test_learning_the_limits_and_the_write_share_one_timeout(write: Callable[[ShardClerk], object]) -> None:
+    def learn(timeout: float | None) -> Limits:
+        clock.monotonic.return_value += 7
+        return RAISED
+
+    with (
+        ShardClerk(["127.0.0.1:1"], timeout=10) as clerk,
+        mock.patch("shardkv.client.threads.time", **{"monotonic.return_value": 0}) as clock,
+        mock.patch.object(clerk, "limits", learn),
+        mock.patch.object(clerk, "_submit", return_value=(0, b"")) as submit,
+    ):
+        write(clerk)
+    assert submit.call_args.args[-1] == 3
 
 
 def test_the_redis_proxy_learns_raised_limits(raised: ThrowawayCluster, proxy_port: int) -> None:
