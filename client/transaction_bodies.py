@@ -105,7 +105,6 @@ class AsyncWriter:
         self._draft = Draft(self._limits)
         self._owner: object = None
         self._has_ended = False
-        self._required: set[bytes] = set()  # keys of locks
         self._was_done: bool | None = None  # None: not known, or not yet
         self._claim: Claim | None = None
 
@@ -139,7 +138,7 @@ class AsyncWriter:
             raise TypeError(f"require takes the lock itself, as in `with clerk.lock(…) as lock`, not {lock!r}")
         key, value = lock.pair
         self._draft.take(key, value)
-        self._required.add(key)
+        self._draft.required.add(key)
 
     def __setitem__(self, key: Key, value: Key) -> None:
         self.put(key, value)
@@ -189,7 +188,7 @@ class AsyncWriter:
         """Raises TransactionConflict."""
         status, key = outcome
         self._was_done = status == Status.OK
-        if not self._was_done and key in self._required:
+        if not self._was_done and key in self._draft.required:
             raise LockLost(f"key {quoted(key)}: somebody else has had the lock: nothing was done")
         if not self._was_done:
             what = f"key {quoted(key)}" if key else "a range"
@@ -257,6 +256,9 @@ class Draft:
         ] = []  # ranges that were read, each with all its pairs
         self._scanned_bytes = 0
         self._entries: dict[bytes, WireEntry | None] = {}  # Keys in `_read` whose TTL was read too.
+        self.required: set[bytes] = (
+            set()
+        )  # Keys of locks. A renewal changes the deadline, so only values count.
         self._second_reads = 0  # Entries that were read after their values.
         self._writes: dict[bytes, list[tuple[int, bytes]]] = {}  # from the key's last put or delete on
 
@@ -371,7 +373,7 @@ class Draft:
         for key, entry in self._entries.items():
             # A key that vanished after its value was read appears to have no TTL, so that is what is expected.
             stamp = NO_TTL_STAMP if entry is None else entry.stamp
-            if stamp is not None and (value := self._read[key]) is not None:
+            if stamp is not None and key not in self.required and (value := self._read[key]) is not None:
                 expected[key] = fingerprint_of_entry(value, stamp)
         writes = [(kind, key, value) for key, each in self._writes.items() for kind, value in each]
         return Body(tuple(expected.items()), tuple(self._ranges()), tuple(writes))

@@ -361,3 +361,15 @@ async def test_a_closed_clerk_releases_its_locks(world: World) -> None:
     assert lock.lost.is_set() and not lock.held
     async with other.lock("a", wait=0):
         pass
+
+
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_renewing_a_required_lock_does_not_fail_the_commit(world: World) -> None:
+    clerk = world.clerk()
+    await asyncio.sleep(10)  # The group reaches the level at which transactions validate deadlines.
+    async with clerk.lock("a") as lock, clerk.transaction() as tx:
+        tx.require(lock)
+        assert await tx.get_entry("a") is not None
+        await asyncio.sleep(30)  # The lock is renewed meanwhile.
+        tx["b"] = "1"
+    assert await clerk.get("b") == b"1"
