@@ -19,6 +19,9 @@ from typing import Any, Protocol
 
 # ---- both ends of a call
 
+# A refused handshake has no code for this reason, so `status` recognizes it by its text.
+NOT_KNOWN_YET = "this server has not received the users from the controllers yet: try again"
+
 
 class Unreachable(Exception):
     """There was no answer: the peer is down, the connection broke, or the timeout passed.

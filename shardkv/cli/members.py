@@ -31,7 +31,7 @@ from shardkv.cli.common import (
 from shardkv.cli.options import cluster_here, controllers_option
 from shardkv.cli.output import print_json, print_table, say
 from shardkv.cli.session import Session, with_session
-from shardkv.observe.logins import LOGIN_ADVICE, LOGIN_REJECTED
+from shardkv.observe.logins import LOGIN_ADVICE, role_if_rejected
 from shardkv.observe.notes import repair_line, when
 from shardkv.observe.overview import ask_status
 from shardkv.process.local_cluster import follow
@@ -100,7 +100,7 @@ def list_members(gid: int, timeout: float, controllers: str | None, output: str)
                 "replica": int(node),
                 "address": address,
                 "member": {"voters": "voter", "outgoing": "leaving", "learners": "learner"}[kind],
-                "role": LOGIN_REJECTED
+                "role": role_if_rejected(rejections[address])
                 if address in rejections
                 else (replicas.get(address) or {"role": "no answer"})["role"],
             }

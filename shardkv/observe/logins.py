@@ -9,8 +9,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from shardkv.wire.calls import NOT_KNOWN_YET
+
+WAITING_FOR_USERS = "waiting for users"  # shown in place of a replica's role
 LOGIN_REJECTED = "login rejected"  # shown in place of a replica's role
 LOGIN_ADVICE = "Give every process and command the cluster's --secret-file, or TLS files from the cluster's CA"
+
+
+def role_if_rejected(reason: str) -> str:
+    """What to show as the role of a process that has rejected a request for this reason."""
+    return WAITING_FOR_USERS if NOT_KNOWN_YET in reason else LOGIN_REJECTED
+
+
+def describe_rejection(reason: str) -> str:
+    if NOT_KNOWN_YET in reason:  # A process with a wrong secret never gets the users.
+        return (
+            "is running, but cannot check logins yet: it is waiting for the users from the controllers. "
+            "If this lasts, it cannot reach them or log in to them"
+        )
+    return f"is running, but rejects the login ({reason})"
 
 
 def secret_mismatch(status: Mapping[str, Any], controllers: Iterable[Mapping[str, Any] | None]) -> str:

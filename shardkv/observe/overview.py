@@ -12,7 +12,7 @@ from itertools import accumulate
 from statistics import median
 from typing import Any
 
-from shardkv.observe.logins import LOGIN_ADVICE, LOGIN_REJECTED, secret_mismatch
+from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection, role_if_rejected, secret_mismatch
 from shardkv.observe.notes import (
     Kind,
     Problem,
@@ -68,14 +68,14 @@ class Overview:
 
     def role(self, address: str, status: Mapping[str, Any] | None) -> str:
         """Like `role_of`, but distinguishes a process that rejects our login from a dead one."""
-        return LOGIN_REJECTED if address in self.rejections else role_of(status)
+        return role_if_rejected(self.rejections[address]) if address in self.rejections else role_of(status)
 
     def login_problems(self, gid: Gid) -> dict[str, str]:
         """What is wrong with the logins of a group's replicas (0: the controllers), by address."""
         found = {}
         for address, status in (self.groups.get(gid, {}) if gid else self.controllers).items():
             if address in self.rejections:
-                found[address] = f"is running, but rejects the login ({self.rejections[address]})"
+                found[address] = describe_rejection(self.rejections[address])
             elif status and (mismatch := secret_mismatch(status, self.controllers.values())):
                 found[address] = mismatch
         return found

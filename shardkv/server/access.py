@@ -37,7 +37,7 @@ from shardkv.shardctrler.client import (
 from shardkv.shardctrler.visibility import LOOKS, Sight
 from shardkv.wire import frames
 from shardkv.wire.auth import WRONG_LOGIN, Audit, Caller, Login, Member, NoAudit, SentLogin, Standing
-from shardkv.wire.calls import CALLS, UNARY, WITHOUT_SIZES, Code, Right, refuse
+from shardkv.wire.calls import CALLS, NOT_KNOWN_YET, UNARY, WITHOUT_SIZES, Code, Right, refuse
 from shardkv.wire.frames import (
     DELETE_RANGE,
     FIRST_VERSION,
@@ -66,7 +66,6 @@ from shardkv.wire.watches import Poll, pack_poll, unpack_poll
 log = logging.getLogger(__name__)
 
 NOT_CONFIRMED = "this server is still asking the controllers whether its group is in the cluster: try again"
-NOT_KNOWN_YET = "this server has not received the users from the controllers yet: try again"
 # The name of a gRPC method in the audit log: that of the corresponding call on a stream.
 AS_STREAM = {Right.READ: "kv.read", Right.WRITE: "kv.write", Right.ADMIN: "ctl.admin", Right.USER: "ctl.query"}
 RANGES = (

@@ -24,12 +24,12 @@ from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.raft.errors import NotLeader, OutcomeUnknown, RaftError, Stopped
 from shardkv.raft.sessions import MOST_ABOVE_MARK
-from shardkv.server.access import NOT_KNOWN_YET, SESSION_BYTES, Access, login_in, owned
+from shardkv.server.access import SESSION_BYTES, Access, login_in, owned
 from shardkv.server.group import GroupServer
 from shardkv.wire import backoff, frames, transactions
 from shardkv.wire.acceptor import OVER_QUOTA
 from shardkv.wire.auth import Caller, Login
-from shardkv.wire.calls import UNARY, Right, busy_text
+from shardkv.wire.calls import NOT_KNOWN_YET, UNARY, Right, busy_text
 from shardkv.wire.fairness import OWNER
 from shardkv.wire.frames import (
     APPEND,

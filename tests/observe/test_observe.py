@@ -43,7 +43,7 @@ from shardkv.observe.overview import (
     what_waits,
 )
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.wire.calls import BUCKETS, Code, answer, refuse
+from shardkv.wire.calls import BUCKETS, NOT_KNOWN_YET, Code, HandshakeFailed, answer, refuse
 from tests.check.sources import ROOT
 from tests.dialling import Scripted
 from tests.sim.loop import run as in_virtual_time
@@ -235,6 +235,21 @@ def test_a_process_that_has_just_started_is_not_silent() -> None:
 
     starting = Scripted(lambda *_: answers.pop(0))
     assert asyncio.run(ask_status(starting, "here:1", "kv.status")) == {"role": "leader"}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("in_handshake", [False, True])
+def test_a_process_that_waits_for_the_users_has_not_rejected_the_login(in_handshake: bool) -> None:
+    def reply(*_: object) -> bytes:
+        if in_handshake:
+            raise HandshakeFailed(f"here:1: refused: {NOT_KNOWN_YET}")
+        return refuse(Code.RETRY, NOT_KNOWN_YET)
+
+    overview = Overview(Config(), groups={1: {"here:1": None}})
+    assert not asyncio.run(ask_status(Scripted(reply), "here:1", "kv.status", 0.01, b"", overview.rejections))
+    assert overview.role("here:1", None) == "waiting for users"
+    (problem,) = (each for each in problems(overview) if "here:1" in str(each))
+    assert "waiting for the users" in str(problem) and "rejects" not in str(problem)
 
 
 def test_a_leader_that_refuses_every_client_does_not_serve() -> None:
