@@ -50,7 +50,7 @@ from shardkv.cli.options import (
     find_tls,
     run_async,
 )
-from shardkv.cli.output import console, print_json, print_table, say
+from shardkv.cli.output import console, counted, print_json, print_table, say
 from shardkv.cli.session import Session, with_session
 from shardkv.cli.users import new_token, verifier_of
 from shardkv.client import AsyncShardClerk
@@ -232,7 +232,7 @@ def create(
         return
     say(
         f"backup {manifest.id} shows {moment(manifest.time_ms)}: {decimal(manifest.size)} of "
-        f"{len(manifest.groups)} groups under configuration {manifest.config_num}; "
+        f"{counted(len(manifest.groups), 'group')} under configuration {manifest.config_num}; "
         f"{done.written} chunks are new ({decimal(done.stored)} compressed), {done.known} were there"
     )
     for warning in warnings:
@@ -335,7 +335,8 @@ def verify(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
         facts = _facts(manifest, store)
         say(
             f"backup {manifest.id} is complete: {len(manifest.digests())} chunks match their checksums, "
-            f"and {facts['pairs']:,} keys match the counts and digests of their shards"
+            f"and {facts['pairs']:,} {'key matches' if facts['pairs'] == 1 else 'keys match'} "
+            "the counts and digests of their shards"
         )
 
 
@@ -697,7 +698,11 @@ def put_back_command(
         f"of {found.keys:,} keys at {moment(shown)}, {said}; {found.other:,} have other values now, and keep them"
     )
     if found.locks:
-        say(f"{found.locks:,} locks and registrations were skipped: their holders must acquire them again")
+        say(
+            "1 lock or registration was skipped: its holder must acquire it again"
+            if found.locks == 1
+            else f"{found.locks:,} locks and registrations were skipped: their holders must acquire them again"
+        )
 
 
 async def _warn_of_lost_writes(warnings: list[str], session: Session, manifest: Manifest) -> None:

@@ -19,8 +19,8 @@ import click
 from shardkv.cli.common import INTERRUPTED, MOST, Failed, Place, explain, handled, output_of, timeout_option
 from shardkv.cli.data import KeyCount, argument, clerk_of
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import on_terminal, print_json, say, text
-from shardkv.client import BatchError, ShardClerk, ShardKVError
+from shardkv.cli.output import counted, on_terminal, print_json, say, text
+from shardkv.client import BatchError, PermissionDenied, ShardClerk, ShardKVError
 from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.requests import check_key, check_value
 from shardkv.interchange.files import (
@@ -134,7 +134,8 @@ class Loading:
             cause = error.__cause__ if isinstance(error, BatchError) else error
             assert isinstance(cause, ShardKVError)
             message, status = explain(cause) or (str(cause), 1)
-            raise Failed(f"{message}; {self._so_far()}", status, type(cause).__name__) from None
+            so_far = self._so_far(is_denied=isinstance(cause, PermissionDenied))
+            raise Failed(f"{message}; {so_far}", status, type(cause).__name__) from None
         return self._done[0]
 
     def _send(self, clerk: ShardClerk, batch: list[Record]) -> None:
@@ -146,19 +147,21 @@ class Loading:
         self._done = self._done[0] + len(batch), batch[-1].line
         self._is_sending = False
 
-    def _so_far(self) -> str:
+    def _so_far(self, is_denied: bool = False) -> str:
         keys, line = self._done
         if keys:
             more = ", and perhaps some more" if self._is_sending else ""
-            loaded = f"{keys:,} keys of {self._name} were loaded{more}"
+            loaded = f"{counted(keys, 'key')} of {self._name} {'was' if keys == 1 else 'were'} loaded{more}"
         else:
             loaded = f"{'perhaps a part' if self._is_sending else 'nothing'} of {self._name} was loaded"
+        if is_denied:
+            loaded += ". Loading needs a user who may write all keys of the input"
         if self._files:
             rest = shlex.join(["--after", str(line), *self._files])
             return f"{loaded}. Earlier files are complete: resume with `{rest}`"
         if self._after is not None and line:
             return f"{loaded}: `--after {line}` goes on behind them"
-        return f"{loaded}: repeat the command" if keys or self._is_sending else loaded
+        return f"{loaded}: repeat the command" if (keys or self._is_sending) and not is_denied else loaded
 
 
 def _next_batch(records: Iterator[Record], after: int) -> list[Record]:
@@ -314,6 +317,7 @@ def _copy(url: str, under: bytes, report: Report, controllers: str | None, timeo
 
 
 def _finish(loaded: int, report: Report, output: str) -> None:
+    summary = f"{counted(loaded, 'key was', 'keys were')} loaded"
     for note in report.notes:
         say(f"shardkv: {note}", err=True)
     if report.left_out:
@@ -321,11 +325,11 @@ def _finish(loaded: int, report: Report, output: str) -> None:
             f"{count:,} {reason}, such as {text(report.examples[reason][:64]) or repr('')}"
             for reason, count in report.left_out.items()
         ]
-        raise Failed(f"{loaded:,} keys were loaded, and these were not: {'; '.join(reasons)}", kind="LeftOut")
+        raise Failed(f"{summary}, and these were not: {'; '.join(reasons)}", kind="LeftOut")
     if output == "json":
         print_json({"ok": True, "keys": loaded})
     else:
-        say(f"{loaded:,} keys were loaded")
+        say(summary)
 
 
 # ---- dump
@@ -414,10 +418,10 @@ def dump(
                 count(keys, b"")
     if locks:
         say(
-            f"shardkv: skipped {locks:,} {'lock or registration' if locks == 1 else 'locks and registrations'}",
+            f"shardkv: skipped {counted(locks, 'lock or registration', 'locks and registrations')}",
             err=True,
         )
     if output == "json":
         print_json({"ok": True, "keys": keys, "skipped_locks": locks})
     elif name:
-        say(f"{keys:,} keys are in {file}")
+        say(f"{counted(keys, 'key is', 'keys are')} in {file}")

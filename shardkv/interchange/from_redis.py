@@ -103,7 +103,8 @@ class RedisSource:
             if self._denied and next(numbers) == 1:
                 raise RedisFailure(f"{self.name}: the user may not read any string: {self._denial}")
             if self._denied:
-                self._report.note(f"{self._denied:,} keys were not copied, because Redis's ACL denies them")
+                noun, them = ("key was", "it") if self._denied == 1 else ("keys were", "them")
+                self._report.note(f"{self._denied:,} {noun} not copied, because Redis's ACL denies {them}")
             self._note_other_databases()
 
     @contextmanager

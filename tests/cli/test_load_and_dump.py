@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from shardkv.cli import portable
 from shardkv.cli.main import main
-from shardkv.client import Entry, ShardClerk
+from shardkv.client import Entry, PermissionDenied, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report
 from shardkv.testing import SHARDKV, ThrowawayCluster
@@ -84,13 +84,21 @@ def test_whoever_interrupts_a_load_hears_that_the_next_keys_may_be_there_too(
     clerk = Mock()
     for before, after, said in (
         (0, 0, "perhaps a part of it was loaded"),
-        (1, 0, "1 keys of it were loaded, and perhaps some more: `--after 1` goes on"),
-        (1, None, "1 keys of it were loaded, and perhaps some more: repeat the command"),
+        (1, 0, "1 key of it was loaded, and perhaps some more: `--after 1` goes on"),
+        (1, None, "1 key of it was loaded, and perhaps some more: repeat the command"),
     ):
         clerk.batch.return_value.execute.side_effect = [*[None] * before, KeyboardInterrupt]
         records = (portable.Record(line, b"k", b"v", None) for line in (1, 2))
         with pytest.raises(portable.Failed, match=f"interrupted: {said}"):
             portable.Loading("it", records, after).load(clerk, portable.KeyCount("loaded"))
+
+
+def test_a_denied_load_does_not_advise_repeating_the_command() -> None:
+    clerk = Mock()
+    clerk.batch.return_value.execute.side_effect = PermissionDenied("not this prefix")
+    loading = portable.Loading("it", iter([portable.Record(1, b"k", b"v", None)]), None)
+    with pytest.raises(portable.Failed, match=r"needs a user who may write all keys of the input$"):
+        loading.load(clerk, portable.KeyCount("loaded"))
 
 
 def test_the_name_of_a_dump_decides_its_format(

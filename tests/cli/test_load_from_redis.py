@@ -109,7 +109,7 @@ def test_a_read_only_user_copies_its_prefix(client: redis.Redis, port: int) -> N
     client.execute_command("ACL", "SETUSER", "app", "on", ">p@ss", "~app:*", "+@read")
     url, report = f"redis://app:p%40ss@127.0.0.1:{port}", Report()
     assert copy(url, report) == {b"app:1": (b"a", None), b"app:2": (b"b", None)}
-    assert not report.left_out and "1 keys were not copied, because Redis's ACL denies them" in report.notes
+    assert not report.left_out and "1 key was not copied, because Redis's ACL denies it" in report.notes
     client.execute_command("ACL", "SETUSER", "app", "-get")
     with pytest.raises(RedisFailure, match=r"may not read any string: .*'get'"):
         copy(url)
