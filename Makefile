@@ -39,7 +39,7 @@ $(VENV)/.done: $(VENV)/.run
 test: told lint proto-check unit
 
 told:
-	@echo "This takes some 10 minutes on two cores. \`make test-quick\` has an answer within one."
+	@echo "This takes some 12 minutes on two cores. \`make test-quick\` has an answer within one."
 
 # What needs neither a cluster nor much time.
 test-quick: venv
