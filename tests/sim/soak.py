@@ -166,7 +166,9 @@ async def _story(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     amid_faults = len(work.history)
     # Everything has to end with few calls as well as with many; few are cheaper.
     if rng.random() < 0.7 or _trickles(world.settings):
-        work.rest = pipelines.rest = transacting.rest = expiring.rest = watching.rest = holding.rest = 8.0
+        # Between distant sites, a trickle is 45 entries a second, and one eighth of the load is still more than that.
+        rest = 32.0 if _trickles(world.settings) and seed % 3 == 1 else 8.0
+        work.rest = pipelines.rest = transacting.rest = expiring.rest = watching.rest = holding.rest = rest
     await faults.stop()
     acts = 0
     if world.settings.auto:
