@@ -35,7 +35,7 @@ EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
 FINAL = re.compile(r"status code: 4\d\d|InvalidCertificate")  # a repetition would not help
 # Replies by which a store asks for a retry, mostly with a 4xx status. obstore has no attribute for either code.
 RETRY_REQUESTED = re.compile(
-    r"status code: (408|429)\b|<Code>(RequestTimeout|IncompleteBody|SlowDown|Throttling|RequestLimitExceeded"
+    r"status code: (408|429|503)\b|<Code>(RequestTimeout|IncompleteBody|SlowDown|Throttling|RequestLimitExceeded"
     r"|PriorRequestNotComplete|OperationAborted|ConditionalRequestConflict)"
 )
 
