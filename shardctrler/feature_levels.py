@@ -14,13 +14,14 @@ The controllers' levels are these. A new cluster begins with level 4, and an old
     level 5    The rate of migrations can be limited. Setting the first limit raises the level.
     level 6    The state has nodes and assignments. Only a cluster that `shardkv init` founds has this level.
 
-A group's levels are these. It is upgraded only when a new feature is first used, so that it can be rolled back
-to an older release until then.
+A group's levels are these. A new group begins with the newest. An older one rises, at most to level 4, only
+when a new feature is first used, so that it can be rolled back to an older release until then.
 
     level 1    Keys may expire.
     level 2    A migration sends its chunks as packed pages, and journals the keys of many writes in one entry.
     level 3    TTLs are exact to the millisecond, and transactions can validate deadlines.
     level 4    Write barriers and read snapshots.
+    level 5    Migrations and restores send SST files. Only an operator raises an existing group to this level.
 
 A level never falls. A replica that meets a level above its own stops with an error. Releases from before level
 1 do not stop, and their state diverges from then on. All controllers of a new cluster must support its first
@@ -48,7 +49,7 @@ MIN_BACKOFF_SECONDS = 0.3  # The initial backoff.
 
 
 class LevelUpgrader:
-    """Polls the replicas and proposes an upgrade, while this replica leads and a newer feature level exists."""
+    """Polls the replicas and proposes an upgrade, while this replica leads and the level is below its goal."""
 
     def __init__(
         self,
@@ -63,17 +64,18 @@ class LevelUpgrader:
         """`call` is the method and payload of a replica's status call. `level` returns the current level.
 
         `entry` is the log entry that begins the `newest` level. `earlier` has the entries that begin lower
-        levels, which are used while a replica runs an earlier release.
+        levels, which are used while a replica runs an earlier release, or while `goal` is lower.
         """
         self._replica, self._dialer, self._call = replica, dialer, call
-        self._level, self._newest, self._entries = level, newest, {**(earlier or {}), newest: entry}
+        self._level, self._entries = level, {**(earlier or {}), newest: entry}
+        self.goal = newest  # No upgrade goes beyond this level.
         self.is_needed = True
         self._is_blocked = False  # The last poll found a replica that is old or unreachable.
         self._task: asyncio.Task[None] | None = None
 
     @property
     def is_due(self) -> bool:
-        return self.is_needed and self._replica.is_leader and self._level() < self._newest
+        return self.is_needed and self._replica.is_leader and self._level() < self.goal
 
     def start_if_due(self) -> None:
         """Start the upgrade if it is due. Call this whenever the replica's state may have changed."""
@@ -81,12 +83,12 @@ class LevelUpgrader:
             self._task = asyncio.get_running_loop().create_task(self._upgrade())
 
     def request(self) -> None:
-        """Request the newest level, because one of its features is about to be used."""
+        """Request an upgrade, because one of the goal's features is about to be used."""
         self.is_needed = True
         self.start_if_due()
 
     def will_upgrade_soon(self) -> bool:
-        """Request the newest level, and return whether to wait for it: no poll has ruled it out yet."""
+        """Request an upgrade, and return whether to wait for it: no poll has ruled it out yet."""
         self.request()
         return self.is_due and not self._is_blocked
 
@@ -104,15 +106,15 @@ class LevelUpgrader:
         while self.is_due:
             polled = all_addresses(self._replica)
             levels = await asyncio.gather(*(self._supported_level(address) for address in polled))
-            supported = max((level for level in self._entries if level <= min(levels)), default=0)
+            supported = max((level for level in self._entries if level <= min(*levels, self.goal)), default=0)
             if self.is_due and supported > self._level() and polled == all_addresses(self._replica):
                 try:
                     await self._replica.propose(self._entries[supported])
                     log.info("all replicas know level %d of their state, and use it from now on", supported)
                 except RaftError as error:
                     log.info("left level %d to the next leader: %s", supported, error)
-            # This comes after the proposal, so that callers also wait for a level below the newest.
-            self._is_blocked = min(levels) < self._newest
+            # This comes after the proposal, so that callers also wait for a level below the goal.
+            self._is_blocked = min(levels) < self.goal
             if self.is_due:
                 await asyncio.sleep(backoff)
                 backoff = next_delay(backoff, (MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))

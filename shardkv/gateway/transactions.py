@@ -34,7 +34,7 @@ from shardkv.gateway.principal import NEEDS_TOKEN
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames, transactions
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import RELEASE_LEVELS
 from shardkv.wire.kv.frames import (
     ABANDON,
     APPEND,
@@ -56,6 +56,8 @@ Values = dict[bytes, bytes | None]
 # A status, and with CAS_FAILED the key whose expectation failed, or else the packed results if there are any.
 Outcome = tuple[int, bytes]
 
+# Servers that support this feature level know the later attempts of a transaction.
+RETRY_LEVEL = RELEASE_LEVELS["0.5"]
 # After these statuses, the transaction needs two-phase commit. VALUE_SIZE means that it is too large for one
 # operation.
 SCATTERED_STATUSES = frozenset((Status.SCATTERED, Status.ABANDONED, Status.VALUE_SIZE))
@@ -199,7 +201,7 @@ class Transaction:
                 raise
             # An earlier release knows only the first attempt. If the caller repeated the call there, it would
             # learn that nothing was done, although a later attempt may have committed.
-            may_retry = number > 0 or await self.gateway.forwarder.all_upgraded(LEVEL)
+            may_retry = number > 0 or await self.gateway.forwarder.all_upgraded(RETRY_LEVEL)
             verdict = Verdict(Step.RETRY) if may_retry else Verdict(Step.FAIL, Status.LOCKED)
         verdict = await self._agree(number, verdict)
         return None if verdict.step == Step.RETRY else self._reply_from(verdict, pb.TxnReply())

@@ -24,7 +24,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import machine as controller_state
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 
@@ -38,7 +38,7 @@ def replica_of(machine: Any, *stored: Entry) -> Any:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", BELOW_NEWEST_LEVEL)
+@pytest.mark.parametrize("release", [each for each in COMMITS if GROUP_LEVELS[each] < AUTOMATIC_LEVEL])
 def test_a_group_can_be_downgraded_until_its_feature_level_is_upgraded(
     release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -63,8 +63,8 @@ def test_a_group_can_be_downgraded_until_its_feature_level_is_upgraded(
         clerk.put("account", "trial", ttl=3600)
         plan = cluster.cluster()
         (group,) = [process for process in plan.processes if process.role == "group"]
-        while cluster.json("admin", "status")["groups"]["1"][group.address]["level"] < LEVEL:
-            clerk.snapshot().close()  # The newest feature raises the level.
+        while cluster.json("admin", "status")["groups"]["1"][group.address]["level"] < AUTOMATIC_LEVEL:
+            clerk.snapshot().close()  # This raises the level.
         plan.kill(group)  # So the level is only in the log.
         refused = run_with(old, plan.command(group))
         advice = "start the newer version again" if release >= "0.4" else "start the version that wrote it"

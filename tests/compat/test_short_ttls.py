@@ -7,7 +7,7 @@ import time
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of
 
@@ -45,7 +45,7 @@ def test_short_ttls_during_a_rolling_upgrade(
             clerk.put(b"\1long", "1", ttl=1000)
             clerk.put(b"\xf0long", "1", ttl=1000)
         upgrade(cluster, {(1, 0), (1, 1), (1, 2), (2, 0)})
-        wait_for_levels(cluster, {"1": {LEVEL}, "2": {2}})
+        wait_for_levels(cluster, {"1": {AUTOMATIC_LEVEL}, "2": {2}})
         cluster.run("admin", "transfer-leader", "2", "1")
         put_short_ttls(cluster)  # The leader of group 2 rounds up.
 

@@ -9,7 +9,7 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv import ShardKVError
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 from tests.compat.upgrading import upgrade
@@ -127,5 +127,5 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
                     clerk.put(bytes([first]), "1", ttl=1000)
             with clerk.snapshot() as snapshot:
                 assert snapshot.count() == clerk.count()
-            assert levels(cluster) == {LEVEL}
+            assert levels(cluster) == {AUTOMATIC_LEVEL}
         cluster.run("admin", "check")

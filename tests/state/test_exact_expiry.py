@@ -24,7 +24,7 @@ from shardkv.state.expiry import MAX_TICK_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import Participant
 from shardkv.storage.memory import MemoryEngine
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL, Feature
 from shardkv.wire.kv.frames import (
     EXPIRE,
     HOLD,
@@ -279,7 +279,7 @@ def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_raises_it
             await world.restart(process)  # The next level has not been requested since.
         old.clear()
         await asyncio.sleep(10)
-        assert {process.group.machine.level for process in world.of(1)} == {LEVEL}
+        assert {process.group.machine.level for process in world.of(1)} == {AUTOMATIC_LEVEL}
         await lateness.Lateness(world, Random(1)).measure(callers=3, keys=2)
         await asyncio.sleep(ends - loop.world_time() - 0.1)
         assert await clerk.get("long") == b"1"

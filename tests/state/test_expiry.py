@@ -30,7 +30,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL, Feature
 from shardkv.wire.kv.frames import (
     APPEND,
     CAS_OP,
@@ -621,7 +621,7 @@ def test_a_group_of_an_older_version_does_not_get_a_ttl_in_an_undecided_transact
 
 
 @in_world(groups=(), controllers=1, shards=1)
-async def test_a_group_at_a_level_between_releases_advances_to_the_newest(world: World) -> None:
+async def test_a_group_at_a_level_between_releases_advances_by_itself(world: World) -> None:
     with without_level({f"g1-{replica}:1" for replica in (1, 2, 3)}):
         await world.join(1)
         await world.settle()
@@ -631,7 +631,7 @@ async def test_a_group_at_a_level_between_releases_advances_to_the_newest(world:
         await asyncio.sleep(20)
         assert {process.group.machine.level for process in world.of(1)} == {1}
     await asyncio.sleep(20)
-    assert {process.group.machine.level for process in world.of(1)} == {LEVEL}
+    assert {process.group.machine.level for process in world.of(1)} == {AUTOMATIC_LEVEL}
 
 
 def test_a_state_of_a_newer_version_is_rejected() -> None:

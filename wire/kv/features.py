@@ -20,12 +20,15 @@ class Feature(Enum):
     EXACT_DEADLINES = 3, "0.4", SHORT_TTL_VERSION, "Deadlines are exact, and transactions can validate them."
     TOKEN_CEILING = 3, "0.4", SHORT_TTL_VERSION, "Unknown fencing tokens are skipped up to the ceiling."
     BARRIERS = 4, "0.5", SHORT_TTL_VERSION, "Write barriers allow read snapshots."
+    TABLES = 5, "0.7", SHORT_TTL_VERSION, "Migrations and restores send SST files, which replicas ingest."
 
     def __init__(self, level: int, release: str, frame_version: int, summary: str) -> None:
         self.level, self.release, self.frame_version, self.summary = level, release, frame_version, summary
 
 
 LEVEL = max(feature.level for feature in Feature)  # The highest feature level that this release supports.
+# An existing group rises no higher by itself, so that it can be rolled back. A new group begins at LEVEL.
+AUTOMATIC_LEVEL = Feature.BARRIERS.level
 # The highest level of each release that has added one.
 RELEASE_LEVELS = {feature.release: feature.level for feature in Feature}
 # For each feature level, the newest frame version that all replicas support.

@@ -66,9 +66,9 @@ class LeaderTasks:
         request_upgrade: Callable[[], bool],
         options: MigrationOptions,
     ) -> None:
-        """`request_upgrade` requests the newest feature level, and returns whether that upgrade is imminent."""
+        """`request_upgrade` requests `AUTOMATIC_LEVEL`, and returns whether that upgrade is imminent."""
         self._replica, self._machine, self._options = replica, machine, options
-        self._controller, self._rng, self._request_upgrade = controller, rng, request_upgrade
+        self._controller, self._rng = controller, rng
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
         self._peers = PeerClient(dialer, rng)
         self._log = MigrationLog(asyncio.get_running_loop().time)
@@ -118,7 +118,6 @@ class LeaderTasks:
             ownership = self._machine.ownership
             if not self._machine.incarnation:
                 await self._replica.propose(commands.begin(self._rng.getrandbits(64) or 1))
-                self._request_upgrade()  # A new group has no older release to roll back to.
             elif not ownership.joins[0]:
                 await self._claim(0)
             else:

@@ -1,0 +1,77 @@
+"""A new group begins at the newest feature level, and an existing one never reaches it by itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+
+from shardkv.server.group import GroupServer
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
+from tests.sim.world import World, in_world
+
+
+@contextmanager
+def supporting(level: int) -> Iterator[None]:
+    """Make every replica report this level as its highest."""
+    status = GroupServer.status
+    with mock.patch.object(GroupServer, "status", lambda *args: status(*args) | {"knows_level": level}):
+        yield
+
+
+async def settled_levels(world: World) -> set[int]:
+    await asyncio.sleep(15)
+    return {process.group.machine.level for process in world.of(1)}
+
+
+async def join_as_old_group(world: World, level: int) -> None:
+    """Create group 1 at this level, and restart its replicas as in an upgrade."""
+    with supporting(level):
+        await world.join(1)
+        assert await settled_levels(world) == {level}
+        for process in world.of(1):
+            await world.restart(process)
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fails(world: World) -> None:
+    with supporting(0):  # No poll of the first leader succeeds.
+        await world.join(1)
+        await world.settle()
+        first = await world.leader(1)
+        world.kill(first)
+        await asyncio.sleep(5)
+    await world.start(first)
+    assert await world.leader(1) is not first
+    assert await settled_levels(world) == {LEVEL}
+
+
+@pytest.mark.parametrize("level", [0, 2, 3, 4])
+def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
+    @in_world(groups=(), controllers=1, shards=1)
+    async def scenario(world: World) -> None:
+        await join_as_old_group(world, level)
+        await world.crash_all()  # The next leader has no state until it has replayed its log.
+        await world.start_all()
+        assert await settled_levels(world) == {level}
+        clerk = world.clerk()
+        await clerk.put("a", "1", ttl=100)
+        await (await clerk.snapshot()).close()
+        assert await settled_levels(world) == {AUTOMATIC_LEVEL}
+
+    scenario()
+
+
+@pytest.mark.parametrize("same_number", [False, True])
+def test_replicas_on_new_disks_do_not_take_an_existing_group_for_a_new_one(same_number: bool) -> None:
+    @in_world(groups=(), controllers=1, shards=1)
+    async def scenario(world: World) -> None:
+        await join_as_old_group(world, 0)
+        for process in list(world.of(1)):
+            await world.replace_disk(process, 60.0, same_number)
+        assert await settled_levels(world) == {0}
+
+    scenario()
