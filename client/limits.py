@@ -15,9 +15,9 @@ from math import inf
 from shardkv.client.errors import PermissionDenied, ShardKVError, Unavailable, ValueTooLarge, with_reason
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.tasks import cancel_and_wait
 
 DEFAULT_LIMITS = Limits()
@@ -189,13 +189,9 @@ class LimitLearner:
                 task.cancel()
 
     async def _fetch(self, address: str, timeout: float) -> Limits | None:
-        try:
-            code, body = parse_reply(await self._dialer.call(address, "kv.status", WITHOUT_SIZES, timeout))
-            if code is not Code.OK:
-                return None
-            reported = parse_json(body).get("limits")  # Versions before 0.4 do not report their limits.
-        except (Unreachable, ValueError):
+        status = await fetch_status(self._dialer, address, "kv.status", WITHOUT_SIZES, timeout)
+        if status is None:
             return None
-        if not reported:
+        if not (reported := status.get("limits")):  # Versions before 0.4 do not report their limits.
             return DEFAULT_LIMITS
         return Limits(reported["key_bytes"], reported["value_bytes"], reported["frame_bytes"])

@@ -324,6 +324,17 @@ class Replica:
             self._barrier, self._barrier_ready_count = future, self.node.ready_count
         await shielded(self._barrier)
 
+    async def wait_until_current(self) -> bool:
+        """Repeat `read_barrier` until it succeeds. Returns False if the replica stops first."""
+        while True:
+            try:
+                await self.read_barrier()
+                return True
+            except RaftError:
+                if self.node.stopped:
+                    return False
+                await self.wait_for_ready()
+
     async def wait_for_ready(self) -> None:
         """Wait until the node has processed its next `Ready`, which takes at most one tick."""
         if self._next_ready is None:
@@ -341,6 +352,11 @@ class Replica:
     def check_running(self) -> None:
         """Raise Stopped if this replica has stopped, or is excluded from its group."""
         self.node.check_running()
+
+    def check_leader(self) -> None:
+        """Raise NotLeader unless this replica is running and leads its group."""
+        if not self.is_leader:
+            raise NotLeader(self.core.leader)
 
     def check_serving(self) -> None:
         """Call this before reading the state machine. Raises Stopped, and NotLeader while the state is lost."""

@@ -21,6 +21,7 @@ from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.reconfigure import reconfigure, transfer_leadership
 from shardkv.raft.replica import Replica
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.address import check_user_address, split_address
 from shardkv.wire.util.bounded_json import parse_json
@@ -120,12 +121,8 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
 async def _supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
     """Return the newest feature level of the process at `address`, or None if it reports no status."""
     method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
-    try:
-        code, body = parse_reply(await dialer.call(address, method, request, STATUS_TIMEOUT_SECONDS))
-        status = parse_json(body) if code is Code.OK else None
-    except (Unreachable, ValueError):
-        return None
-    if not isinstance(status, dict):
+    status = await fetch_status(dialer, address, method, request, STATUS_TIMEOUT_SECONDS)
+    if status is None:
         return None
     known = status.get("knows_level")
     return known if isinstance(known, int) else 0  # Groups of version 0.2 have no feature levels.

@@ -36,6 +36,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.rpc.dialer import rtt_lookup_of, start_call_of
 from shardkv.wire.rpc.resolver import timeout_text
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, sealed_verifier, unseal_strictly
 from shardkv.wire.util.address import LeaderTracker, split_address
@@ -94,17 +95,6 @@ class AdminRefused(Exception):
         super().__init__(text)
         self.kind = kind
         self.num = num  # The latest configuration at the time of the rejection.
-
-
-async def fetch_status(
-    dialer: Dialer, address: str, method: str, payload: bytes, timeout: float
-) -> dict[str, Any]:
-    """The JSON status of one replica, or an empty one if it gives no valid reply."""
-    with suppress(Unreachable, ValueError):
-        code, body = parse_reply(await dialer.call(address, method, payload, timeout))
-        if code is Code.OK and isinstance(status := parse_json(body), dict):
-            return status
-    return {}
 
 
 def _unavailable(timeout: float, tried: Mapping[str, str], wait: float) -> ControllerUnavailable:
@@ -240,7 +230,7 @@ class ControllerClient:
         Returns the join's configuration. Idempotent. Raises AdminRefused, ControllerUnavailable.
         """
         claim = pb.Claim(gid=gid, incarnation=incarnation, joined=joined)
-        reply = pb.AdminReply.FromString(await self._call("ctl.claim", claim, timeout))
+        reply = pb.AdminReply.FromString(await self.call("ctl.claim", claim, timeout))
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
         return reply.num
@@ -250,11 +240,11 @@ class ControllerClient:
         request = pb.QueryRequest(latest=num is None, num=num or 0)
         # Replaying an old configuration takes long, and another controller would have to start over.
         attempt = ATTEMPT_SECONDS if num is None else timeout
-        return config_from_pb(pb.Config.FromString(await self._call("ctl.query", request, timeout, attempt)))
+        return config_from_pb(pb.Config.FromString(await self.call("ctl.query", request, timeout, attempt)))
 
     async def incarnations(self, timeout: float) -> set[tuple[Gid, Incarnation]]:
         """All incarnations that have ever claimed a join, linearizably. Raises ControllerUnavailable."""
-        body = await self._call("ctl.query", pb.QueryRequest(latest=True), timeout)
+        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
         return {
             (claim.gid, claim.incarnation) for claim in pb.Config.FromString(body).claims if claim.incarnation
         }
@@ -264,7 +254,7 @@ class ControllerClient:
 
         A join never leaves this set. Raises ControllerUnavailable.
         """
-        body = await self._call("ctl.query", pb.QueryRequest(latest=True), timeout)
+        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
         claims = pb.Config.FromString(body).claims
         return {(claim.gid, claim.joined) for claim in claims if claim.lost}
 
@@ -288,7 +278,7 @@ class ControllerClient:
         return await self._changes(request, 0.0, timeout)
 
     async def _changes(self, request: pb.ChangesRequest, wait: float, timeout: float) -> list[pb.Change]:
-        body = await self._call(
+        body = await self.call(
             "ctl.changes", request, timeout + self._network_delay + wait, ATTEMPT_SECONDS + wait
         )
         reply = pb.ChangesReply.FromString(body)
@@ -338,7 +328,7 @@ class ControllerClient:
 
     async def _discover_at_replica(self, replica: str) -> None:
         status = await fetch_status(self._dialer, replica, "kv.status", WITHOUT_SIZES, CALL_SECONDS)
-        if isinstance(found := status.get("controllers"), list):
+        if status and isinstance(found := status.get("controllers"), list):
             with suppress(ValueError):
                 hints = [str(address) for address in found[:MAX_HINTS]]
                 for address in hints:
@@ -356,12 +346,12 @@ class ControllerClient:
 
         Raises AccessDenied, BadQuery, ControllerUnavailable.
         """
-        reply = pb.LoadReply.FromString(await self._call("ctl.report", report, timeout + self._network_delay))
+        reply = pb.LoadReply.FromString(await self.call("ctl.report", report, timeout + self._network_delay))
         return reply.next_ms / 1000
 
     async def heat(self, timeout: float) -> pb.HeatReply:
         """The load by keys and time. Raises AccessDenied, BadQuery, ControllerUnavailable."""
-        return pb.HeatReply.FromString(await self._call("ctl.heat", pb.QueryRequest(), timeout))
+        return pb.HeatReply.FromString(await self.call("ctl.heat", pb.QueryRequest(), timeout))
 
     async def accounts(self, since: int, wait: float, timeout: float, latest: bool = False) -> Accounts:
         """The accounts, for servers. Waits up to `wait` seconds for a version later than `since`.
@@ -376,7 +366,7 @@ class ControllerClient:
             latest=latest,
             member=self.member(),
         )
-        body = await self._call(
+        body = await self.call(
             "ctl.accounts", request, timeout + self._network_delay + wait, ATTEMPT_SECONDS + wait
         )
         from shardkv.shardctrler.access.accounts import (
@@ -387,12 +377,11 @@ class ControllerClient:
 
     async def users(self, timeout: float) -> dict[str, Any]:
         """The users and quotas without secrets, for display. Raises AccessDenied, ControllerUnavailable."""
-        body = await self._call("ctl.users", pb.AccountsRequest(), timeout)
+        body = await self.call("ctl.users", pb.AccountsRequest(), timeout)
         try:
-            found: dict[str, Any] = parse_json(body)
+            return parse_json(body)
         except ValueError as error:
             raise ControllerUnavailable(f"a controller sent a malformed list of users: {error}") from None
-        return found
 
     async def rebuild(
         self,
@@ -410,8 +399,7 @@ class ControllerClient:
         request = pb.RebuildRequest(
             addresses=addresses, data_is_lost=data_is_lost, confirmed=confirmed, lost=lost
         )
-        found: dict[str, Any] = parse_json(await self._call("ctl.rebuild", request, timeout, attempt=timeout))
-        return found
+        return parse_json(await self.call("ctl.rebuild", request, timeout, attempt=timeout))
 
     async def export_state(self, who: Login | Operator | None, timeout: float) -> bytes:
         """The users with their verifiers, the quotas, the settings and the map, for a backup. Keep it secret.
@@ -421,7 +409,7 @@ class ControllerClient:
         """
         key = os.urandom(32)
         sealed = sealed_verifier(key, who) if who is not None else b""
-        body = await self._call("ctl.export", pb.ExportRequest(key=sealed), timeout)
+        body = await self.call("ctl.export", pb.ExportRequest(key=sealed), timeout)
         return unseal_strictly([key.hex()], STATE_PURPOSE, body) if sealed else body
 
     async def import_state(self, data: bytes, who: Login | Operator | None, timeout: float) -> tuple[str, str]:
@@ -452,7 +440,7 @@ class ControllerClient:
 
     async def renew_secret(self, timeout: float) -> None:
         """Renew the cluster secret in all processes. Raises BadQuery, AccessDenied, ControllerUnavailable."""
-        await self._call("ctl.renew_secret", pb.RenewSecret(confirmed=True), timeout, attempt=timeout)
+        await self.call("ctl.renew_secret", pb.RenewSecret(confirmed=True), timeout, attempt=timeout)
 
     @property
     def _network_delay(self) -> float:
@@ -469,16 +457,7 @@ class ControllerClient:
     async def call(
         self, method: str, request: Message, timeout: float, attempt: float = ATTEMPT_SECONDS
     ) -> bytes:
-        """Make an idempotent call that has no method here. Raises the same errors as `report`."""
-        return await self._call(method, request, timeout, attempt)
-
-    async def _call(
-        self,
-        method: str,
-        request: Message,
-        timeout: float,
-        attempt: float = ATTEMPT_SECONDS,
-    ) -> bytes:
+        """Make an idempotent call, and return the body of its reply. Raises the same errors as `report`."""
         return (await self._call_with_retries(method, request, timeout, attempt))[0]
 
     async def _call_with_retries(

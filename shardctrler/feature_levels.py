@@ -36,8 +36,8 @@ from collections.abc import Callable, Mapping
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica, all_addresses
-from shardkv.shardctrler.client import fetch_status
 from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.backoff import next_delay
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -121,7 +121,5 @@ class LevelUpgrader:
 
     async def _supported_level(self, address: str) -> int:
         """The newest level that a replica supports, or 0 if it does not reply or its release has no levels."""
-        supported = (await fetch_status(self._dialer, address, *self._call, STATUS_TIMEOUT_SECONDS)).get(
-            "knows_level"
-        )
-        return supported if isinstance(supported, int) else 0
+        status = await fetch_status(self._dialer, address, *self._call, STATUS_TIMEOUT_SECONDS) or {}
+        return level if isinstance(level := status.get("knows_level"), int) else 0

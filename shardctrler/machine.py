@@ -91,17 +91,6 @@ class ControllerMachine(InMemoryMachine):
         """The groups whose data an admin has declared lost."""
         return {gid for gid, join in self._claims if join.is_lost}
 
-    def config_at(self, num: int) -> Config | None:
-        """Configuration `num`, or None if it does not exist yet. This is slow, so servers use `replay`."""
-        if num > self.config.num:
-            return None
-        if num == self.config.num:
-            return self.config
-        config = Config()
-        for config in self.replay(num):  # noqa: B007
-            pass
-        return config
-
     def replay(self, num: int) -> Iterator[Config]:
         """Replay the history up to configuration `num` in small steps. Only the last result is complete."""
         config = Config()

@@ -197,17 +197,10 @@ class ControllerServer:
             pass  # The accounts that this replica has must suffice.
 
     async def _catch_up(self) -> None:
-        while not self._is_current:
-            try:
-                await self.replica.read_barrier()
-                self._is_current = True
-            except RaftError:
-                if self.replica.node.stopped:
-                    return
-                # There is no leader, or the group has yet to accept this replica's disk.
-                await self.replica.wait_for_ready()
-        self._on_replica_step()  # Wake the calls that wait for the accounts.
-        self.on_current()
+        if await self.replica.wait_until_current():
+            self._is_current = True
+            self._on_replica_step()  # Wake the calls that wait for the accounts.
+            self.on_current()
 
     async def handle(self, method: str, payload: bytes) -> bytes:
         """Handle one call. Bad input gets an error reply, and raises nothing."""
@@ -241,9 +234,6 @@ class ControllerServer:
             return reject(Code.BAD_REQUEST, f"there is no configuration {request.num} yet")
         return ok_reply(config.SerializeToString())
 
-    async def _on_changes(self, payload: bytes) -> bytes:
-        return await self._changes(pb.ChangesRequest.FromString(payload))
-
     async def _on_report(self, payload: bytes) -> bytes:
         return ok_reply(self._balancer.report(pb.LoadReport.FromString(payload)).SerializeToString())
 
@@ -253,30 +243,14 @@ class ControllerServer:
     async def _on_members(self, payload: bytes) -> bytes:
         return await change_members(self.replica, payload, self._dialer, 0, self.machine.level)
 
-    async def _on_heartbeat(self, payload: bytes) -> bytes:
-        return await self.nodes.heartbeat(payload)
-
-    async def _on_nodes(self, payload: bytes) -> bytes:
-        return await self.nodes.list_nodes()
-
-    async def _on_node_admin(self, payload: bytes) -> bytes:
-        return await self.nodes.admin(payload)
-
     async def _on_transfer(self, payload: bytes) -> bytes:
         return transfer_leader(self.replica, payload)
-
-    async def _on_accounts(self, payload: bytes) -> bytes:
-        return await self._accounts(pb.AccountsRequest.FromString(payload))
-
-    async def _on_secret(self, payload: bytes) -> bytes:
-        return await self.secret_step(payload)
 
     async def _on_renew_secret(self, payload: bytes) -> bytes:
         if not pb.RenewSecret.FromString(payload).confirmed:
             return reject(Code.BAD_REQUEST, "the request to renew the secret is empty")
         await self.replica.read_barrier()  # The members and groups must be current.
-        if not self.replica.is_leader:
-            raise NotLeader(self.replica.leader)  # Only one process at a time may renew the secret.
+        self.replica.check_leader()  # Only one process at a time may renew the secret.
         return await self.renew_secret()
 
     async def _on_export(self, payload: bytes) -> bytes:
@@ -308,33 +282,6 @@ class ControllerServer:
     async def _on_backed_up(self, payload: bytes) -> bytes:
         await self.on_backup(payload)
         return ok_reply(b"")
-
-    async def _on_check(self, payload: bytes) -> bytes:
-        return ok_reply(self._check())
-
-    # `wire/calls.py` has the permission for each of these calls. Both tables must have the same calls.
-    HANDLERS: ClassVar[dict[str, Callable[[ControllerServer, bytes], Awaitable[bytes]]]] = {
-        "ctl.admin": _on_admin,
-        "ctl.claim": _on_claim,
-        "ctl.query": _on_query,
-        "ctl.changes": _on_changes,
-        "ctl.accounts": _on_accounts,
-        "ctl.users": _on_users,
-        "ctl.renew_secret": _on_renew_secret,
-        "ctl.rebuild": _on_rebuild,
-        "ctl.export": _on_export,
-        "node.secret": _on_secret,
-        "ctl.status": _on_status,
-        "ctl.check": _on_check,
-        "ctl.backed_up": _on_backed_up,
-        "ctl.report": _on_report,
-        "ctl.heat": _on_heat,
-        "ctl.transfer": _on_transfer,
-        "ctl.heartbeat": _on_heartbeat,
-        "ctl.nodes": _on_nodes,
-        "ctl.node_admin": _on_node_admin,
-        "raft.members": _on_members,
-    }
 
     async def admin(self, request: pb.AdminRequest) -> bytes:
         """Validate and execute an admin request. Concurrent retries share one attempt. Raises RaftError."""
@@ -376,8 +323,7 @@ class ControllerServer:
     async def _check_and_propose(self, request: pb.AdminRequest) -> bytes:
         """Run the leader's safety checks on a request, and propose it."""
         await self.replica.read_barrier()  # The checks below need the current state.
-        if not self.replica.is_leader:
-            raise NotLeader(self.replica.leader)
+        self.replica.check_leader()
         if self.machine.nodes.is_recovering and not self.machine.in_doubt:
             # After `init --recover` there are no users, so anyone could make this request, and become an admin.
             return _rejection_reply(RejectionCode.IN_DOUBT, RECOVERING)
@@ -486,7 +432,8 @@ class ControllerServer:
             "away, and start it on empty ones",
         )
 
-    async def _changes(self, request: pb.ChangesRequest) -> bytes:
+    async def _on_changes(self, payload: bytes) -> bytes:
+        request = pb.ChangesRequest.FromString(payload)
         if (lost := self._reject_if_lost(request.member)) is not None:
             return lost
         if reason := await self.foreign_groups.rejection_reason(request.member, request.since):
@@ -525,8 +472,9 @@ class ControllerServer:
             reply.node_events.extend(self.nodes.history(request.with_users))
         return ok_reply(reply.SerializeToString())
 
-    async def _accounts(self, request: pb.AccountsRequest) -> bytes:
+    async def _on_accounts(self, payload: bytes) -> bytes:
         """Long-poll for the accounts: reply as soon as their version is newer than the caller's."""
+        request = pb.AccountsRequest.FromString(payload)
         if self.accounts is None:
             await self._wait_while(lambda: self.accounts is None, request.loading_ms)
         if self.accounts is None:
@@ -585,14 +533,16 @@ class ControllerServer:
             return []
         return list(replica.voters(self.replica))
 
-    def _check(self) -> bytes:
+    async def _on_check(self, payload: bytes) -> bytes:
         """A digest of the whole state at the last applied entry, for a comparison with the other replicas."""
         self.replica.check_serving()
         applied = self.machine.applied.index
         if self._digest[0] != applied:
             self._digest = applied, blake2b(self.machine.dump(texts=False), digest_size=16).digest()
         members = replica.voters(self.replica)
-        return json.dumps({"index": applied, "digest": self._digest[1].hex(), "members": members}).encode()
+        return ok_reply(
+            json.dumps({"index": applied, "digest": self._digest[1].hex(), "members": members}).encode()
+        )
 
     def status(self, visibility: KeyVisibility = ALL_KEYS) -> dict[str, Any]:
         """The status of this replica, for `admin status` and for tests, as far as the caller may see it."""
@@ -668,3 +618,27 @@ class ControllerServer:
             self.replica.node.fail(StorageError(f"the record of `shardkv init` is unusable: {error}"))
         finally:
             self._initializing = None
+
+    # `wire/calls.py` has the permission for each of these calls. Both tables must have the same calls.
+    HANDLERS: ClassVar[dict[str, Callable[[ControllerServer, bytes], Awaitable[bytes]]]] = {
+        "ctl.admin": _on_admin,
+        "ctl.claim": _on_claim,
+        "ctl.query": _on_query,
+        "ctl.changes": _on_changes,
+        "ctl.accounts": _on_accounts,
+        "ctl.users": _on_users,
+        "ctl.renew_secret": _on_renew_secret,
+        "ctl.rebuild": _on_rebuild,
+        "ctl.export": _on_export,
+        "node.secret": lambda self, payload: self.secret_step(payload),
+        "ctl.status": _on_status,
+        "ctl.check": _on_check,
+        "ctl.backed_up": _on_backed_up,
+        "ctl.report": _on_report,
+        "ctl.heat": _on_heat,
+        "ctl.transfer": _on_transfer,
+        "ctl.heartbeat": lambda self, payload: self.nodes.heartbeat(payload),
+        "ctl.nodes": lambda self, payload: self.nodes.list_nodes(),
+        "ctl.node_admin": lambda self, payload: self.nodes.admin(payload),
+        "raft.members": _on_members,
+    }

@@ -20,12 +20,12 @@ from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import fetch_status
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, busy_text
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util import backoff
 
 STATUS_TIMEOUT_SECONDS = 0.4  # The timeout of a status call to a replica.
@@ -120,7 +120,7 @@ class SplitMergeGate:
         ]
         try:
             for call in asyncio.as_completed(calls):
-                status = await call
+                status = await call or {}
                 if status.get("role") == "leader" and isinstance(status.get("config_num"), int):
                     return status
         finally:

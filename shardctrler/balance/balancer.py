@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from shardkv.raft.errors import NotLeader, RaftError
+from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import rules
@@ -100,8 +100,7 @@ class Balancer:
 
         A new term discards all reports, because those that went to other leaders meanwhile are missing.
         """
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
         if self._term != self._replica.term:
             self._term = self._replica.term
             self._loads, self._heat, self._decision = None, HeatMap(), Decision()

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
-from shardkv.raft.errors import NotLeader, RaftError
+from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.membership import format_incarnation
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -52,8 +52,7 @@ class Executor:
     @property
     def monitor(self) -> Monitor:
         """The observations of the current term. Raises NotLeader."""
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
         if self._term != self._replica.term:
             self._monitor, self._term = Monitor(self._clock(), self.options), self._replica.term
             self.plan, self._failures = Plan(waits=[NEW_LEADER]), {}

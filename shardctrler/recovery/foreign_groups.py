@@ -19,7 +19,6 @@ from hashlib import blake2b
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.errors import NotLeader
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
@@ -113,8 +112,7 @@ class ForeignGroups:
         "plan" and "done". Raises RaftError.
         """
         await self._replica.read_barrier()
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
         if self._machine.has_claims and not self._machine.in_doubt:
             reason = "the groups follow this map, so there is nothing to rebuild"
             return as_json([], refused=reason)

@@ -16,7 +16,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 
-from shardkv.raft.errors import NotLeader
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -122,8 +121,7 @@ class GroupLossRecovery:
         Returns JSON like `ForeignGroups.rebuild`. Raises RaftError.
         """
         await self._replica.read_barrier()
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
         try:
             lost, found = await self._survey(set(request.lost))
             loss, lines, ranges = plan(self._machine.config, lost, pending_migrations(found))

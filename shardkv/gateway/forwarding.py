@@ -7,10 +7,9 @@ loads it with its own credentials. Nothing is loaded or dialled before a call ne
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import cached_property
 from random import Random
 from typing import Any
@@ -20,8 +19,9 @@ from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
 from shardkv.wire.kv.frames import unpack_sections
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.shield import shielded
@@ -177,17 +177,11 @@ class Forwarder:
         return await shielded(task)
 
     async def _fetch_statuses(self, gid: int) -> Statuses:
-        statuses: Statuses = []
-
-        async def fetch(address: str) -> None:
-            with suppress(Unreachable, ValueError):
-                reply = await self._own_dialer.call(address, "kv.status", WITHOUT_SIZES, STATUS_SECONDS)
-                code, body = parse_reply(reply)
-                if code is Code.OK:
-                    statuses.append(json.loads(body))
-
-        await asyncio.gather(*map(fetch, self._router.addresses(gid)))
-        return statuses
+        calls = (
+            fetch_status(self._own_dialer, address, "kv.status", WITHOUT_SIZES, STATUS_SECONDS)
+            for address in self._router.addresses(gid)
+        )
+        return [status for status in await asyncio.gather(*calls) if status is not None]
 
     async def close(self) -> None:
         await cancel_and_wait(self._loading, *(task for _, task in self._statuses.values()))

@@ -15,12 +15,12 @@ from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.secret_file import MANIFEST
 from shardkv.raft.protocol.membership import majority
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.client import fetch_status
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.rpc.resolver import is_loopback
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address
@@ -128,6 +128,6 @@ async def _login_rejection(dialer: Dialer, address: str) -> str:
         return ""
     if code is not Code.OK:
         status = await fetch_status(dialer, address, "ctl.status", b"", OPTIONS.call_seconds)
-        if status.get("config_num") and not status.get("has_nodes"):
+        if status and status.get("config_num") and not status.get("has_nodes"):
             raise CannotStart(f"{address}: {BY_HAND}")
     return f"{address}: {body.decode(errors='replace')}" if code is Code.DENIED else ""

@@ -24,7 +24,7 @@ from shardkv.process.identity import CannotStart
 from shardkv.process.options import ProcessOptions
 from shardkv.process.wiring import Server
 from shardkv.raft.disk import Unreadable
-from shardkv.raft.errors import RaftError, StorageError
+from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.replica import Replica, all_addresses, voters
 from shardkv.server.access.accounts import ACCOUNTS, AccountsFollower
@@ -320,14 +320,8 @@ async def _confirm_membership(authorizer: AccessControl, replica: Replica, clien
     then other groups have its shards, but clients with an old map would still be routed to this one. In that
     case this raises DataIsLost.
     """
-    while True:
-        try:
-            await replica.read_barrier()  # The group's last join may be in the log but not yet applied.
-            break
-        except RaftError:
-            if replica.node.stopped:
-                return
-            await replica.wait_for_ready()
+    if not await replica.wait_until_current():  # The group's last join may be in the log but not yet applied.
+        return
     try:
         await client.accounts(0, 0.0, CONFIRM_SECONDS, latest=True)
     except DataIsLost:

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from math import inf
 from operator import attrgetter
 
-from shardkv.raft.errors import Busy, NotLeader, RaftError
+from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
 from shardkv.state import layout
 from shardkv.state.change_buffer import ChangesGone
@@ -145,7 +145,7 @@ class LockQueues:
 
     async def serve(self, request: QueueRequest) -> QueueReply:
         """Serve one request. Raises RaftError."""
-        self._check_leader()
+        self._replica.check_leader()
         self._catch_up()
         queue, waiter = self._find_or_add(request)
         if request.action is Action.LEAVE:
@@ -155,7 +155,7 @@ class LockQueues:
         if waiter.ticket == NO_TICKET:
             # A deposed leader must not issue tickets, nor report a lock as held that has been released.
             await self._replica.read_barrier()
-            self._check_leader()
+            self._replica.check_leader()
             self._catch_up()
             queue, waiter = self._find_or_add(request)
             if waiter.has_left:
@@ -166,7 +166,7 @@ class LockQueues:
         self._give_turns(queue)
         if request.wait_ms and self._reply(queue, waiter).outcome is Outcome.WAITING:
             await self._park(queue, waiter, min(request.wait_ms / 1000, self._options.max_poll_seconds))
-            self._check_leader()
+            self._replica.check_leader()
         reply = self._reply(queue, waiter)
         waiter.knows_turn = reply.outcome is Outcome.TURN
         is_rejected = reply.outcome is Outcome.WAITING and request.action is Action.TRY
@@ -175,10 +175,6 @@ class LockQueues:
         elif waiter.poll is None and queue.waiters.get(waiter.id) is waiter:
             self._expect_return(queue, waiter)
         return reply
-
-    def _check_leader(self) -> None:
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
 
     @staticmethod
     def _reply(queue: LockQueue, waiter: Waiter) -> QueueReply:

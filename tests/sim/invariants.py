@@ -12,6 +12,7 @@ from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.shard_map import Config
 from shardkv.state.machine import ShardMachine
 
 Gid = int
@@ -139,8 +140,7 @@ class Invariants:
         once.
         """
         for num in range(max(self._configs, default=-1) + 1, machine.config.num + 1):
-            config = machine.config_at(num)
-            assert config is not None
+            *_, config = [machine.config] if num == machine.config.num else [Config(), *machine.replay(num)]
             config.check()
             self.have_joined |= config.groups.keys()
             self._configs[num] = config_to_pb(config).SerializeToString(deterministic=True)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from math import ceil
 
-from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
+from shardkv.raft.errors import Busy, OutOfSpace, RaftError
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
 from shardkv.server.snapshots.budget import BarrierBudget
@@ -177,8 +177,7 @@ class SnapshotService:
 
     def _check_leader(self) -> None:
         self._replica.check_running()
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
 
     # ---- Barriers
 

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from operator import attrgetter
 
-from shardkv.raft.errors import NotLeader
 from shardkv.raft.replica import Replica
 from shardkv.server.writes.reservations import MAX_RESERVED_BYTES, MAX_WAITERS, Footprint, Waiters, footprint
 from shardkv.state.machine import ShardMachine
@@ -93,8 +92,7 @@ class Turns:
             elif contender is not None:
                 self._admit_transactions(contender)
             return Outcome.DROPPED, request.ticket
-        if not self._replica.is_leader:
-            raise NotLeader(self._replica.leader)
+        self._replica.check_leader()
         if contender is None or (contender.ticket, contender.packed) != (request.ticket, request.footprint):
             contender = self._join(request, contender)
         if contender is None:
