@@ -6,7 +6,8 @@ class.
 
 import sys
 
-from shardkv.client._async.clerk import AsyncBatch, AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client._async.keys import AsyncBatch
 from shardkv.client._async.namespaces import (
     AsyncNamespace,
     AsyncNamespaceAtomic,
@@ -15,7 +16,8 @@ from shardkv.client._async.namespaces import (
 )
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
-from shardkv.client._sync.clerk import Batch, ShardClerk
+from shardkv.client._sync.clerk import ShardClerk
+from shardkv.client._sync.keys import Batch
 from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, NamespaceSnapshot, NamespaceTransaction
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction

@@ -340,28 +340,18 @@ class CountPager:
             self._on_progress(self.count, b"" if self._finished else self._start)
 
 
-class DeletePager:
-    """Deletes the keys of a range. Each page is a separate exactly-once write."""
+class DeletePager(CountPager):
+    """Deletes the keys of a range, and counts them. Each page is a separate exactly-once write."""
 
     def __init__(self, start: bytes, end: bytes, on_progress: OnProgress | None = None) -> None:
-        self._start, self._end, self._on_progress = start or FIRST_KEY, end, on_progress
-        self._finished = False
-        self.deleted = 0
+        super().__init__(start or FIRST_KEY, end, on_progress)
 
     def next_request(self) -> Request | None:
-        if self._finished or _is_empty(self._start, self._end):
-            return None
-        return DELETE_RANGE, self._start, frames.pack_range(self._end, 0)
-
-    def on_page(self, tally: bytes) -> None:
-        self._finished, self._start, count = frames.unpack_tally(tally)
-        self.deleted += count
-        if self._on_progress is not None:
-            self._on_progress(self.deleted, b"" if self._finished else self._start)
+        return super().next_request() and (DELETE_RANGE, self._start, frames.pack_range(self._end, 0))
 
     def error_for(self, error: ShardKVError) -> ShardKVError:
         """Return the error of the whole call, given the error of a page."""
-        return PartlyDeleted(self.deleted, self._start, error) if self.deleted else error
+        return PartlyDeleted(self.count, self._start, error) if self.count else error
 
 
 # ---- Batches

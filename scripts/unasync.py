@@ -17,6 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 MADE = {
     "client/_async/namespaces.py": "client/_sync/namespaces.py",
+    "client/_async/keys.py": "client/_sync/keys.py",
     "client/_async/clerk.py": "client/_sync/clerk.py",
     "client/_async/snapshots.py": "client/_sync/snapshots.py",
     "client/_async/transactions.py": "client/_sync/transactions.py",
@@ -36,7 +37,6 @@ WORDS = (
     (r"asyncio\.sleep", "time.sleep"),
     (r"asyncio\.Lock", "threading.Lock"),
     (r"is_async=True", "is_async=False"),
-    (r"AbstractAsyncContextManager", "AbstractContextManager"),
     (r"asynccontextmanager", "contextmanager"),
     (r"\basync |\bawait ", ""),
     (r"__a(enter|exit)__", r"__\1__"),

@@ -10,10 +10,11 @@ its transactions, batches or snapshots.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial, wraps
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
+from shardkv.client._async.keys import AsyncKeys
 from shardkv.client._async.opening import Opening
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
@@ -33,56 +34,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Clerk(Protocol):
-    """What a namespace needs from `AsyncShardClerk`, whose module imports this one."""
-
-    async def put(self, key: bytes, value: bytes, *, ttl: Ttl | None, timeout: float | None) -> None: ...
-    async def append(self, key: bytes, value: bytes, *, timeout: float | None) -> None: ...
-    async def delete(self, key: bytes, *, timeout: float | None) -> bool: ...
-    async def cas(
-        self, key: bytes, expected: bytes | None, new: bytes, *, ttl: Ttl | None, timeout: float | None
-    ) -> bool: ...
-    async def incr(self, key: bytes, by: int, *, ttl: Ttl | None, timeout: float | None) -> int: ...
-    async def expire(self, key: bytes, ttl: Ttl | None, *, timeout: float | None) -> bool: ...
-    async def delete_range(
-        self, start: bytes, end: bytes, *, timeout: float | None, on_progress: OnProgress | None
-    ) -> int: ...
-    async def get(self, key: bytes, *, timeout: float | None, consistency: Consistency) -> bytes | None: ...
-    async def ttl(self, key: bytes, *, timeout: float | None) -> float | None: ...
-    async def get_entries(
-        self, keys: Iterable[bytes], *, timeout: float | None
-    ) -> dict[bytes, Entry | None]: ...
-    async def multi_get(
-        self, keys: Iterable[bytes], *, timeout: float | None, consistency: Consistency
-    ) -> dict[bytes, bytes | None]: ...
-    async def read_atomic(
-        self, keys: Iterable[bytes], *, timeout: float | None
-    ) -> dict[bytes, bytes | None]: ...
-    async def count(
-        self,
-        start: bytes,
-        end: bytes,
-        *,
-        timeout: float | None,
-        consistency: Consistency,
-        on_progress: OnProgress | None,
-    ) -> int: ...
-    def scan(self, *args: Any, **options: Any) -> AsyncIterator[Any]: ...
-    def list_keys(self, *args: Any, **options: Any) -> AsyncIterator[bytes]: ...
-    def scan_entries(self, *args: Any, **options: Any) -> AsyncIterator[tuple[bytes, Entry]]: ...
-    def ttls(
-        self, start: bytes, end: bytes, *, timeout: float | None
-    ) -> AsyncIterator[tuple[bytes, float]]: ...
-    def batch(self) -> AbstractAsyncContextManager[BatchBuilder]: ...
-    def atomic(self) -> AsyncAtomic: ...
-    def transactional(
-        self, *, attempts: int, timeout: float | None
-    ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]: ...
-    def snapshot(self, start: bytes, end: bytes, *, timeout: float | None) -> Opening[AsyncSnapshot]: ...
-    def watch(self, *args: Any, **options: Any) -> AsyncWatch[Any]: ...
-    async def mirror(self, *args: Any, **options: Any) -> Mirror[Any, Any]: ...
-
-
 class AsyncNamespace(Generic[KeyT, ValueT]):
     """A typed view of the keys that begin with a prefix. Get one from `AsyncShardClerk.namespace`.
 
@@ -93,7 +44,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: _Clerk,
+        clerk: AsyncKeys,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],
@@ -396,7 +347,8 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     ) -> AsyncIterator[Any]:
         """Iterate over the pairs or keys of the namespace in key order. See `AsyncShardClerk.scan`."""
         translator = self._translator
-        items = self._clerk.scan(
+        scan: Callable[..., AsyncIterator[Any]] = self._clerk.scan  # No overload takes a variable `keys_only`.
+        items = scan(
             *translator.full_range(start, end, prefix),
             limit,
             after=translator.full_after(after),
@@ -529,7 +481,9 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     ) -> Mirror[KeyT, ValueT]:
         """Return a read-only local cache of the namespace or a range of it. See `AsyncShardClerk.mirror`."""
         low, high = self._translator.full_range(start, end, prefix)
-        mirror = await self._clerk.mirror(start=low, end=high, timeout=timeout, max_age=max_age)
+        mirror: Mirror[Any, Any] = await self._clerk.mirror(
+            start=low, end=high, timeout=timeout, max_age=max_age
+        )
         translate_mirror(mirror, self._translator)
         return mirror
 

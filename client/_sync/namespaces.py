@@ -12,11 +12,12 @@ Made from `client/_async/namespaces.py` by `scripts/unasync.py`: edit that file.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial, wraps
 from operator import call
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
+from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
@@ -35,50 +36,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Clerk(Protocol):
-    """What a namespace needs from `ShardClerk`, whose module imports this one."""
-
-    def put(self, key: bytes, value: bytes, *, ttl: Ttl | None, timeout: float | None) -> None: ...
-    def append(self, key: bytes, value: bytes, *, timeout: float | None) -> None: ...
-    def delete(self, key: bytes, *, timeout: float | None) -> bool: ...
-    def cas(
-        self, key: bytes, expected: bytes | None, new: bytes, *, ttl: Ttl | None, timeout: float | None
-    ) -> bool: ...
-    def incr(self, key: bytes, by: int, *, ttl: Ttl | None, timeout: float | None) -> int: ...
-    def expire(self, key: bytes, ttl: Ttl | None, *, timeout: float | None) -> bool: ...
-    def delete_range(
-        self, start: bytes, end: bytes, *, timeout: float | None, on_progress: OnProgress | None
-    ) -> int: ...
-    def get(self, key: bytes, *, timeout: float | None, consistency: Consistency) -> bytes | None: ...
-    def ttl(self, key: bytes, *, timeout: float | None) -> float | None: ...
-    def get_entries(self, keys: Iterable[bytes], *, timeout: float | None) -> dict[bytes, Entry | None]: ...
-    def multi_get(
-        self, keys: Iterable[bytes], *, timeout: float | None, consistency: Consistency
-    ) -> dict[bytes, bytes | None]: ...
-    def read_atomic(self, keys: Iterable[bytes], *, timeout: float | None) -> dict[bytes, bytes | None]: ...
-    def count(
-        self,
-        start: bytes,
-        end: bytes,
-        *,
-        timeout: float | None,
-        consistency: Consistency,
-        on_progress: OnProgress | None,
-    ) -> int: ...
-    def scan(self, *args: Any, **options: Any) -> Iterator[Any]: ...
-    def list_keys(self, *args: Any, **options: Any) -> Iterator[bytes]: ...
-    def scan_entries(self, *args: Any, **options: Any) -> Iterator[tuple[bytes, Entry]]: ...
-    def ttls(self, start: bytes, end: bytes, *, timeout: float | None) -> Iterator[tuple[bytes, float]]: ...
-    def batch(self) -> AbstractContextManager[BatchBuilder]: ...
-    def atomic(self) -> Atomic: ...
-    def transactional(
-        self, *, attempts: int, timeout: float | None
-    ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]: ...
-    def snapshot(self, start: bytes, end: bytes, *, timeout: float | None) -> Snapshot: ...
-    def watch(self, *args: Any, **options: Any) -> Watch[Any]: ...
-    def mirror(self, *args: Any, **options: Any) -> Mirror[Any, Any]: ...
-
-
 class Namespace(Generic[KeyT, ValueT]):
     """A typed view of the keys that begin with a prefix. Get one from `ShardClerk.namespace`.
 
@@ -89,7 +46,7 @@ class Namespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: _Clerk,
+        clerk: Keys,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],
@@ -384,7 +341,8 @@ class Namespace(Generic[KeyT, ValueT]):
     ) -> Iterator[Any]:
         """Iterate over the pairs or keys of the namespace in key order. See `ShardClerk.scan`."""
         translator = self._translator
-        items = self._clerk.scan(
+        scan: Callable[..., Iterator[Any]] = self._clerk.scan  # No overload takes a variable `keys_only`.
+        items = scan(
             *translator.full_range(start, end, prefix),
             limit,
             after=translator.full_after(after),
@@ -515,7 +473,7 @@ class Namespace(Generic[KeyT, ValueT]):
     ) -> Mirror[KeyT, ValueT]:
         """Return a read-only local cache of the namespace or a range of it. See `ShardClerk.mirror`."""
         low, high = self._translator.full_range(start, end, prefix)
-        mirror = self._clerk.mirror(start=low, end=high, timeout=timeout, max_age=max_age)
+        mirror: Mirror[Any, Any] = self._clerk.mirror(start=low, end=high, timeout=timeout, max_age=max_age)
         translate_mirror(mirror, self._translator)
         return mirror
 

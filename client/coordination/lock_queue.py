@@ -98,7 +98,19 @@ class Place:
 
         If the servers have no queues, every waiter is FIRST.
         """
-        return await self._request(action, wait, timeout)
+        client, deadline = self._client, self._loop.time() + wait + timeout
+        if client.router.config is None:
+            await client.probe(self._first_key, deadline)
+        while True:
+            result = await self._ask_group(action, wait, deadline)
+            if isinstance(result, QueueReply):
+                return result
+            pause = max(result.retry_after, OPTIONS.retry_seconds)
+            if self._loop.time() + pause >= deadline:
+                text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
+                raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
+            await asyncio.sleep(pause)
+            await client.probe(self._first_key, deadline)
 
     async def wait(self, timeout: float) -> QueueReply:
         """Wait until the outcome is not WAITING. `timeout` bounds an outage. Raises ShardKVError."""
@@ -113,7 +125,7 @@ class Place:
             is_long = client.long_polls < OPTIONS.max_long_polls
             client.long_polls += is_long
             try:
-                reply = await self._request(Action.WAIT, OPTIONS.poll_seconds * is_long, timeout)
+                reply = await self.ask(Action.WAIT, timeout, OPTIONS.poll_seconds * is_long)
             finally:
                 client.long_polls -= is_long
             if reply.outcome is not Outcome.WAITING:
@@ -143,22 +155,6 @@ class Place:
             payload = pack_request(QueueRequest(Action.LEAVE, self._id, *self._lock))
             self._client.send_request(self._address, "kv.queue", payload, OPTIONS.leave_seconds, lambda _: None)
             self._address = ""
-
-    async def _request(self, action: Action, wait: float, timeout: float) -> QueueReply:
-        """Get a reply from the leader of the group that serves the lock."""
-        client, deadline = self._client, self._loop.time() + wait + timeout
-        if client.router.config is None:
-            await client.probe(self._first_key, deadline)
-        while True:
-            result = await self._ask_group(action, wait, deadline)
-            if isinstance(result, QueueReply):
-                return result
-            pause = max(result.retry_after, OPTIONS.retry_seconds)
-            if self._loop.time() + pause >= deadline:
-                text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
-                raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
-            await asyncio.sleep(pause)
-            await client.probe(self._first_key, deadline)
 
     async def _ask_group(self, action: Action, wait: float, deadline: float) -> QueueReply | Rejection:
         """Try each replica at most once, beginning with the presumed leader."""

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Generator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
 
@@ -255,11 +256,10 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
                     raise error
                 return cast(E_co, event)
             seconds = self._seconds_to_wait(feed, deadline - loop.time())
-            await self._wait(feed, seconds if feed.loop is loop else min(seconds, CHECK_SECONDS))
+            await feed.wait(
+                partial(self._is_ready, feed), seconds if feed.loop is loop else min(seconds, CHECK_SECONDS)
+            )
         raise ClerkClosed("the watch is closed")
-
-    async def _wait(self, feed: EventFeed, seconds: float) -> None:
-        await feed.wait(lambda: self._is_ready(feed), seconds)
 
     async def __anext__(self) -> E_co:
         try:

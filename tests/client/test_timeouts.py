@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 import pytest
 
 from shardkv.client import AsyncShardClerk, ShardClerk, requests
-from shardkv.client._async.clerk import AsyncBatch
+from shardkv.client._async.keys import AsyncBatch
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.errors import Claim, DeadlineExceeded, ShardKVError
 from tests.sim.loop import world_time

@@ -38,7 +38,7 @@ from shardkv.client import (
     PermissionDenied,
     ShardClerk,
 )
-from shardkv.client._async.clerk import AsyncBatch
+from shardkv.client._async.keys import AsyncBatch
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client._sync import driver as blocking_clerk
 from shardkv.client.errors import Claim

@@ -1,0 +1,605 @@
+"""The clerk's calls on keys and ranges, its locks, watches and batches, for asyncio programs.
+
+`clerk.py` adds namespaces, which are built on these calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
+from typing import Any, Literal, Self, overload
+
+from shardkv.client._async.transactions import AsyncTransactions
+from shardkv.client.coordination.feeds import WatchRequest
+from shardkv.client.coordination.locks import DEFAULT_TTL, AsyncLock, Holder, make_lock_request
+from shardkv.client.coordination.mirror import Mirror
+from shardkv.client.coordination.watch_iterators import AsyncWatch
+from shardkv.client.coordination.watches import Change, Reset, Synced, decode_token
+from shardkv.client.entries import Entry, EntryPager, to_entry
+from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
+from shardkv.client.listing import ListPager
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Consistency, read_traffic
+from shardkv.client.requests import (
+    BatchBuilder,
+    ByKey,
+    CountPager,
+    DeletePager,
+    K,
+    Key,
+    OnProgress,
+    Outcome,
+    ScanPager,
+    Ttl,
+    TtlPager,
+    check_key,
+    check_keys,
+    check_seconds,
+    check_ttl,
+    check_value,
+    decode_ttl,
+    in_windows,
+    key_range,
+    pack_increment,
+    scan_range,
+    to_bytes,
+    watch_range,
+    with_ttl,
+)
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.entries import FOR_READ
+from shardkv.wire.kv.frames import (
+    APPEND,
+    CAS_OP,
+    DELETE,
+    EXPIRE,
+    GET,
+    INCR,
+    PUT,
+    TTL,
+    Status,
+)
+from shardkv.wire.kv.ttl import TAKES_OVER, pack_ttl
+
+
+class AsyncKeys(AsyncTransactions):
+    """All methods of `AsyncShardClerk` except `namespace`."""
+
+    # ---- Writes
+
+    async def put(self, key: Key, value: Key, *, ttl: Ttl | None = None, timeout: float | None = None) -> None:
+        """Set `key` to `value`. The key expires after `ttl` seconds, or never if `ttl` is None."""
+        data, timeout = self._checked_value(value, timeout)
+        kind, data = with_ttl(PUT, data, ttl)
+        name, timeout = self._checked_key(key, timeout)
+        await self._submit(kind, name, data, WRITE_TRAFFIC, timeout)
+
+    async def append(self, key: Key, value: Key, *, timeout: float | None = None) -> None:
+        """Append `value` to the value of `key`. An absent key counts as empty."""
+        data, timeout = self._checked_value(value, timeout)
+        await self._write(APPEND, key, data, timeout)
+
+    async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
+        """Delete `key`, and return whether it existed."""
+        status, _ = await self._write(DELETE, key, b"", timeout)
+        return status == Status.OK
+
+    async def cas(
+        self,
+        key: Key,
+        expected: Key | None,
+        new: Key,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Compare and swap: set `key` to `new` if its value is `expected`, and return whether it was set.
+
+        If `expected` is None, the key must be absent. `ttl` works as in `put`.
+        """
+        before, timeout = (None, timeout) if expected is None else self._checked_value(expected, timeout)
+        after, timeout = self._checked_value(new, timeout)
+        packed = frames.pack_cas(before, after)
+        kind, data = with_ttl(CAS_OP, packed, ttl)
+        status, _ = await self._write(kind, key, data, timeout)
+        return status == Status.OK
+
+    async def put_if_absent(
+        self, key: Key, value: Key, *, ttl: Ttl | None = None, timeout: float | None = None
+    ) -> bool:
+        """Set `key` to `value` if the key is absent, and return whether it was set. `ttl` works as in `put`."""
+        if ttl is None:  # A subclass may override `cas` with its signature of 0.2, which has no `ttl`.
+            return await self.cas(key, None, value, timeout=timeout)
+        return await self.cas(key, None, value, ttl=ttl, timeout=timeout)
+
+    async def incr(self, key: Key, by: int = 1, *, ttl: Ttl | None = None, timeout: float | None = None) -> int:
+        """Add `by` to the decimal integer at `key`, and return the new number. An absent key counts as 0.
+
+        `ttl` applies only if this call creates the key. Raises NotANumber if the value is not an integer, and
+        CounterOverflow if the result does not fit into 64 bits.
+        """
+        kind, data = with_ttl(INCR, pack_increment(by), ttl)
+        _, value = await self._write(kind, key, data, timeout)
+        return int(value)
+
+    async def expire(self, key: Key, ttl: Ttl | None, *, timeout: float | None = None) -> bool:
+        """Make `key` expire in `ttl` seconds, or never if `ttl` is None. Return whether the key exists."""
+        status, _ = await self._write(EXPIRE, key, pack_ttl(check_ttl(ttl)), timeout)
+        return status == Status.OK
+
+    async def delete_range(
+        self,
+        start: Key | None,
+        end: Key | None,
+        *,
+        timeout: float | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> int:
+        """Delete the keys with start <= key < end, and return their number.
+
+        An empty or None bound is unbounded. The keys are deleted in pages of up to 1,000 keys of one shard.
+        Each page is atomic, but the whole call is not: if it stops between two pages, it raises PartlyDeleted.
+
+        `timeout` limits the whole call. Without it, only each page is limited, by the clerk's timeout.
+        `on_progress(deleted, next_key)` is called after each page.
+        """
+        return await self._delete(*key_range(start, end, None), timeout, on_progress)
+
+    async def delete_prefix(
+        self, prefix: Key, *, timeout: float | None = None, on_progress: OnProgress | None = None
+    ) -> int:
+        """Delete the keys that begin with `prefix`, like `delete_range`. An empty prefix raises ValueError."""
+        if not prefix:
+            raise ValueError("an empty prefix would delete every key: use delete_range(None, None) for that")
+        return await self._delete(*key_range(None, None, prefix), timeout, on_progress)
+
+    async def _delete(
+        self, start: bytes, end: bytes, timeout: float | None, on_progress: OnProgress | None
+    ) -> int:
+        pages, deadline = DeletePager(start, end, on_progress), self._deadline(timeout)
+        while (request := pages.next_request()) is not None:
+            remaining = None if timeout is None else self._remaining(deadline)
+            try:
+                _, tally = await self._submit(*request, WRITE_TRAFFIC, remaining)
+            except ShardKVError as error:
+                raise pages.error_for(error) from error
+            pages.on_page(tally)
+        return pages.count
+
+    # ---- Locks
+
+    def lock(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = DEFAULT_TTL,
+        wait: float | None = None,
+        text: Key = "",
+    ) -> AsyncLock:
+        """Return a lease-based distributed lock: `async with clerk.lock("nightly") as lock`.
+
+        Only one caller at a time is inside such a block, and waiters are served in the order of their arrival.
+        The clerk renews the lease in the background. The lock also has the methods `acquire` and `release`. It
+        is not reentrant. Taking it again inside its `with` block, or in the function that has called `acquire`,
+        raises RuntimeError at once, or LockTimeout if `wait` is given. Any other caller waits, even on the same
+        thread.
+
+        - `ttl`: the length of the lease in seconds. If this process dies or is partitioned away, the lock
+          becomes free after that time.
+        - `wait`: the seconds to wait for the lock before raising LockTimeout. None waits forever. The
+          clerk's timeout covers only the servers' first reply.
+        - `text`: a description of the holder, which others can read with `holder`.
+
+        If the lock is lost before the block ends, the event `lock.lost` is set, and the end of the block raises
+        LockLost. With asyncio, the block is also cancelled. A process that was paused notices the loss too
+        late. So pass the fencing token `lock.fence` to the resource that the lock protects, or write in a
+        transaction with `tx.require(lock)`.
+        """
+        return AsyncLock(
+            lambda: self._core.keep_alive,
+            self._check_caller,
+            make_lock_request(name, None, ttl, wait, text, self.timeout, self._limits),
+        )
+
+    def semaphore(
+        self,
+        name: Key,
+        slots: int,
+        *,
+        ttl: Ttl = DEFAULT_TTL,
+        wait: float | None = None,
+        text: Key = "",
+    ) -> AsyncLock:
+        """Return a distributed semaphore. It works like `lock`, but admits up to `slots` callers at a time.
+
+        Each caller holds one of the locks `NAME/0`, `NAME/1`, and so on.
+        """
+        return AsyncLock(
+            lambda: self._core.keep_alive,
+            self._check_caller,
+            make_lock_request(name, slots, ttl, wait, text, self.timeout, self._limits),
+        )
+
+    def register(self, name: Key, text: Key, *, ttl: Ttl = DEFAULT_TTL) -> AsyncLock:
+        """Return a registration for service discovery: `async with clerk.register("api/h1", "10.0.0.7:80")`.
+
+        The key `name` has the value `text` while the block runs, and expires `ttl` seconds after this process
+        dies. It replaces any existing value, so a restarted program does not have to wait for its old
+        registration to expire. If the key expires because this process was partitioned away, the clerk
+        registers it again. The registration's method `update` changes the value.
+        """
+        request = make_lock_request(name, None, ttl, None, text, self.timeout, self._limits, TAKES_OVER)
+        return AsyncLock(lambda: self._core.keep_alive, self._check_caller, request)
+
+    async def holder(self, name: Key, *, timeout: float | None = None) -> Holder | None:
+        """Return the fencing token and text of the holder of the lock `name`, or None if the lock is free.
+
+        Raises ValueError if the key has an ordinary value.
+        """
+        key = check_key(name, self._limits, timeout)
+        seconds = self.timeout if timeout is None else check_seconds(timeout)
+        return await self._on_loop(lambda: self._core.keep_alive.holder(key, seconds))
+
+    # ---- Reads
+
+    @overload
+    async def get(
+        self, key: Key, default: bytes, *, timeout: float | None = ..., consistency: Consistency = ...
+    ) -> bytes: ...
+
+    @overload
+    async def get(
+        self, key: Key, default: None = ..., *, timeout: float | None = ..., consistency: Consistency = ...
+    ) -> bytes | None: ...
+
+    async def get(
+        self,
+        key: Key,
+        default: bytes | None = None,
+        *,
+        timeout: float | None = None,
+        consistency: Consistency = "leader",
+    ) -> bytes | None:
+        """Return the value of `key`, or `default` if the key is absent.
+
+        `consistency` selects the replica that serves the read:
+
+        - "leader": the group's leader. The read is linearizable.
+        - "any": any replica, once it has caught up with the leader. The read is linearizable too.
+        - "stale": any replica, from its current state. The value may be out of date.
+        """
+        data = check_key(key, self._limits, timeout)
+        status, value = await self._submit(GET, data, b"", read_traffic(consistency), timeout)
+        return default if status == Status.NOT_FOUND else value
+
+    async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+        """Return the remaining TTL of `key` in seconds (a lower bound).
+
+        The result is `math.inf` if the key does not expire, and None if the key is absent.
+        """
+        found = await self._submit(TTL, check_key(key, self._limits, timeout), b"", READ_TRAFFIC, timeout)
+        return decode_ttl(*found)
+
+    async def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry | None:
+        """Atomically read the value of `key`, its TTL and whether it is a lock. An absent key gives None."""
+        (entry,) = (await self.get_entries([key], timeout=timeout)).values()
+        return entry
+
+    async def get_entries(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, Entry | None]:
+        """Like `get_entry` for several keys, as a dict by key. Each read is linearizable on its own."""
+        given_keys = {key: check_key(key, self._limits, timeout) for key in check_keys(keys)}
+        found = await self._read_entries(list(given_keys.values()), FOR_READ, timeout)
+        return ByKey((key, to_entry(found[data])) for key, data in given_keys.items())
+
+    async def multi_get(
+        self, keys: Iterable[K], *, timeout: float | None = None, consistency: Consistency = "leader"
+    ) -> dict[K, bytes | None]:
+        """Return the values of several keys as a dict, with None for absent keys.
+
+        Each read is linearizable on its own, but the result is not a snapshot: use `read_atomic` for that.
+        `consistency` works as in `get`. `timeout` limits the whole call. Without it, only each page of up to
+        16,384 keys is limited, by the clerk's timeout.
+        """
+        given_keys = check_keys(keys)
+        wanted = [check_key(key, self._limits, timeout) for key in given_keys]
+        traffic_class = read_traffic(consistency)
+        found, deadline = list[tuple[int, bytes]](), self._deadline(timeout)
+        for window in in_windows(wanted):
+            remaining = None if timeout is None else self._remaining(deadline)
+            found += await self._submit_many([(GET, key, b"") for key in window], traffic_class, remaining)
+        values = (None if status == Status.NOT_FOUND else value for status, value in found)
+        return ByKey(zip(given_keys, values, strict=True))
+
+    @overload
+    def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+        timeout: float | None = ...,
+        consistency: Consistency = ...,
+    ) -> AsyncIterator[tuple[bytes, bytes]]: ...
+
+    @overload
+    def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+        timeout: float | None = ...,
+        consistency: Consistency = ...,
+    ) -> AsyncIterator[bytes]: ...
+
+    def scan(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        limit: int | None = None,
+        *,
+        prefix: Key | None = None,
+        after: Key | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        timeout: float | None = None,
+        consistency: Consistency = "leader",
+    ) -> AsyncIterator[Any]:
+        """Iterate over up to `limit` pairs with start <= key < end, in key order, fetching a page at a time.
+
+        The first argument is a start key, whereas that of `watch` is a prefix: `scan("a/")` also yields "b".
+        For the keys that begin with "a/", call `scan(prefix="a/")`.
+
+        - `start`, `end`: an empty or None bound is unbounded.
+        - `prefix`: scan the keys that begin with it, instead of giving `start` and `end`.
+        - `after`: continue a listing after this key, or below it with `reverse`. The key need not exist. If it
+          is empty or None, the listing starts at its beginning.
+        - `reverse`: start at the largest key.
+        - `keys_only`: yield keys instead of pairs, and do not transfer the values.
+        - `timeout`: applies to each page of up to 1,000 keys.
+
+        Each page is linearizable (see `get` for `consistency`), but the whole scan is not a snapshot.
+        """
+        pages = ScanPager(*scan_range(start, end, prefix, after, reverse), limit, reverse, keys_only)
+        return self._iterate_pages(pages, read_traffic(consistency), timeout)
+
+    def list_keys(
+        self,
+        prefix: Key = b"",
+        *,
+        delimiter: Key = "/",
+        after: Key | None = None,
+        limit: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[bytes]:
+        """Iterate over one level of a key hierarchy in key order, as S3 and Consul do.
+
+        It yields the keys that begin with `prefix`, but cuts each after the next `delimiter`. So the keys
+        "a/b", "a/c/d" and "a/c/e" give b"a/b" and b"a/c/" for the prefix "a/". A subtree costs at most about
+        one round trip, however many keys it has.
+
+        To continue a listing, pass its last result as `after`. `limit` and `timeout` work as in `scan`.
+        """
+        return self._iterate_pages(ListPager(prefix, delimiter, after, limit), READ_TRAFFIC, timeout)
+
+    def ttls(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        *,
+        prefix: Key | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[tuple[bytes, float]]:
+        """Iterate over the expiring keys of a range, each with its remaining TTL in seconds (a lower bound).
+
+        The arguments work as in `scan`.
+        """
+        return self._iterate_pages(TtlPager(*key_range(start, end, prefix)), READ_TRAFFIC, timeout)
+
+    def scan_entries(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        limit: int | None = None,
+        *,
+        prefix: Key | None = None,
+        after: Key | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[tuple[bytes, Entry]]:
+        """Like `scan`, but yield each key with an `Entry`: its value and TTL, read atomically."""
+        return self._iterate_entry_pages(
+            EntryPager(*scan_range(start, end, prefix, after, reverse), limit, reverse), timeout
+        )
+
+    async def _iterate_entry_pages(
+        self, pages: EntryPager, timeout: float | None
+    ) -> AsyncIterator[tuple[bytes, Entry]]:
+        while (request := pages.next_request()) is not None:
+            deadline = self._deadline(timeout)
+            try:
+                _, page = await self._submit(*pages.with_entries(request), READ_TRAFFIC, timeout)
+                entries = pages.on_entry_page(page)
+            except (BadRequest, PermissionDenied):
+                # Older servers reject the flag in one of these two ways. A real denial is raised again below.
+                _, page = await self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
+                keys = [key for key, _ in pages.on_page(page)]
+                entries = list((await self.get_entries(keys, timeout=self._remaining(deadline))).items())
+            for key, entry in entries:
+                if entry is not None:
+                    yield key, entry
+
+    async def _iterate_pages(
+        self, pages: ScanPager | ListPager, traffic_class: int, timeout: float | None
+    ) -> AsyncIterator[Any]:
+        while (request := pages.next_request()) is not None:
+            _, page = await self._submit(*request, traffic_class, timeout)
+            for item in pages.on_page(page):
+                yield item
+
+    async def count(
+        self,
+        start: Key | None = b"",
+        end: Key | None = b"",
+        *,
+        prefix: Key | None = None,
+        timeout: float | None = None,
+        consistency: Consistency = "leader",
+        on_progress: OnProgress | None = None,
+    ) -> int:
+        """Return the number of keys with start <= key < end, or of those that begin with `prefix`.
+
+        The keys are counted in pages of up to 4,096 keys of one shard, so the count is not a snapshot.
+        `timeout` and `on_progress` work as in `delete_range`.
+        """
+        pages, deadline = CountPager(*key_range(start, end, prefix), on_progress), self._deadline(timeout)
+        while (request := pages.next_request()) is not None:
+            remaining = None if timeout is None else self._remaining(deadline)
+            _, tally = await self._submit(*request, read_traffic(consistency), remaining)
+            pages.on_page(tally)
+        return pages.count
+
+    # ---- Watches
+
+    @overload
+    def watch(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        after: str | None = None,
+        max_age: float | None = None,
+        synced: Literal[False] = False,
+    ) -> AsyncWatch[Change | Reset]: ...
+
+    @overload
+    def watch(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        after: str | None = None,
+        max_age: float | None = None,
+        synced: bool,
+    ) -> AsyncWatch[Change | Reset | Synced]: ...
+
+    def watch(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        after: str | None = None,
+        max_age: float | None = None,
+        synced: bool = False,
+    ) -> AsyncWatch[Change | Reset | Synced]:
+        """Iterate forever over the changes of the keys that begin with `prefix`, or with start <= key < end.
+
+        The first argument is a prefix, whereas that of `scan` is a start key.
+
+        The stream starts with a `Reset`, followed by a `Change` for each current pair. To resume a stream
+        instead, pass the `token` of the last processed event as `after`.
+
+        Each later change is delivered once, and the changes of one key are in order. If the servers no longer
+        have some changes, another `Reset` is delivered, followed by the current pairs of its range.
+
+        The watch starts in the background now, and errors of the cluster are raised when you ask for an event.
+        With `synced`, a `Synced` event follows each complete listing of the current pairs. With `max_age`,
+        waiting for an event raises Stale if the cluster has not confirmed the watch for that many seconds.
+        The clerk's timeout covers only the servers' first reply.
+        """
+        span = watch_range(prefix, start, end)
+        return AsyncWatch(self._watch_request(span, self.timeout, max_age), decode_token(after, span), synced)
+
+    async def mirror(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        timeout: float | None = None,
+        max_age: float | None = None,
+    ) -> Mirror:
+        """Return a read-only local cache of the keys that begin with `prefix`, or with start <= key < end.
+
+        A watch keeps it up to date. `timeout` applies to each page of the initial pairs. With `max_age`,
+        reading it raises Stale while the cluster has not confirmed it for that many seconds. Close the mirror
+        when you no longer need it.
+        """
+        seconds = self.timeout if timeout is None else check_seconds(timeout)
+        mirror = Mirror(self._watch_request(watch_range(prefix, start, end), seconds, max_age))
+        return await self._on_loop(partial(mirror.begin, seconds))
+
+    def _watch_request(self, span: tuple[bytes, bytes], timeout: float, max_age: float | None) -> WatchRequest:
+        return WatchRequest(
+            lambda: self._core, self._check_caller, self._on_loop, span, timeout, max_age, is_async=True
+        )
+
+    def batch(self) -> AsyncBatch:
+        """Return a batch, which collects writes and sends them together. A batch is not atomic.
+
+        Example: `async with clerk.batch() as batch: batch.put(key, value)`. The clerk's timeout applies
+        to each page of up to 16,384 writes.
+        """
+        return AsyncBatch(self)
+
+    async def _write(self, kind: int, key: Key, value: bytes, timeout: float | None) -> tuple[int, bytes]:
+        name, timeout = self._checked_key(key, timeout)
+        return await self._submit(kind, name, value, WRITE_TRAFFIC, timeout)
+
+    def _checked_key(self, key: Key, timeout: float | None) -> tuple[bytes, float | None]:
+        """Return the key as bytes, and the time that remains: the check may fetch the servers' limits."""
+        # Hot path: runs per operation.
+        data = key if type(key) is bytes else to_bytes(key)
+        if 0 < len(data) <= self._limits.key_bytes:
+            return data, timeout
+        deadline = self._deadline(timeout)
+        return check_key(data, self._limits, timeout), self._remaining(deadline)
+
+    def _checked_value(self, value: Key, timeout: float | None) -> tuple[bytes, float | None]:
+        """Like `_checked_key`, for a value."""
+        # Hot path: runs per operation.
+        data = value if type(value) is bytes else to_bytes(value)
+        if len(data) <= self._limits.value_bytes:
+            return data, timeout
+        deadline = self._deadline(timeout)
+        return check_value(data, self._limits, timeout), self._remaining(deadline)
+
+
+class AsyncBatch(BatchBuilder):
+    """Writes that are sent together when the block ends.
+
+    Each is applied exactly once, but not atomically with the others. The end of the block raises BatchError
+    unless all writes were applied. `results` has the outcome of each.
+    """
+
+    def __init__(self, clerk: AsyncKeys) -> None:
+        super().__init__(clerk._limits)
+        self._clerk = clerk
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, *rest: object) -> None:
+        if kind is not None:
+            self._writes.clear()  # The block raised an exception, so nothing is sent.
+            return
+        await self.execute()
+
+    async def execute(self) -> list[Outcome]:
+        """Send the writes, and return their outcomes in order. Raises BatchError unless all were applied."""
+        writes, self._writes = self._writes, []
+        replies: list[tuple[int, bytes] | ShardKVError] = []
+        for window in in_windows(writes):
+            replies += await self._clerk._submit_many(window, WRITE_TRAFFIC, None, return_errors=True)
+        self._record_results(writes, replies)
+        return self.results
