@@ -29,7 +29,7 @@ from shardkv.shardctrler.codec import (
     group_to_pb,
 )
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
-from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group, unknown_shard
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation, Shard, ShardId
 
 MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
@@ -663,13 +663,12 @@ def plan_operation(
 
 def _unpinned_shard(config: Config, auto: BalancerState, id: ShardId) -> Shard:
     """Look up a shard that the balancer may change. Raises AdminRejection if it is unknown or pinned."""
-    if id not in config.by_id:
-        raise unknown_shard(id, config.num)
+    shard = planner.require_shard(config, id)
     if id in auto.pinned:
         raise AdminRejection(
             RejectionCode.PINNED, f"shard {id} is pinned; `shardkv admin unpin {id}` allows automatic changes"
         )
-    return config.by_id[id]
+    return shard
 
 
 # ---- Claims

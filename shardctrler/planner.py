@@ -126,7 +126,7 @@ def rebalance(config: Config) -> Change:
 
 
 def move(config: Config, shard_id: ShardId, gid: Gid) -> Change:
-    shard = _shard(config, shard_id)
+    shard = require_shard(config, shard_id)
     if gid not in config.groups:
         raise unknown_group(gid, config.num)
     if shard.gid == gid:
@@ -135,7 +135,7 @@ def move(config: Config, shard_id: ShardId, gid: Gid) -> Change:
 
 
 def split(config: Config, shard_id: ShardId, key: bytes, new_shard: ShardId) -> Change:
-    shard = _shard(config, shard_id)
+    shard = require_shard(config, shard_id)
     if len(key) > MAX_SPLIT_KEY_BYTES:
         raise AdminRejection(
             RejectionCode.BAD_REQUEST, f"a split key may have at most {MAX_SPLIT_KEY_BYTES} bytes"
@@ -151,7 +151,7 @@ def split(config: Config, shard_id: ShardId, key: bytes, new_shard: ShardId) -> 
 
 
 def merge(config: Config, shard_id: ShardId) -> Change:
-    shard = _shard(config, shard_id)
+    shard = require_shard(config, shard_id)
     right = config.right_neighbour(shard)
     if right is None:
         raise AdminRejection(
@@ -166,7 +166,7 @@ def merge(config: Config, shard_id: ShardId) -> Change:
     return Change(config.num + 1, merge=Merge(shard_id, right.id, shard.holder))
 
 
-def _shard(config: Config, shard_id: ShardId) -> Shard:
+def require_shard(config: Config, shard_id: ShardId) -> Shard:
     if shard_id not in config.by_id:
         raise unknown_shard(shard_id, config.num)
     return config.by_id[shard_id]

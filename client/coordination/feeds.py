@@ -24,6 +24,7 @@ from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, pack_range
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util import platform
+from shardkv.wire.util.tasks import resolve
 
 CONFIRMATIONS_PER_MAX_AGE = 3  # One confirmation can then be late without an error.
 MIN_MAX_AGE = 0.1  # A lower `max_age` would mean polling in a busy loop.
@@ -134,18 +135,14 @@ class Feed:
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
 
-        def resolve() -> None:
-            if not woken.done():
-                woken.set_result(None)
-
         def wake() -> None:
             if running_loop() is loop:
-                resolve()
+                resolve(woken)
             else:
                 with suppress(RuntimeError):  # The waiter's loop is closed.
-                    loop.call_soon_threadsafe(resolve)
+                    loop.call_soon_threadsafe(resolve, woken)
 
-        timer = None if seconds == inf else loop.call_later(seconds, resolve)
+        timer = None if seconds == inf else loop.call_later(seconds, resolve, woken)
         try:
             with self.waking(wake):
                 if not is_ready():

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceeded
@@ -28,6 +29,7 @@ from shardkv.wire.kv.lock_queue import (
     pack_request,
     unpack_reply,
 )
+from shardkv.wire.util.tasks import resolve
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,8 +149,7 @@ class Place:
 
     def interrupt(self) -> None:
         self._send_leave()
-        if self._reply is not None and not self._reply.done():
-            self._reply.set_result(Unreachable("the clerk is closed"))
+        resolve(self._reply, Unreachable("the clerk is closed"))
 
     def _send_leave(self) -> None:
         if self._address:
@@ -223,7 +224,7 @@ class Place:
             "kv.queue",
             payload,
             max(0.0, deadline - self._loop.time()),
-            lambda result: None if future.done() else future.set_result(result),
+            partial(resolve, future),
         )
         reply = await future
         self._check_open()

@@ -37,6 +37,7 @@ from shardkv.wire.kv.reservations import (
     unpack_reply,
 )
 from shardkv.wire.kv.transactions import Body, pack_fields
+from shardkv.wire.util.tasks import resolve
 
 MAX_KEYS = 64  # A larger transaction reserves only this many keys, and this many ranges.
 MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
@@ -216,8 +217,7 @@ class Reservation:
         self.has_turn = False
         self._leave_groups(list(self._addresses))
         for reply in self._replies:
-            if not reply.done():
-                reply.set_result(Unreachable("the transaction has left the queue"))
+            resolve(reply, Unreachable("the transaction has left the queue"))
         self._client.active.pop(self, None)
         while self._slots:
             self._slots.pop().release()
@@ -287,7 +287,7 @@ class Reservation:
             address = self._addresses[gid] = client.router.leader(gid, client.rng).choose_among(addresses)
             self._replies.append(reply := self._loop.create_future())
             payload = pack_request(Request(action, self._id, self._ticket, packed))
-            client.send_request(address, METHOD, payload, POLL_SECONDS + TURN_SECONDS, partial(_resolve, reply))
+            client.send_request(address, METHOD, payload, POLL_SECONDS + TURN_SECONDS, partial(resolve, reply))
         return {gid: self._on_reply(gid, await reply) for gid, reply in zip(parts, self._replies, strict=True)}
 
     def _on_reply(self, gid: Gid, reply: bytes | Unreachable) -> Outcome | None:
@@ -318,8 +318,3 @@ class Reservation:
 async def call_on_loop(function: Callable[[], None]) -> None:
     """Wrap a method of a reservation in a coroutine, which a blocking clerk can run on its event loop."""
     function()
-
-
-def _resolve(future: asyncio.Future[bytes | Unreachable], result: bytes | Unreachable) -> None:
-    if not future.done():
-        future.set_result(result)

@@ -17,8 +17,8 @@ from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdenti
 from shardkv.gateway.errors import INCONCLUSIVE, TEMPORARY, CallFailed, ErrorCode
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, EXPIRE, GET, INCR, PUT, TTL, WITH_TTL, Status
-from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl, unpack_remaining_ttl
+from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, EXPIRE, GET, INCR, PUT, TTL, Status
+from shardkv.wire.kv.ttl import pack_ttl, unpack_remaining_ttl, with_optional_ttl
 
 MAX_OPERATIONS = 1000
 # The derivation of a batch's identity (`_identity_of_writes`). All servers must use the same values.
@@ -37,9 +37,8 @@ class Method(NamedTuple):
 
 
 def _with_ttl(kind: int, request: Any, value: bytes) -> KeyOperation:
-    if not request.ttl_ms:
-        return KeyOperation(kind, request.key, value)
-    return KeyOperation(WITH_TTL, request.key, pack_with_ttl(request.ttl_ms, kind, value))
+    kind, value = with_optional_ttl(kind, value, request.ttl_ms)
+    return KeyOperation(kind, request.key, value)
 
 
 def _encode_cas(request: pb.CasRequest) -> KeyOperation:

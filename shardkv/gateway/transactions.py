@@ -45,11 +45,10 @@ from shardkv.wire.kv.frames import (
     PUT,
     TRANSACT,
     TRANSACT_FULL,
-    WITH_TTL,
     Status,
 )
 from shardkv.wire.kv.transactions import MAX_INLINE_VALUE_BYTES, MAX_KEYS, Body, fingerprint, without_ttl
-from shardkv.wire.kv.ttl import MAX_TTL_MS, pack_ttl, pack_with_ttl
+from shardkv.wire.kv.ttl import MAX_TTL_MS, pack_ttl, with_optional_ttl
 from shardkv.wire.util import backoff
 
 Values = dict[bytes, bytes | None]
@@ -452,6 +451,5 @@ def _write_of(write: pb.TxnRequest.Write) -> tuple[int, bytes, bytes]:
             raise CallFailed(ErrorCode.INVALID, "a write without an operation")
         case _:
             raise CallFailed(ErrorCode.INVALID, "only put, add and expire take a `ttl_ms`")
-    if write.ttl_ms:
-        return WITH_TTL, write.key, pack_with_ttl(write.ttl_ms, kind, argument)
+    kind, argument = with_optional_ttl(kind, argument, write.ttl_ms)
     return kind, write.key, argument

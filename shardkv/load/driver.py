@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from random import Random
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
 from shardkv.client._async.transactions import AsyncTransaction
@@ -77,9 +77,6 @@ class Recorder:
         self.latencies: list[list[float]] = [[] for _ in KINDS]
         self.measured_from = 0.0
 
-    def begin(self, measured_from: float) -> None:
-        self.measured_from = measured_from
-
     def record_error(self, error: ShardKVError) -> None:
         self._current.errors += 1
         self._current.first_error = self._current.first_error or f"{type(error).__name__}: {error}"
@@ -135,7 +132,7 @@ async def drive(
     """Run the plan with tasks. Returns the length of the measured part in seconds."""
     clock = time.perf_counter
     schedule = Schedule(plan, clock(), clock)
-    recorder.begin(schedule.measured_from)
+    recorder.measured_from = schedule.measured_from
     operations = _async_operations(clerk, source, plan.consistency)
 
     async def call() -> None:  # Hot path: runs per operation.
@@ -187,19 +184,13 @@ def _async_operations(
 ) -> list[Callable[[bytes], Awaitable[object]]]:
     """Return one function for each kind of operation, in the order of `KINDS`."""
 
-    def read(key: bytes) -> Awaitable[object]:
-        return clerk.get(key, consistency=consistency)
-
-    def put(key: bytes) -> Awaitable[object]:
-        return clerk.put(key, source.value(), ttl=source.ttl)
-
     async def scan(key: bytes) -> None:
         async for _ in clerk.scan(key, None, source.scan_length(), consistency=consistency):
             pass
 
     async def modify(key: bytes) -> None:
         await clerk.get(key)
-        await put(key)
+        await clerk.put(key, source.value(), ttl=source.ttl)
 
     async def back(key: bytes) -> None:
         async for _ in clerk.scan(None, key, source.scan_length(), reverse=True, consistency=consistency):
@@ -209,17 +200,36 @@ def _async_operations(
         for key, amount in balances_after_transfer(await tx.get_many([payer, payee]), payer, payee).items():
             tx[key] = amount
 
-    by_kind: dict[int, Callable[[bytes], Awaitable[object]]]
-    by_kind = {READ: read, UPDATE: put, INSERT: put, SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}
-    by_kind[INCR] = lambda key: clerk.incr(counter_of(key), ttl=source.ttl)
-    by_kind[PUT_IF_ABSENT] = lambda key: clerk.put_if_absent(key, source.value(), ttl=source.ttl)
-    by_kind[COUNT] = lambda key: clerk.count(*small_range_around(key), consistency=consistency)
-    by_kind[DELETE_RANGE] = lambda key: clerk.delete_range(*source.range_to_delete(key))
-    by_kind[TRANSACT] = lambda key: build_transaction(clerk.atomic(), source, key, key).commit()
-    by_kind[TRANSACT_ACROSS] = lambda key: build_transaction(
-        clerk.atomic(), source, key, source.far_from(key)
-    ).commit()
-    by_kind[TRANSFER] = lambda key: clerk.transact(transfer, counter_of(key), counter_of(source.draw_key()))
+    return _operations(clerk, source, consistency, {SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}, transfer)
+
+
+def _operations(
+    clerk: AsyncShardClerk | ShardClerk,
+    source: OperationGenerator,
+    consistency: Consistency,
+    with_several_calls: dict[int, Callable[[bytes], Any]],
+    transfer: Callable[..., Any],
+) -> list[Callable[[bytes], Any]]:
+    """The function of each kind of operation. Those that make one call are the same for both clerks."""
+
+    def put(key: bytes) -> object:
+        return clerk.put(key, source.value(), ttl=source.ttl)
+
+    by_kind: dict[int, Callable[[bytes], Any]] = {
+        READ: lambda key: clerk.get(key, consistency=consistency),
+        UPDATE: put,
+        INSERT: put,
+        INCR: lambda key: clerk.incr(counter_of(key), ttl=source.ttl),
+        PUT_IF_ABSENT: lambda key: clerk.put_if_absent(key, source.value(), ttl=source.ttl),
+        COUNT: lambda key: clerk.count(*small_range_around(key), consistency=consistency),
+        DELETE_RANGE: lambda key: clerk.delete_range(*source.range_to_delete(key)),
+        TRANSACT: lambda key: build_transaction(clerk.atomic(), source, key, key).commit(),
+        TRANSACT_ACROSS: lambda key: build_transaction(
+            clerk.atomic(), source, key, source.far_from(key)
+        ).commit(),
+        TRANSFER: lambda key: clerk.transact(transfer, counter_of(key), counter_of(source.draw_key())),
+        **with_several_calls,
+    }
     return [by_kind[kind] for kind in range(len(KINDS))]
 
 
@@ -261,7 +271,7 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     """Like `drive`, with the blocking clerk and one thread for each caller."""
     clock = time.perf_counter
     schedule = Schedule(plan, clock(), clock)
-    recorder.begin(schedule.measured_from)
+    recorder.measured_from = schedule.measured_from
     failures: list[BaseException] = []
     operations = _blocking_operations(clerk, source, plan.consistency)
 
@@ -309,18 +319,12 @@ def _blocking_operations(
 ) -> list[Callable[[bytes], object]]:
     """Like `_async_operations`, for the blocking clerk."""
 
-    def read(key: bytes) -> object:
-        return clerk.get(key, consistency=consistency)
-
-    def put(key: bytes) -> None:
-        clerk.put(key, source.value(), ttl=source.ttl)
-
     def scan(key: bytes) -> object:
         return sum(1 for _ in clerk.scan(key, None, source.scan_length(), consistency=consistency))
 
     def modify(key: bytes) -> None:
         clerk.get(key)
-        put(key)
+        clerk.put(key, source.value(), ttl=source.ttl)
 
     def back(key: bytes) -> object:
         pairs = clerk.scan(None, key, source.scan_length(), reverse=True, consistency=consistency)
@@ -330,18 +334,7 @@ def _blocking_operations(
         for key, amount in balances_after_transfer(tx.get_many([payer, payee]), payer, payee).items():
             tx[key] = amount
 
-    by_kind: dict[int, Callable[[bytes], object]]
-    by_kind = {READ: read, UPDATE: put, INSERT: put, SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}
-    by_kind[INCR] = lambda key: clerk.incr(counter_of(key), ttl=source.ttl)
-    by_kind[PUT_IF_ABSENT] = lambda key: clerk.put_if_absent(key, source.value(), ttl=source.ttl)
-    by_kind[COUNT] = lambda key: clerk.count(*small_range_around(key), consistency=consistency)
-    by_kind[DELETE_RANGE] = lambda key: clerk.delete_range(*source.range_to_delete(key))
-    by_kind[TRANSACT] = lambda key: build_transaction(clerk.atomic(), source, key, key).commit()
-    by_kind[TRANSACT_ACROSS] = lambda key: build_transaction(
-        clerk.atomic(), source, key, source.far_from(key)
-    ).commit()
-    by_kind[TRANSFER] = lambda key: clerk.transact(transfer, counter_of(key), counter_of(source.draw_key()))
-    return [by_kind[kind] for kind in range(len(KINDS))]
+    return _operations(clerk, source, consistency, {SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}, transfer)
 
 
 # ---- Cleanup after a run

@@ -200,5 +200,4 @@ class Histogram:
 
 
 def _upper_edge(bucket: int) -> float:
-    edge: float = _DOUBLE.unpack(_BITS.pack((bucket + 1) << _SHIFT))[0]
-    return edge
+    return _DOUBLE.unpack(_BITS.pack((bucket + 1) << _SHIFT))[0]

@@ -48,7 +48,6 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
-from shardkv.wire.rpc.acceptor import Acceptor
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.util.shield import shielded
 
@@ -106,20 +105,12 @@ class Metrics:
             for kind, counts in cumulative.items()
         }
 
-    def _export(self, gather: Callable[[], list[Metric]]) -> None:
+    def export(self, gather: Callable[[], Iterable[Metric]]) -> None:
         self.registry.register(_LoopCollector(asyncio.get_running_loop(), gather))
-
-    def export_replica(self, replica: Replica) -> None:
-        """Export the state of a replica."""
-        self._export(lambda: list(_replica_metrics(replica)))
-
-    def export_acceptor(self, acceptor: Acceptor) -> None:
-        """Export the connection counts of the process's main listener."""
-        self._export(lambda: list(_acceptor_metrics(acceptor.status())))
 
     def export_quotas(self, rejected: Mapping[str, int]) -> None:
         """Export the number of operations that quotas rejected, by the kind of quota."""
-        self._export(
+        self.export(
             lambda: [
                 _labeled_counter(
                     "quota_refusals",
@@ -133,7 +124,7 @@ class Metrics:
     def export_resolved(self, resolved: Mapping[str, int]) -> None:
         """Export the number of abandoned transactions that this replica resolved as the leader."""
         outcomes = {"done": "COMMIT", "undone": "ABORT"}
-        self._export(
+        self.export(
             lambda: [
                 _labeled_counter(
                     "transactions_resolved",
@@ -146,7 +137,7 @@ class Metrics:
 
     def export_watches(self, watches: WatchService) -> None:
         """Export the state of watches."""
-        self._export(
+        self.export(
             lambda: [
                 _gauge("watchers", "Clerks waiting here for watch events", watches.waiting),
                 _gauge(
@@ -165,7 +156,7 @@ class Metrics:
 
     def export_batching(self, commits: GroupCommit, gets: BatchedGets) -> None:
         """Export how many frames share a log entry or a read barrier."""
-        self._export(
+        self.export(
             lambda: [
                 _counter("group_commit_frames", "Small write frames committed in batches", commits.frames),
                 _counter("group_commit_entries", "Log entries of those batches", commits.entries),
@@ -199,7 +190,7 @@ class Metrics:
                 ),
             ]
 
-        self._export(gather)
+        self.export(gather)
 
     def export_backups(self, backup_times: BackupTimes) -> None:
         """Export the times of the latest backup and of the archive."""
@@ -213,26 +204,18 @@ class Metrics:
                 "Time up to which the archive is complete, or 0 if none is known",
             ),
         }
-        self._export(
+        self.export(
             lambda: [
                 _gauge(name, help_text, backup_times.until_ms[kind] / 1000)
                 for name, (kind, help_text) in gauges.items()
             ]
         )
 
-    def export_placement(self, replica: Replica, list_nodes: Callable[[], NodeList]) -> None:
-        """Export the nodes, their planner and unsafe placements, while this controller leads."""
-        self._export(lambda: list(_placement_metrics(replica, list_nodes())) if replica.is_leader else [])
-
-    def export_certificates(self, certificates: TlsFiles) -> None:
-        """Export the expiry times of the TLS files."""
-        self._export(lambda: list(_certificate_metrics(certificates)))
-
 
 class _LoopCollector(Collector):
     """A collector that is called on the rendering thread, and gathers its metrics on the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, gather: Callable[[], list[Metric]]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, gather: Callable[[], Iterable[Metric]]) -> None:
         self._loop, self._gather = loop, gather
 
     def describe(self) -> Iterable[Metric]:
@@ -240,7 +223,7 @@ class _LoopCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         async def gather() -> list[Metric]:
-            return self._gather()
+            return list(self._gather())
 
         # If the event loop is blocked, the scrape fails, which makes the problem visible to monitoring.
         return asyncio.run_coroutine_threadsafe(gather(), self._loop).result(GATHER_TIMEOUT_SECONDS)
@@ -268,7 +251,7 @@ def _labeled_gauge(name: str, help_text: str, label: str, values: dict[str, floa
     return family
 
 
-def _replica_metrics(replica: Replica) -> Iterator[Metric]:
+def replica_metrics(replica: Replica) -> Iterator[Metric]:
     yield from _raft_metrics(replica)
     if isinstance(replica.machine, ShardMachine):
         yield from _group_metrics(replica.machine, replica.now_ms())
@@ -276,7 +259,7 @@ def _replica_metrics(replica: Replica) -> Iterator[Metric]:
         yield from _controller_metrics(replica.machine)
 
 
-def _acceptor_metrics(status: dict[str, Any]) -> Iterator[Metric]:
+def acceptor_metrics(status: dict[str, Any]) -> Iterator[Metric]:
     kinds = ("strangers", "known", "peers")
     held = {kind: float(status[kind]) for kind in kinds}
     yield _labeled_gauge("connections", "Connections by authentication state", "standing", held)
@@ -301,7 +284,7 @@ def _acceptor_metrics(status: dict[str, Any]) -> Iterator[Metric]:
     )
 
 
-def _certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
+def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
     status = certificates.status()
     yield _gauge(
         "certificate_expiry_time_seconds",
@@ -476,7 +459,7 @@ def _controller_metrics(machine: ControllerMachine) -> Iterator[Metric]:
     yield _labeled_gauge("group_shards", "Shards by owning group", "gid", counts)
 
 
-def _placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
+def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
     assert isinstance(replica.machine, ControllerMachine)
     placement = {gid: group.addresses for gid, group in replica.machine.config.groups.items()}
     unsafe = placement_problems(placement | {0: voters(replica)}, nodes)

@@ -38,7 +38,13 @@ from shardkv.gateway.server import GrpcServer, pool_size
 from shardkv.gateway.service import KVService
 from shardkv.observe.backup_times import BackupTimes
 from shardkv.observe.logs import configure
-from shardkv.observe.metrics import Metrics
+from shardkv.observe.metrics import (
+    Metrics,
+    acceptor_metrics,
+    certificate_metrics,
+    placement_metrics,
+    replica_metrics,
+)
 from shardkv.observe.overview import fetch_overview
 from shardkv.process.address_space import fit_address_space
 from shardkv.process.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
@@ -62,7 +68,7 @@ from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.reconfigure import transfer_before_stop
 from shardkv.raft.repair import record_corruption
-from shardkv.raft.replica import Replica, all_addresses, voters, wall_ms
+from shardkv.raft.replica import all_addresses, voters, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
 from shardkv.server.access.accounts import ACCOUNTS
 from shardkv.server.access.audit import AUDIT_FILE, AuditLog
@@ -85,6 +91,7 @@ from shardkv.wire.security.secret_rotation import SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.platform import raise_open_file_limit
+from shardkv.wire.util.tasks import resolve
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +198,7 @@ async def serve(options: ProcessOptions) -> None:
         if certificates is not None:
             tasks.append(asyncio.create_task(certificates.watch()))
         metrics = Metrics()
-        metrics.export_replica(replica)
+        metrics.export(lambda: replica_metrics(replica))
         directory.on_append = metrics.appends.observe
         await _listen(options, directory, server, transport, dialer, secrets, rng, metrics, certificates)
     except CorruptState as damage:  # The running replica has found corruption.
@@ -250,7 +257,7 @@ async def _listen(
     replica = server.replica
     ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, _end, ended)
+        asyncio.get_running_loop().add_signal_handler(number, resolve, ended)
 
     def on_fault(error: BaseException) -> None:
         if not ended.done():
@@ -290,7 +297,9 @@ async def _listen(
         backed_up = BackupTimes(options.data)
         server.on_backup = backed_up.record
         metrics.export_backups(backed_up)
-        metrics.export_placement(replica, server.nodes.node_list)
+        metrics.export(
+            lambda: placement_metrics(replica, server.nodes.node_list()) if replica.is_leader else ()
+        )
         controller_client = ControllerClient(server.controllers, dialer, rng)
         server.guard = PreflightChecks(
             server,
@@ -332,7 +341,7 @@ async def _listen(
         pipes,
         timed_batches(server.start_call, metrics.call_observer) if isinstance(server, GroupServer) else None,
     )
-    metrics.export_acceptor(listener.acceptor)
+    metrics.export(lambda: acceptor_metrics(listener.acceptor.status()))
     metrics.export_quotas(authorizer.quotas.rejected)
     if isinstance(server, GroupServer):
         metrics.export_resolved(server.resolver.decided)
@@ -360,7 +369,7 @@ async def _listen(
 
     server.process_status = process_status
     if certificates is not None:
-        metrics.export_certificates(certificates)
+        metrics.export(partial(certificate_metrics, certificates))
         certificates.audit = audit
         certificates.on_revocations = lambda: listener.acceptor.evict_all("the revocation list changed")
     try:
@@ -402,11 +411,6 @@ def _raft_message_sealing(secrets: Secrets, options: ProcessOptions) -> tuple[Se
 
 def _nothing_to_reload() -> None:
     log.info("SIGHUP: no TLS files to reload")
-
-
-def _end(ended: asyncio.Future[None]) -> None:
-    if not ended.done():
-        ended.set_result(None)
 
 
 def run(options: ProcessOptions) -> None:

@@ -28,7 +28,7 @@ from shardkv.wire.kv.frames import (
     pack_cas,
 )
 from shardkv.wire.kv.transactions import without_ttl
-from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl, unpack_remaining_ttl
+from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl, unpack_remaining_ttl, with_optional_ttl
 
 NO_TTL, ABSENT = -1, -2  # What PTTL replies for a permanent key, and for a key that does not exist.
 
@@ -192,10 +192,8 @@ def put(key: bytes, value: bytes, ttl_ms: int = NO_EXPIRY) -> Step:
 
 
 def put_if_absent(key: bytes, value: bytes, ttl_ms: int, to_reply: ToReply) -> Step:
-    packed = pack_cas(None, value)
-    if ttl_ms == NO_EXPIRY:
-        return CAS_OP, key, packed, WRITE_TRAFFIC, to_reply
-    return WITH_TTL, key, pack_with_ttl(ttl_ms, CAS_OP, packed), WRITE_TRAFFIC, to_reply
+    kind, argument = with_optional_ttl(CAS_OP, pack_cas(None, value), ttl_ms)
+    return kind, key, argument, WRITE_TRAFFIC, to_reply
 
 
 def append(key: bytes, value: bytes) -> AtomicWork:
@@ -205,10 +203,8 @@ def append(key: bytes, value: bytes) -> AtomicWork:
 
 def increment(key: bytes, by: int, ttl_ms: int = NO_EXPIRY) -> Step:
     """Increment a counter. `ttl_ms` applies only if this creates the key."""
-    step = pack_increment(by)
-    if ttl_ms == NO_EXPIRY:
-        return INCR, key, step, WRITE_TRAFFIC, number
-    return WITH_TTL, key, pack_with_ttl(ttl_ms, INCR, step), WRITE_TRAFFIC, number
+    kind, argument = with_optional_ttl(INCR, pack_increment(by), ttl_ms)
+    return kind, key, argument, WRITE_TRAFFIC, number
 
 
 def delete(key: bytes) -> Step:

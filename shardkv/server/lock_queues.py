@@ -50,6 +50,7 @@ from shardkv.wire.kv.lock_queue import (
 )
 from shardkv.wire.kv.ttl import pack_release
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
+from shardkv.wire.util.tasks import resolve
 
 HOLDS_AND_RELEASES = re.compile(b"[%s]" % re.escape(bytes([HOLD, RELEASE])))
 
@@ -93,8 +94,7 @@ class Waiter:
     expiry: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
-        if self.poll is not None and not self.poll.done():
-            self.poll.set_result(None)
+        resolve(self.poll)
 
 
 @dataclass(slots=True, eq=False)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from shardkv.observe.metrics import _replica_metrics
+from shardkv.observe.metrics import replica_metrics
 from shardkv.raft.machine import STATE_FILE
 from tests.sim.world import World, in_world
 
@@ -23,7 +23,7 @@ async def test_the_time_of_corruption_outlasts_the_repair_and_a_restart(world: W
     clerk, process = world.clerk(), world.of(1)[0]
 
     def found_at() -> float:
-        return next(each.samples[0].value for each in _replica_metrics(process.raft) if each.name == FOUND_TIME)
+        return next(each.samples[0].value for each in replica_metrics(process.raft) if each.name == FOUND_TIME)
 
     while STATE_FILE not in process.disk.files:
         await clerk.put("k", "v" * 100)

@@ -468,6 +468,13 @@ MAX_COUNTER_DIGITS = 20  # The length of the longest counter in decimal, includi
 FIRST_KEY = b"\0"  # The smallest key. It replaces an unbounded start, because every operation needs a key.
 
 
+def unpack_fields(fields: struct.Struct, data: bytes, problem: str, has_tail: bool = False) -> tuple[int, ...]:
+    """Unpack the fixed fields of `data`, or raise MalformedFrame. With `has_tail`, more bytes may follow."""
+    if len(data) != fields.size and not (has_tail and len(data) > fields.size):
+        raise MalformedFrame(problem)
+    return fields.unpack_from(data)
+
+
 def pack_cas(expected: bytes | None, new: bytes) -> bytes:
     if expected is None:
         return CAS.pack(0, 0) + new
@@ -491,9 +498,7 @@ def pack_scan(end: bytes, limit: int) -> bytes:
 
 def unpack_scan(value: bytes) -> tuple[bytes, int]:
     """Return (end, limit). An empty end is unbounded. Raises MalformedFrame."""
-    if len(value) < SCAN.size:
-        raise MalformedFrame("a scan without its arguments")
-    _, length, limit = SCAN.unpack_from(value)
+    _, length, limit = unpack_fields(SCAN, value, "a scan without its arguments", has_tail=True)
     return value[SCAN.size : SCAN.size + length], limit
 
 
@@ -528,9 +533,7 @@ def pack_range(other_end: bytes, limit: int, flags: int = 0) -> bytes:
 
 def unpack_range(value: bytes) -> tuple[bytes, int, int]:
     """Return (other end, limit, flags). Raises MalformedFrame."""
-    if len(value) < RANGE_ARGUMENTS.size:
-        raise MalformedFrame("a range without its arguments")
-    limit, flags = RANGE_ARGUMENTS.unpack_from(value)
+    limit, flags = unpack_fields(RANGE_ARGUMENTS, value, "a range without its arguments", has_tail=True)
     if flags & ~FLAGS:
         raise MalformedFrame(f"a range with the unknown flags {flags:#x}")
     return value[RANGE_ARGUMENTS.size :], limit, flags
@@ -657,9 +660,7 @@ def pack_tally(finished: bool, cursor: bytes, count: int) -> bytes:
 
 def unpack_tally(data: bytes) -> tuple[bool, bytes, int]:
     """Return (finished, cursor, count). Raises MalformedFrame."""
-    if len(data) < PAGE.size:
-        raise MalformedFrame("the bytes are not a tally")
-    finished, cursor_length, count = PAGE.unpack_from(data)
+    finished, cursor_length, count = unpack_fields(PAGE, data, "the bytes are not a tally", has_tail=True)
     if len(data) != PAGE.size + cursor_length:
         raise MalformedFrame("a tally does not have the length that it states")
     return bool(finished), data[PAGE.size :], count

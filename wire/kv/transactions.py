@@ -50,6 +50,7 @@ from shardkv.wire.kv.frames import (
     WITH_TTL,
     Limits,
     MalformedFrame,
+    unpack_fields,
     unpack_sections,
 )
 from shardkv.wire.kv.ttl import unpack_ttl, unpack_with_ttl
@@ -559,9 +560,7 @@ def pack_comparison(since: LogPosition, packed: bytes) -> bytes:
 
 def unpack_comparison(value: bytes) -> tuple[LogPosition, bytes]:
     """Return (log position, packed expectations). Raises MalformedFrame."""
-    if len(value) < LOG_POSITION.size:
-        raise MalformedFrame("a comparison without its point")
-    incarnation, index = LOG_POSITION.unpack_from(value)
+    incarnation, index = unpack_fields(LOG_POSITION, value, "a comparison without its point", has_tail=True)
     return (incarnation, index), value[LOG_POSITION.size :]
 
 

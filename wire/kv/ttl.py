@@ -16,7 +16,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 
-from shardkv.wire.kv.frames import CAS_OP, INCR, PUT, MalformedFrame
+from shardkv.wire.kv.frames import CAS_OP, INCR, PUT, WITH_TTL, MalformedFrame, unpack_fields
 
 TTL = struct.Struct("<Q")
 WITH_TTL_HEADER = struct.Struct("<QB")  # The fields are the TTL and the kind of the wrapped write.
@@ -50,6 +50,11 @@ def pack_with_ttl(ttl_ms: int, kind: int, value: bytes) -> bytes:
     return WITH_TTL_HEADER.pack(ttl_ms, kind) + value
 
 
+def with_optional_ttl(kind: int, argument: bytes, ttl_ms: int) -> tuple[int, bytes]:
+    """Return the kind and argument of a write that sets this TTL, or of the plain write for `NO_EXPIRY`."""
+    return (WITH_TTL, pack_with_ttl(ttl_ms, kind, argument)) if ttl_ms else (kind, argument)
+
+
 def unpack_remaining_ttl(reply: bytes) -> int | None:
     """Return the remaining TTL of an existing key in milliseconds, or None if the key does not expire."""
     return int(TTL.unpack(reply)[0]) if reply else None
@@ -81,9 +86,7 @@ def pack_hold(ttl_ms: int, flags: int, text: bytes) -> bytes:
 
 def unpack_hold(value: bytes) -> tuple[int, int, bytes]:
     """Return (TTL, flags, text). Raises MalformedFrame."""
-    if len(value) < HOLD.size:
-        raise MalformedFrame("a hold without its arguments")
-    ttl_ms, flags = HOLD.unpack_from(value)
+    ttl_ms, flags = unpack_fields(HOLD, value, "a hold without its arguments", has_tail=True)
     if flags & ~(NUMBERED | TAKES_OVER):
         raise MalformedFrame(f"a hold with the unknown flags {flags:#x}")
     return _checked_hold(ttl_ms), flags, value[HOLD.size :]
@@ -95,9 +98,7 @@ def pack_renew(fencing_token: int, ttl_ms: int) -> bytes:
 
 def unpack_renew(value: bytes) -> tuple[int, int]:
     """Return (fencing token, TTL). Raises MalformedFrame."""
-    if len(value) != RENEW.size:
-        raise MalformedFrame("a renewal without its arguments")
-    fencing_token, ttl_ms = RENEW.unpack(value)
+    fencing_token, ttl_ms = unpack_fields(RENEW, value, "a renewal without its arguments")
     return fencing_token, _checked_hold(ttl_ms)
 
 
@@ -107,9 +108,7 @@ def pack_release(fencing_token: int) -> bytes:
 
 def unpack_release(value: bytes) -> int:
     """Return the fencing token. Raises MalformedFrame."""
-    if len(value) != TTL.size:
-        raise MalformedFrame("a release without its fencing token")
-    return int(TTL.unpack(value)[0])
+    return unpack_fields(TTL, value, "a release without its fencing token")[0]
 
 
 def pack_ttl_and_token(ttl_ms: int, fencing_token: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Shutdown of asyncio background tasks."""
+"""Helpers for asyncio tasks and futures."""
 
 from __future__ import annotations
 
@@ -15,3 +15,9 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     for task in started:
         task.cancel()
     await asyncio.gather(*started, return_exceptions=True)
+
+
+def resolve(future: asyncio.Future[Any] | None, result: object = None) -> None:
+    """Set the result of a future, unless there is none, or it is already done or cancelled."""
+    if future is not None and not future.done():
+        future.set_result(result)

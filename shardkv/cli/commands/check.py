@@ -27,7 +27,6 @@ from shardkv.observe.consistency_check import (
     check_group,
 )
 from shardkv.observe.diagnosis import unwritable_groups
-from shardkv.state.digests import Digest
 from shardkv.wire.util.text import plural
 
 
@@ -133,16 +132,11 @@ def _rows(group: GroupCheck) -> list[tuple[object, ...]]:
             address,
             group.started.index,
             f"{report.keys:,}" if group.gid != CONTROLLERS else "-",
-            _short_digest(group, address),
+            report.combined.hex()[:16],
             _verdict(group, address, differences),
         )
         for address, report in sorted(group.replicas.items())
     ]
-
-
-def _short_digest(group: GroupCheck, address: str) -> str:
-    """Return the first 8 bytes of a replica's overall digest, in hex."""
-    return group.replicas[address].combined.hex()[:16]
 
 
 def _verdict(group: GroupCheck, address: str, differences: Sequence[Difference]) -> str:
@@ -156,14 +150,11 @@ def _verdict(group: GroupCheck, address: str, differences: Sequence[Difference])
     return "agrees" if compared > 1 else "no other replica replied"
 
 
-def _format_digest(digest: Digest) -> str:
-    return f"{plural(digest.pairs, 'pair')}, {digest.value.hex()}"
-
-
 def _describe_difference(group: GroupCheck, difference: Difference) -> str:
     """Describe a difference between replicas, and what to do about it."""
     digests = "; ".join(
-        f"{address}: {_format_digest(digest)}" for address, digest in sorted(difference.digests.items())
+        f"{address}: {plural(digest.pairs, 'pair')}, {digest.value.hex()}"
+        for address, digest in sorted(difference.digests.items())
     )
     if group.gid == CONTROLLERS:
         digests = "; ".join(f"{at}: {digest.value.hex()}" for at, digest in sorted(difference.digests.items()))

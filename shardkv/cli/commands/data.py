@@ -54,11 +54,6 @@ def _report_ok(output: str, **fields: object) -> None:
         print_json({"ok": True, **fields})
 
 
-def argument_bytes(value: str) -> bytes:
-    """Return the bytes of a command-line argument as they were typed, even if they are not UTF-8."""
-    return os.fsencode(value)
-
-
 TTL_SECONDS = Duration(MIN_TTL_MS / 1000, MAX_TTL_MS // 1000)
 ttl_option = click.option(
     "--ttl", type=TTL_SECONDS, help="Time to live: seconds, or a duration such as 250ms, 5m, 12h or 7d."
@@ -75,7 +70,7 @@ def read_value(given: str | None, file: Path | None, name: str = "VALUE") -> byt
             else f"Missing argument '{name}': give the value, - to read it from standard input, or --file"
         )
     if given is not None and given != "-":
-        return argument_bytes(given)
+        return os.fsencode(given)
     with nullcontext(sys.stdin.buffer) if file is None else file.open("rb") as stream:
         value = stream.read(MAX_VALUE_BYTES + 1)
     if len(value) > MAX_VALUE_BYTES:
@@ -512,8 +507,7 @@ class Increment(click.IntRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, str) and value.startswith("-") and not value[1:].isdigit():
             raise click.NoSuchOption(value, ctx=ctx)
-        step: int = super().convert(value, param, ctx)
-        return step
+        return super().convert(value, param, ctx)
 
 
 @click.command(context_settings={"ignore_unknown_options": True})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
@@ -11,7 +12,7 @@ from contextlib import closing, contextmanager, suppress
 import click
 
 from shardkv.admin.errors import REJECTED, Failed, convert_errors
-from shardkv.cli.commands.data import argument_bytes, open_clerk, report_outcome
+from shardkv.cli.commands.data import open_clerk, report_outcome
 from shardkv.cli.common import (
     MAX_NUMBER,
     Duration,
@@ -122,7 +123,7 @@ def lock(
             closing(supervisor),
             open_clerk(controllers, timeout) as clerk,
             _report_waiting(clerk, key) as end_of_waiting,
-            clerk.lock(key, ttl=ttl, wait=wait, text=argument_bytes(text)) as held,
+            clerk.lock(key, ttl=ttl, wait=wait, text=os.fsencode(text)) as held,
         ):
             end_of_waiting.set()
             status = _run(supervisor, command[0], held, survivors)

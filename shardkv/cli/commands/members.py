@@ -26,7 +26,7 @@ from shardkv.admin.replicas import group_name, query_replicas, require_leader
 from shardkv.admin.session import Session
 from shardkv.cli.common import MAX_NUMBER, Number, Seconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.options import controllers_option, find_local_cluster
-from shardkv.cli.output import print_json, print_line, print_table
+from shardkv.cli.output import print_json, print_line, print_result, print_table
 from shardkv.cli.session import with_session
 from shardkv.observe.logins import role_if_rejected
 from shardkv.observe.nodes import placement_problems
@@ -325,12 +325,9 @@ def transfer_leader(
     former, now = with_session(controllers, lambda session: transfer_leadership(session, gid, replica, timeout))
     if replica and now.replica != replica:
         raise Failed(f"replica {now.replica} leads {group_name(gid)} now, not replica {replica}: try again")
-    if output == "json":
-        print_json({"ok": True, "former": former.leader, "leader": now.leader})
-    elif now is former:
-        print_line(f"replica {replica} at {now.leader} leads {group_name(gid)} already")
-    else:
-        print_line(f"replica {now.replica} at {now.leader} leads {group_name(gid)}, instead of {former.leader}")
+    change = " already" if now is former else f", instead of {former.leader}"
+    line = f"replica {now.replica} at {now.leader} leads {group_name(gid)}{change}"
+    print_result(output, {"ok": True, "former": former.leader, "leader": now.leader}, line)
 
 
 # ---- Reports of corruption

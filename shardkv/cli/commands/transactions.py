@@ -175,8 +175,7 @@ async def _query_leaders(
             raise Failed(body.decode(errors="replace"), kind="PermissionDenied")
         if code is not Code.OK:
             return None
-        document: dict[str, Any] = parse_json(body)
-        return document
+        return parse_json(body)
 
     gids = sorted(overview.groups)
     results = dict(zip(gids, await asyncio.gather(*map(query, gids)), strict=True))

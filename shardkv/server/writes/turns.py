@@ -29,6 +29,7 @@ from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACT, TRANSACTIONS, WRITE
 from shardkv.wire.kv.reservations import POLL_SECONDS, TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
+from shardkv.wire.util.tasks import resolve
 
 NEVER_HELD = TWO_PHASE_KINDS | {ABANDON, RENEW}
 
@@ -111,7 +112,7 @@ class Turns:
                     self._drop_locked()
                 break
             poll = contender.poll = self._loop.create_future()
-            timer = self._loop.call_at(deadline, _wake, poll)
+            timer = self._loop.call_at(deadline, resolve, poll)
             try:
                 await poll
             except asyncio.CancelledError:  # The connection has closed.
@@ -166,7 +167,7 @@ class Turns:
     def on_state_change(self) -> None:
         for contender in self.settling:
             if self._is_settled(contender):
-                _wake(contender.poll)
+                resolve(contender.poll)
 
     # ---- The line
 
@@ -201,7 +202,7 @@ class Turns:
         ahead = (self._line[at] for at in range(self._position(contender) - 1, -1, -1))
         contender.blocker = next(filter(contender.conflicts_with, ahead), None)
         if contender.blocker is None:
-            _wake(contender.poll)
+            resolve(contender.poll)
         else:
             contender.blocker.blocked[contender] = None
 
@@ -222,7 +223,7 @@ class Turns:
             contender.expiry.cancel()
         if contender.blocker is not None:
             del contender.blocker.blocked[contender]
-        _wake(contender.poll)
+        resolve(contender.poll)
         for later in contender.blocked:
             self._find_blocker(later)
 
@@ -238,7 +239,7 @@ class Turns:
         self._admit_transactions(contender)
         self.guarded.pop(contender, None)
         for write in contender.held_writes:
-            _wake(write)
+            resolve(write)
 
     async def wait_for_guards(self, frame: bytes) -> None:
         """Hold back a write frame that conflicts with a guard, for one turn at most."""
@@ -257,14 +258,9 @@ class Turns:
         if guard is not None and self._waiters.allows(Footprint(written, [], [])):
             write: asyncio.Future[None] = self._loop.create_future()
             guard.held_writes.append(write)
-            timer = self._loop.call_later(TURN_SECONDS, _wake, write)
+            timer = self._loop.call_later(TURN_SECONDS, resolve, write)
             try:
                 await write
             finally:
                 timer.cancel()
                 guard.held_writes.remove(write)
-
-
-def _wake(future: asyncio.Future[None] | None) -> None:
-    if future is not None and not future.done():
-        future.set_result(None)
