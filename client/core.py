@@ -76,7 +76,7 @@ from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
 from shardkv.wire.kv.transactions import PREPARES
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.dialer import TcpDialer, rtt_lookup_of, start_call_of, withdraw_unsent_of
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -252,8 +252,7 @@ class ClerkCore:
         await self.limits.close()
         await self.keep_alive.close(CLOSE_SECONDS)
         await self._coordinator.close(CLOSE_SECONDS)
-        if self._sweep_timer is not None:
-            self._sweep_timer.cancel()
+        cancel(self._sweep_timer)
         for operation in list(self._outstanding):
             self._withdraw(operation)
             if operation not in self._outstanding:

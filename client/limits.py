@@ -18,7 +18,7 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 DEFAULT_LIMITS = Limits()
 HIGHEST_LIMITS = Limits(65_535, 16 << 20, 64 << 20)  # The most that a server can be configured to accept.
@@ -185,8 +185,7 @@ class LimitLearner:
                     break
             return [limits for task in tasks if task.done() and (limits := task.result()) is not None]
         finally:
-            for task in tasks:
-                task.cancel()
+            cancel(*tasks)
 
     async def _fetch(self, address: str, timeout: float) -> Limits | None:
         status = await fetch_status(self._dialer, address, "kv.status", WITHOUT_SIZES, timeout)

@@ -54,6 +54,7 @@ from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.security.secrets import VERIFIER_BYTES, Secrets
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.shield import shielded
+from shardkv.wire.util.tasks import cancel
 
 log = logging.getLogger(__name__)
 
@@ -171,12 +172,10 @@ class ControllerServer:
         await self.nodes.executor.stop()
         await self._upgrader.stop()
         self._catching_up.cancel()
-        if self._initializing is not None:
-            self._initializing.cancel()  # Otherwise the failure of its proposal would never be retrieved.
+        cancel(self._initializing)  # Otherwise the failure of its proposal would never be retrieved.
         if self._replayed is not None:
             self._replayed[1].cancel()
-        for task in list(self._in_flight.values()):
-            task.cancel()
+        cancel(*self._in_flight.values())
         await self.replica.stop()
 
     @property

@@ -24,7 +24,7 @@ from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, pack_range
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util import platform
-from shardkv.wire.util.tasks import resolve
+from shardkv.wire.util.tasks import cancel, resolve
 
 CONFIRMATIONS_PER_MAX_AGE = 3  # One confirmation can then be late without an error.
 MIN_MAX_AGE = 0.1  # A lower `max_age` would mean polling in a busy loop.
@@ -148,8 +148,7 @@ class Feed:
                 if not is_ready():
                     await woken
         finally:
-            if timer is not None:
-                timer.cancel()
+            cancel(timer)
 
     def _wake(self) -> None:
         for wake in list(self._waiters):
@@ -188,8 +187,7 @@ class Feed:
         if self.buffer is not None:
             self.buffer.end(ClerkClosed("the watch is closed"))
             return
-        if self._starting is not None:
-            self._starting.cancel()
+        cancel(self._starting)
         self.error = ClerkClosed("the watch is closed")
         self._wake()
 

@@ -149,10 +149,6 @@ class GroupCalls:
         raise Retriable(f"group {gid}: {address}: {code.name} {text}")
 
     def _on_failure(self, gid: Gid, address: str, leader: str = "") -> None:
-        addresses = self.router.addresses(gid)
-        if addresses:
-            self.router.leader(gid, self.rng).on_failure(
-                address, addresses, leader if leader in addresses else ""
-            )
-        if leader not in addresses and not self.is_closed:
+        self.router.on_call_failed(gid, address, leader, self.rng)
+        if leader not in self.router.addresses(gid) and not self.is_closed:
             self.router.refresh()  # The group's members may have been replaced.

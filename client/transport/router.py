@@ -18,7 +18,7 @@ from random import Random
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, Shard, ShardId
 from shardkv.wire.util.address import LeaderTracker
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 REFRESH_SECONDS = 0.02  # The minimum interval between two refreshes of the shard map.
 # The controllers hold a request for changes this long before they reply that there are none.
@@ -109,6 +109,11 @@ class Router:
         if gid not in self._leaders:
             self._leaders[gid] = LeaderTracker("", rng)
         return self._leaders[gid]
+
+    def on_call_failed(self, gid: Gid, address: str, hint: str, rng: Random) -> None:
+        """Choose another presumed leader. A `hint` counts only if it names a known replica of the group."""
+        if addresses := self.addresses(gid):
+            self.leader(gid, rng).on_failure(address, addresses, hint if hint in addresses else "")
 
     def learn_addresses(self, gid: Gid, addresses: tuple[str, ...]) -> None:
         """Record a group's addresses as reported by another group. Those in the shard map take precedence."""
@@ -214,8 +219,7 @@ class Router:
             self._addresses[group.gid] = group.addresses
 
     async def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         await cancel_and_wait(self._refreshing, self._owner_search)
 
 

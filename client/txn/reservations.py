@@ -307,11 +307,7 @@ class Reservation:
             self.is_rejected = True
             return Outcome.DROPPED
         leader = body.decode(errors="replace") if code is Code.NOT_LEADER else ""
-        addresses = client.router.addresses(gid)
-        if addresses:
-            client.router.leader(gid, client.rng).on_failure(
-                address, addresses, leader if leader in addresses else ""
-            )
+        client.router.on_call_failed(gid, address, leader, client.rng)
         return None
 
 

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 from shardkv.gateway.errors import CallFailed
 from shardkv.wire.security.auth import Login, UnvalidatedLogin
 from shardkv.wire.util.pool import ClerkPool, Closable
+from shardkv.wire.util.tasks import cancel
 
 ANONYMOUS: Login = UnvalidatedLogin("", "")  # Stands for the callers that need no login.
 # A client is closed after this time without a call, because its connections count toward its user's quota.
@@ -47,8 +48,7 @@ class LoginPool(Generic[C]):
                 raise CallFailed.busy(text, FULL_RETRY_SECONDS)
             self._evict(next(iter(self._idle_timers)))
         client = self._pool.acquire(login)
-        if (timer := self._idle_timers.pop(login, None)) is not None:
-            timer.cancel()
+        cancel(self._idle_timers.pop(login, None))
         try:
             yield client
         finally:
@@ -61,6 +61,5 @@ class LoginPool(Generic[C]):
         self._pool.evict(login)
 
     async def close(self) -> None:
-        for timer in self._idle_timers.values():
-            timer.cancel()
+        cancel(*self._idle_timers.values())
         await self._pool.close()

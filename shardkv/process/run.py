@@ -68,7 +68,7 @@ from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.reconfigure import transfer_before_stop
 from shardkv.raft.repair import record_corruption
-from shardkv.raft.replica import all_addresses, voters, wall_ms
+from shardkv.raft.replica import Replica, all_addresses, voters, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
 from shardkv.server.access.accounts import ACCOUNTS
 from shardkv.server.access.audit import AUDIT_FILE, AuditLog
@@ -91,7 +91,7 @@ from shardkv.wire.security.secret_rotation import SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.platform import raise_open_file_limit
-from shardkv.wire.util.tasks import resolve
+from shardkv.wire.util.tasks import cancel, resolve
 
 log = logging.getLogger(__name__)
 
@@ -205,8 +205,7 @@ async def serve(options: ProcessOptions) -> None:
         error = with_relative_path(directory.path, damage)
         raise StateCorrupted(error, await try_record_corruption(directory, error)) from None
     finally:
-        for task in tasks:
-            task.cancel()
+        cancel(*tasks)
         directory.close()
 
 
@@ -389,8 +388,7 @@ async def _listen(
             await grpc_server.drain(pipes, interceptor.calls)
             await transfer_before_stop(replica, LEADER_TRANSFER_SECONDS)  # It may have been elected meanwhile.
     finally:
-        for task in background:
-            task.cancel()
+        cancel(*background)
         await listeners.close()
         await grpc_server.stop()
         await gateway.close()

@@ -50,7 +50,7 @@ from shardkv.wire.kv.lock_queue import (
 )
 from shardkv.wire.kv.ttl import pack_release
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
-from shardkv.wire.util.tasks import resolve
+from shardkv.wire.util.tasks import cancel, resolve
 
 HOLDS_AND_RELEASES = re.compile(b"[%s]" % re.escape(bytes([HOLD, RELEASE])))
 
@@ -193,8 +193,7 @@ class LockQueues:
         """Wait until the waiter may have another outcome, or for `seconds`."""
         loop = asyncio.get_running_loop()
         waiter.wake()  # This ends an earlier poll that the clerk has given up.
-        if waiter.expiry is not None:
-            waiter.expiry.cancel()
+        cancel(waiter.expiry)
         poll = waiter.poll = loop.create_future()
         timer = loop.call_later(seconds, waiter.wake)
         try:
@@ -260,8 +259,7 @@ class LockQueues:
         self._give_turns(queue)
 
     def _expect_return(self, queue: LockQueue, waiter: Waiter) -> None:
-        if waiter.expiry is not None:
-            waiter.expiry.cancel()
+        cancel(waiter.expiry)
         loop = asyncio.get_running_loop()
         waiter.expiry = loop.call_later(self._options.absence_seconds, self._drop, queue, waiter)
 
@@ -285,8 +283,7 @@ class LockQueues:
 
     def _forget(self, queue: LockQueue, waiter: Waiter) -> None:
         self._remove_from_line(queue, waiter)
-        if waiter.expiry is not None:
-            waiter.expiry.cancel()
+        cancel(waiter.expiry)
         del queue.waiters[waiter.id]
         self._slots.release(waiter.owner)
 
@@ -302,8 +299,7 @@ class LockQueues:
         for waiter in [*queue.line, *queue.waiters.values()]:
             if waiter.id in queue.waiters:
                 self._forget(queue, waiter)
-        if queue.pause is not None:
-            queue.pause.cancel()
+        cancel(queue.pause)
         del self.queues[queue.name]
         self._key_bytes -= queue.size
         for key in queue.keys:

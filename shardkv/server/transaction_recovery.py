@@ -44,7 +44,7 @@ from shardkv.wire.kv.transactions import (
     unresolved_start,
 )
 from shardkv.wire.util.backoff import next_delay, with_jitter
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -231,8 +231,7 @@ class TransactionResolver:
                 )
         finally:
             self._first_seen_at, self._due, self._scan_task = {}, [], None
-            for task in self._tasks.values():
-                task.cancel()
+            cancel(*self._tasks.values())
 
     def _start_due(self) -> None:
         while self._due and len(self._tasks) < OPTIONS.max_tasks:

@@ -40,6 +40,7 @@ from shardkv.wire.calls import Code, busy_text, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Span, WatchCursor, WatchSegment, WatchUpdate, pack_updates, unpack_poll
+from shardkv.wire.util.tasks import cancel
 
 # The longest time that one poll waits.
 MAX_WAIT_MS = 10_000
@@ -114,9 +115,7 @@ class WatchService:
         return self._machine.change_buffer.window_ms(self._replica.now_ms()) / 1000
 
     async def stop(self) -> None:
-        for timer in (self._timer, self._queue_timer):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._timer, self._queue_timer)
         for waiting in self.polls.values():
             waiting.wake(False)
 

@@ -34,6 +34,7 @@ from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.tls_handshakes import HandshakeScheduler
 from shardkv.wire.security.auth import Audit, AuthState, NoAudit
 from shardkv.wire.util.limits import TokenBucket
+from shardkv.wire.util.tasks import cancel
 
 log = logging.getLogger(__name__)
 
@@ -398,8 +399,7 @@ class ListeningSockets:
         self._resume_timer = self._loop.call_later(OPTIONS.accept_backoff_seconds, self._resume)
 
     def close(self) -> None:
-        if self._resume_timer is not None:
-            self._resume_timer.cancel()
+        cancel(self._resume_timer)
         for listening in self._sockets:
             self._loop.remove_reader(listening)
             listening.close()
@@ -858,9 +858,7 @@ class Acceptor:
 
     async def close(self) -> None:
         self._closed = True
-        for timer in (self._check_timer, self._deadline_timer):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._check_timer, self._deadline_timer)
         self._listening.close()
         self._handshakes.close()
         beginning = []

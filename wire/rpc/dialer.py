@@ -49,7 +49,7 @@ from shardkv.wire.security.auth import LOGIN, Credentials, Login
 from shardkv.wire.security.tls import Tls, TlsFiles, client_context_factory
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import split_address
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -471,8 +471,7 @@ class Connection:
 
     async def close(self) -> None:
         self._closed = True
-        if self._redial_timer is not None:
-            self._redial_timer.cancel()
+        cancel(self._redial_timer)
         await cancel_and_wait(self._connecting, self._long_attempt)
         for stream in (*self._replaced, self._stream):
             if stream is not None:

@@ -43,6 +43,7 @@ from shardkv.wire.security.auth import (
     NoAudit,
     recheck_permissions,
 )
+from shardkv.wire.util.tasks import cancel
 
 log = logging.getLogger(__name__)
 
@@ -455,13 +456,9 @@ class ServerStream(Stream):
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
         self._inbound.on_closed()
-        if self._throttle_timer is not None:
-            self._throttle_timer.cancel()
+        cancel(self._throttle_timer)
         if self._greeting is not None:
             # The client has left because our proof showed that we do not have its secret.
             self._audit_login(self._greeting.caller.name, "it left without logging in")
             self._greeting = None
-        for task in self._tasks:
-            task.cancel()
-        if self._refreshing is not None:
-            self._refreshing.cancel()
+        cancel(*self._tasks, self._refreshing)

@@ -6,15 +6,17 @@ import asyncio
 from typing import Any
 
 
-async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
-    """Cancel the tasks, wait until all have ended, and discard their results and errors.
+def cancel(*pending: asyncio.Future[Any] | asyncio.Handle | None) -> None:
+    """Cancel tasks and timers. `None` stands for one that was never started, and is skipped."""
+    for each in pending:
+        if each is not None:
+            each.cancel()
 
-    `None` stands for a task that was never started, and is skipped.
-    """
-    started = [task for task in tasks if task is not None]
-    for task in started:
-        task.cancel()
-    await asyncio.gather(*started, return_exceptions=True)
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancel the tasks, wait until all have ended, and discard their results and errors."""
+    cancel(*tasks)
+    await asyncio.gather(*(task for task in tasks if task is not None), return_exceptions=True)
 
 
 def resolve(future: asyncio.Future[Any] | None, result: object = None) -> None:

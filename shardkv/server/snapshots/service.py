@@ -32,7 +32,7 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import Action, Outcome, Peer, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 
 @dataclass(slots=True)
@@ -245,8 +245,7 @@ class SnapshotService:
 
     def _stop_holding(self, id: bytes) -> None:
         held, now = self._held.pop(id), self._loop.time()
-        if held.timer is not None:
-            held.timer.cancel()
+        cancel(held.timer)
         self._budget.end(id, now)
         self.barrier_counts[bisect_left(BUCKETS, now - held.proposed_at)] += 1
         self.barrier_seconds += now - held.proposed_at

@@ -29,7 +29,7 @@ from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACT, TRANSACTIONS, WRITE
 from shardkv.wire.kv.reservations import POLL_SECONDS, TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
-from shardkv.wire.util.tasks import resolve
+from shardkv.wire.util.tasks import cancel, resolve
 
 NEVER_HELD = TWO_PHASE_KINDS | {ABANDON, RENEW}
 
@@ -207,8 +207,7 @@ class Turns:
             contender.blocker.blocked[contender] = None
 
     def _drop_after(self, contender: Contender, seconds: float) -> None:
-        if contender.expiry is not None:
-            contender.expiry.cancel()
+        cancel(contender.expiry)
         contender.expiry = self._loop.call_later(seconds, self._drop, contender)
 
     def _drop(self, contender: Contender) -> None:
@@ -219,8 +218,7 @@ class Turns:
         self._bytes -= contender.needs.size
         self.settling.pop(contender, None)
         self._end_guard(contender)
-        if contender.expiry is not None:
-            contender.expiry.cancel()
+        cancel(contender.expiry)
         if contender.blocker is not None:
             del contender.blocker.blocked[contender]
         resolve(contender.poll)
