@@ -38,6 +38,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import next_delay
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -92,11 +93,22 @@ class LevelUpgrader:
         self.request()
         return self.is_due and not self._is_blocked
 
-    async def all_support(self, level: int) -> bool:
-        """Poll the members once. If this returns True, propose the level's entry before the next `await`."""
+    async def find_obstacles(self, level: int) -> list[str]:
+        """Poll the members once, and describe what rules out this level.
+
+        If nothing does, propose the level's entry before the next `await`.
+        """
         polled = all_addresses(self._replica)
         levels = await asyncio.gather(*map(self._supported_level, polled))
-        return min(levels) >= level and polled == all_addresses(self._replica)
+        if polled != all_addresses(self._replica):
+            return ["the members are changing: try again"]
+        return [
+            f"the replica at {address} does not reply: start or replace it"
+            if supported is None
+            else f"the replica at {address} runs an older version: {UPGRADE_FIRST}"
+            for address, supported in zip(polled, levels, strict=True)
+            if (supported or 0) < level
+        ]
 
     async def stop(self) -> None:
         await cancel_and_wait(self._task)
@@ -105,7 +117,7 @@ class LevelUpgrader:
         backoff = MIN_BACKOFF_SECONDS
         while self.is_due:
             polled = all_addresses(self._replica)
-            levels = await asyncio.gather(*(self._supported_level(address) for address in polled))
+            levels = [level or 0 for level in await asyncio.gather(*map(self._supported_level, polled))]
             supported = max((level for level in self._entries if level <= min(*levels, self.goal)), default=0)
             if self.is_due and supported > self._level() and polled == all_addresses(self._replica):
                 try:
@@ -119,7 +131,9 @@ class LevelUpgrader:
                 await asyncio.sleep(backoff)
                 backoff = next_delay(backoff, (MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
 
-    async def _supported_level(self, address: str) -> int:
-        """The newest level that a replica supports, or 0 if it does not reply or its release has no levels."""
-        status = await fetch_status(self._dialer, address, *self._call, STATUS_TIMEOUT_SECONDS) or {}
+    async def _supported_level(self, address: str) -> int | None:
+        """A replica's newest level: 0 if its release has no levels, and None if it does not reply."""
+        status = await fetch_status(self._dialer, address, *self._call, STATUS_TIMEOUT_SECONDS)
+        if not status:
+            return None
         return level if isinstance(level := status.get("knows_level"), int) else 0

@@ -360,7 +360,7 @@ class ControllerServer:
     async def _allow_move_rate(self, bytes_per_second: int) -> None:
         """Raise the feature level for the first valid limit. Raises AdminRejection, RaftError."""
         BalancerState().set_move_rate(bytes_per_second)
-        if not await self._upgrader.all_support(MOVE_RATE_LEVEL):
+        if await self._upgrader.find_obstacles(MOVE_RATE_LEVEL):
             reason = f"a controller is unreachable, or runs a version without this limit: {UPGRADE_FIRST}"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
         await self.replica.propose(pb.AdminRequest(level=MOVE_RATE_LEVEL).SerializeToString())

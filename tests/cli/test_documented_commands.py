@@ -71,6 +71,7 @@ admin pin 1
 admin unpin 1
 admin move-rate 10
 admin move-rate 0
+admin raise-level
 admin auto off
 admin history
 admin heat

@@ -1,4 +1,4 @@
-"""A new group begins at the newest feature level, and an existing one never reaches it by itself."""
+"""A new group begins at the newest feature level, and an existing one rises to it only on request."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from unittest import mock
 import pytest
 
 from shardkv.server.group import GroupServer
+from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
-from tests.sim.world import World, in_world
+from tests.sim.world import Process, World, in_world
 
 
 @contextmanager
@@ -75,3 +76,30 @@ def test_replicas_on_new_disks_do_not_take_an_existing_group_for_a_new_one(same_
         assert await settled_levels(world) == {0}
 
     scenario()
+
+
+async def request_level(process: Process, level: int = LEVEL) -> tuple[Code, str]:
+    code, body = parse_reply(await process.group.handle("kv.raise_level", b"%d" % level))
+    return code, body.decode()
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_an_operator_raises_the_level_once_all_replicas_run_and_support_it(world: World) -> None:
+    await join_as_old_group(world, AUTOMATIC_LEVEL)
+    leader = await world.leader(1)
+    follower = next(process for process in world.of(1) if process is not leader)
+    await asyncio.sleep(1)
+    assert (await request_level(follower))[0] is Code.NOT_LEADER
+    code, reason = await request_level(leader, LEVEL + 1)
+    assert code is Code.BAD_REQUEST and reason.count("runs an older version") == 3
+
+    world.kill(follower)
+    code, reason = await request_level(leader)
+    assert code is Code.BAD_REQUEST and f"{follower.address} does not reply" in reason
+    await world.start(follower)
+    assert await settled_levels(world) == {AUTOMATIC_LEVEL}, "a rejected request has no later effect"
+
+    assert await request_level(leader) == (Code.OK, str(AUTOMATIC_LEVEL))
+    assert await settled_levels(world) == {LEVEL}
+    world.kill(follower)
+    assert await request_level(leader) == await request_level(leader, 1) == (Code.OK, str(LEVEL))

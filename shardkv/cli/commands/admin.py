@@ -94,6 +94,7 @@ LAZY_COMMANDS = {
     "node": "nodes:node",
     "pin": "admin:pin",
     "quota": "quotas:quota",
+    "raise-level": "raise_level:raise_level",
     "transfer-leader": "members:transfer_leader",
     "tx": "transactions:admin_tx",
     "unpin": "admin:unpin",

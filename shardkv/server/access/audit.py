@@ -225,6 +225,7 @@ ADMIN_CALLS = frozenset(
         "ctl.renew_secret",
         "ctl.node_admin",
         "raft.members",
+        "kv.raise_level",
         "kv.transfer",
         "ctl.transfer",
     ]

@@ -1,0 +1,89 @@
+"""The command `admin raise-level`, which raises groups to the newest feature level."""
+
+from __future__ import annotations
+
+import asyncio
+
+import click
+
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.replicas import require_leader
+from shardkv.admin.session import Session
+from shardkv.cli.common import Number, handle_errors, output_option_with, timeout_option
+from shardkv.cli.options import controllers_option
+from shardkv.cli.output import print_json, print_line
+from shardkv.cli.session import with_session
+from shardkv.observe.status import Statuses
+from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, parse_reply
+from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.upgrades import UPGRADE_FIRST
+
+
+@click.command()
+@click.argument("gids", nargs=-1, type=Number(), metavar="[GID…]")
+@controllers_option
+@timeout_option
+@output_option_with("failed (the reason by group), groups (a list of changed, gid, level), ok")
+@handle_errors
+def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, output: str) -> None:
+    """Raise groups to the newest feature level.
+
+    This cannot be undone: afterwards, you cannot roll these groups back to an earlier version. The newest level
+    makes moves and restores into a group faster. The default is all groups. A group keeps its level unless all
+    of its replicas are running and upgraded. It is safe to repeat the command.
+
+    \b
+    Examples:
+      shardkv admin raise-level
+      shardkv admin raise-level 1 2
+    """
+    former: dict[int, int] = {}
+    failed: dict[int, Failed] = {}
+
+    async def run(session: Session) -> None:
+        overview = await session.overview(timeout, with_sizes=False)
+        if unknown := set(gids) - set(overview.config.groups):
+            raise Failed(f"there is no group {min(unknown)}; `shardkv admin query` lists the groups")
+
+        async def raise_one(gid: int) -> None:
+            try:
+                former[gid] = await _request_level(session, gid, overview.replicas(gid), timeout)
+            except Failed as error:
+                failed[gid] = error
+
+        await asyncio.gather(*map(raise_one, set(gids or overview.config.groups)))
+
+    with_session(controllers, run)
+    reasons = {gid: str(failed[gid]) for gid in sorted(failed)}
+    if output == "json":
+        groups = [
+            {"gid": gid, "level": max(level, LEVEL), "changed": level < LEVEL}
+            for gid, level in sorted(former.items())
+        ]
+        print_json({"ok": not failed, "groups": groups, "failed": reasons})
+    else:
+        for gid, level in sorted(former.items()):
+            print_line(
+                f"group {gid} has risen from level {level} to {LEVEL}, and can no longer be rolled back"
+                if level < LEVEL
+                else f"group {gid} is at level {level} already"
+            )
+    if failed:
+        raise Failed("; ".join(reasons.values()), min(error.status for error in failed.values()))
+
+
+async def _request_level(session: Session, gid: int, replicas: Statuses, timeout: float) -> int:
+    """Request the newest level from a group's leader, and return the former level. Raises Failed."""
+    leader, unknown = require_leader(gid, replicas).leader, f"group {gid} has not confirmed its new level"
+    try:
+        code, body = parse_reply(await session.dialer.call(leader, "kv.raise_level", b"%d" % LEVEL, timeout))
+    except Unreachable as error:
+        raise Failed(f"{unknown} ({error}): repeat the command", UNREACHABLE) from None
+    if code is Code.OK:
+        return int(body)
+    rejection = Rejection.parse(code, body.decode(errors="replace") or code.name)
+    if code in (Code.NOT_LEADER, Code.RETRY, Code.STOPPED):
+        raise Failed(f"{unknown}, because its leader is changing: repeat the command", UNREACHABLE)
+    if rejection.reason is Reason.UNKNOWN_METHOD:
+        rejection = Rejection(f"its leader at {leader} runs an older version: {UPGRADE_FIRST}")
+    raise Failed(f"group {gid} keeps its level: {rejection}")
