@@ -18,7 +18,7 @@ def wait_for_levels(cluster: LiveCluster, expected: dict[str, set[int]]) -> None
     deadline = time.monotonic() + 30
     while True:
         groups = cluster.json("admin", "status")["groups"]
-        found = {gid: {each["level"] for each in group.values()} for gid, group in groups.items()}
+        found = {gid: {each and each["level"] for each in group.values()} for gid, group in groups.items()}
         if found == expected:
             return
         assert time.monotonic() < deadline, found

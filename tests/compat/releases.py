@@ -11,7 +11,7 @@ import pytest
 
 from tests.check.sources import ROOT
 
-COMMITS = {"0.2": "0bab198", "0.3": "16576f20", "0.4": "1c20a91f", "0.5": "4a9a316e"}
+COMMITS = {"0.2": "0bab198", "0.3": "16576f20", "0.4": "1c20a91f", "0.5": "4a9a316e", "0.6": "c269794b"}
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
 

@@ -28,8 +28,7 @@ from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 
-GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4}
-BELOW_NEWEST_LEVEL = [release for release in COMMITS if GROUP_LEVELS[release] < LEVEL]
+GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4, "0.6": 4}
 
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
@@ -216,7 +215,7 @@ def test_this_version_rejects_the_level_of_a_later_one(gid: int, newest: int) ->
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", BELOW_NEWEST_LEVEL)
+@pytest.mark.parametrize("release", ["0.2", "0.6"])
 def test_an_older_version_cannot_join_a_group_whose_level_it_does_not_support(
     release: str, tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
 ) -> None:

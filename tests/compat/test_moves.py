@@ -1,9 +1,12 @@
-"""Shards move to and from groups of 0.5, and only a limit on their rate ends the controllers' rollback."""
+"""Shards move to and from groups of earlier releases. No move rules out a rollback: only `admin move-rate` does
+for the controllers, and `admin raise-level` for a group.
+"""
 
 from __future__ import annotations
 
 import time
 from math import inf
+from pathlib import Path
 
 import pytest
 
@@ -38,14 +41,16 @@ def test_shards_move_between_versions_and_obey_the_limit_of_upgraded_controllers
 
         upgrade(cluster, {(0, 0)})
         plan = cluster.cluster()
-        (controller,) = [process for process in plan.processes if process.role == "controller"]
-        plan.stop([controller])
+        controller, _, group = sorted(plan.processes, key=lambda process: process.gid)
+        plan.stop([controller, group])
         with monkeypatch.context() as patch:
             patch.setenv("PYTHONPATH", str(old))
             plan.start(controller)
+            plan.start(group)
         assert cluster.json("admin", "move-rate") == {"bytes_per_second": 0}, "0.5 still opens the directory"
+        wait_for_levels(cluster, {"1": {4}, "2": {4}})
 
-        upgrade(cluster, {(0, 0)})
+        upgrade(cluster, {(0, 0), (2, 0)})
         cluster.run("admin", "move-rate", "0.5")
         assert cluster.json("admin", "move-rate") == {"bytes_per_second": 500_000}
         began = time.monotonic()
@@ -56,7 +61,58 @@ def test_shards_move_between_versions_and_obey_the_limit_of_upgraded_controllers
         assert dict(clerk.scan(prefix=b"k0")) | dict(clerk.scan(prefix=b"k1")) == PAIRS
         assert 800 < clerk.ttl(b"k0007") <= 1000 and clerk.ttl(b"k0008") == inf
         wait_for_levels(cluster, {"1": {4}, "2": {4}})
+        cluster.run("admin", "raise-level", "2")
         plan = cluster.cluster()
         for process in plan.processes:
             plan.kill(process)
-        assert "start the newer version again" in run_with(old, plan.command(controller)).stderr
+        for process in (controller, group):
+            assert "start the newer version again" in run_with(old, plan.command(process)).stderr
+
+
+def test_an_upgraded_group_can_be_rolled_back_until_an_operator_raises_its_level(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = code_of("0.6", tmp_path_factory)
+
+    def check_group_2_is_refused(cause: str) -> None:
+        refused = attempt(cluster, "admin", "raise-level", "2")
+        assert refused.returncode == 1 and f"group 2 keeps its level: {cause}" in refused.stderr, refused
+        assert "runs an older version: upgrade all servers first" in refused.stderr
+
+    monkeypatch.setenv("PYTHONPATH", str(old))
+    with LiveCluster(shards=1, replicas=2, controllers=1) as cluster, cluster.clerk() as clerk:
+        monkeypatch.delenv("PYTHONPATH")
+        wait_for_levels(cluster, {"1": {4}, "2": {4}})
+        upgrade(cluster, {(0, 0), (1, 0), (1, 1), (2, 0), (2, 1)})
+        with clerk.batch() as batch:
+            for key, value in PAIRS.items():
+                batch.put(key, value, ttl=1000 if key.endswith(b"7") else None)
+        clerk.snapshot().close()
+        cluster.run("admin", "move", "1", "2", "--wait")
+        wait_for_levels(cluster, {"1": {4}, "2": {4}})
+
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(old))
+            upgrade(cluster, {(2, 0), (2, 1)})  # This rolls the target back.
+        assert dict(clerk.scan()) == PAIRS
+        check_group_2_is_refused("its leader")
+        upgrade(cluster, {(2, 0)})
+        cluster.run("admin", "transfer-leader", "2", "1")
+        check_group_2_is_refused("the replica at")
+        partly = attempt(cluster, "admin", "raise-level")
+        assert partly.returncode == 1 and "group 1 has risen from level 4 to 5" in partly.stdout, partly
+        wait_for_levels(cluster, {"1": {5}, "2": {4}})
+        upgrade(cluster, {(2, 1)})
+
+        assert cluster.json("admin", "raise-level")["groups"] == [
+            {"gid": 1, "level": 5, "changed": False},
+            {"gid": 2, "level": 5, "changed": True},
+        ]
+        wait_for_levels(cluster, {"1": {5}, "2": {5}})
+        cluster.run("admin", "move", "1", "1", "--wait")
+        assert dict(clerk.scan()) == PAIRS and 800 < clerk.ttl(b"k0007") <= 1000
+        plan = cluster.cluster()
+        target = [process for process in plan.processes if process.gid == 2]
+        assert any("kv.raise_level 5" in Path(each.data, "audit.log").read_text() for each in target)
+        plan.kill(target[-1])
+        assert "start the newer version again" in run_with(old, plan.command(target[-1])).stderr

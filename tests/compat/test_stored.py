@@ -21,8 +21,8 @@ from tests.compat.stored_clusters import (
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, and a later version whose groups have feature level 1 (`shardctrler/feature_levels.py`).
-COMMITS = "0bab198", "5ca526b", "4a9a316e"
+# The commits are 0.2, a later version whose groups have feature level 1, 0.5 and 0.6.
+COMMITS = "0bab198", "5ca526b", "4a9a316e", "c269794b"
 
 
 @pytest.mark.parametrize("commit", COMMITS)

@@ -15,7 +15,7 @@ def test_the_manual_lists_each_level_with_its_release():
 
 
 def test_released_levels_keep_their_meaning():
-    assert RELEASE_LEVELS.items() >= {"0.3": 2, "0.4": 3, "0.5": 4}.items()
+    assert RELEASE_LEVELS.items() >= {"0.3": 2, "0.4": 3, "0.5": 4, "0.7": 5}.items()
     assert FRAME_VERSIONS[:5] == (3, 4, 4, 5, 5)
 
 
