@@ -114,6 +114,7 @@ async def notified(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(loop, "call_at", note)
+        patch.setattr(loop, "call_later", lambda delay, *rest: note(loop.time() + delay, *rest))
         coordinator = Coordinator(shards, shards, Random(1))
         coordinator.begin(make(loop.time() + 100, caller))
     # Fast-path transactions share one timer.

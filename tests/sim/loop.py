@@ -18,6 +18,7 @@ import selectors
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -48,8 +49,6 @@ class Host:
 
     def world(self, local: float) -> float:
         """Convert a local time to world time, rounded so that the process's clock has reached it."""
-        if self.rate == 1.0:
-            return local
         now = local / self.rate
         while self.local(now) < local:
             now = math.nextafter(now, math.inf)
@@ -136,6 +135,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._made_timers = 0
         self._purge_threshold = 100  # Cancelled timers are purged when the heap reaches this size.
         self.may_pause = False  # This is set once any process has been paused.
+        # Hot path: every future calls both, and these replacements run no Python code.
+        self.get_debug = bool  # type: ignore[method-assign]
+        self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
 
     def time(self) -> float:
         """The clock of the calling process."""
@@ -166,7 +168,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         host = CURRENT.get()  # `when` is a time on this host's clock.
-        if host is not None:
+        if host is not None and host.rate != 1.0:
             when = host.world(when)
         if context is None:
             context = contextvars.copy_context()
@@ -182,7 +184,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         *args: Any,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        return self.call_at(self.time() + delay, callback, *args, context=context)
+        host = CURRENT.get()  # Hot path: going through `call_at` would double the cost of a timer.
+        when = self._now + delay if host is None or host.rate == 1.0 else host.world(self.time() + delay)
+        if context is None:
+            context = contextvars.copy_context()
+        self._made_timers += 1
+        timer = _Call((when, self._made_timers, callback, args, context))
+        heapq.heappush(self._timers, timer)
+        return timer  # type: ignore[return-value]
 
     def _run_once(self) -> None:
         """Run iterations until the loop is stopped, because asyncio checks for that only after each call of
@@ -192,7 +201,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         while True:
             if not ready and not self._stopping:
                 self._advance()
-            while timers and timers[0][WHEN] <= self._now:
+            now = self._now
+            while timers and timers[0][WHEN] <= now:
                 ready.append(heapq.heappop(timers))
             for _ in range(len(ready)):
                 call = ready.popleft()
@@ -220,7 +230,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             heapq.heappop(timers)
         if not timers:
             raise Deadlock("every task waits, and nothing will wake one")
-        self._now = max(self._now, timers[0][WHEN])
+        if (when := timers[0][WHEN]) > self._now:
+            self._now = when
 
     def run_in_executor(self, *arguments: Any) -> Any:  # type: ignore[override]
         raise AssertionError("a thread would make the simulation unrepeatable")

@@ -137,17 +137,17 @@ class SimNetwork:
 
         `lost` is called some seconds later if the message did not arrive.
         """
-        rng, faults = self._rng, self.faults
+        rng, faults, link = self._rng, self.faults, (source, target)
         copies = 1 + (not once and rng.random() < faults.repeat)
         for _ in range(copies):
             vanishes = rng.random() < faults.loss
-            delay = rng.uniform(*faults.delay) + self.slow.get((source, target), 0.0)
+            delay = rng.uniform(*faults.delay) + self.slow.get(link, 0.0)
             delay += self.distance(source, target)
-            if (rate := self.bytes_per_second.get((source, target))) is not None:
-                delay += self._queue((source, target), size / rate)
+            if link in self.bytes_per_second:
+                delay += self._queue(link, size / self.bytes_per_second[link])
             if rng.random() < faults.long_delay:
                 delay *= rng.uniform(1, 20)
-            if not vanishes and (source, target) not in self.blocked_links:
+            if not vanishes and link not in self.blocked_links:
                 asyncio.get_running_loop().call_later(
                     delay, self._arrive, source, target, arrive, lost, context=self.context
                 )

@@ -99,7 +99,8 @@ async def scenario(seed: int, printing: Callable[[str], None] | None = None) -> 
         compact_bytes=rng.choice([2000, 1 << 20]),
     )
     world = World(seed, settings)
-    world.trace.printing = printing
+    if printing is not None:
+        world.trace_messages(printing)
     try:
         with mock.patch.object(group, "SnapshotService", partial(SnapshotService, options=options)):
             return await _scenario(world, rng, seed)

@@ -118,7 +118,7 @@ async def scenario(
     """
     rng = Random(seed * 7919 + 1)
     world = World(seed, replace(settings_of(rng), auto=ON if auto else ""))
-    world.trace.printing = printing
+    world.trace_messages(printing)
     if seed % 3 == 1:
         world.network.distance = three_sites(0.01)
     try:

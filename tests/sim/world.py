@@ -92,7 +92,6 @@ class World(Inspection):
         self.network = SimNetwork(self.rng, self.settings.network_faults)
         self.trace = Trace()
         self.note = self.trace.record
-        self.network.on_arrival = self.trace.arrived
         self.network.on_messages = self._sent
         self.processes: dict[str, Process] = {}
         self.clerks: list[AsyncShardClerk] = []
@@ -115,6 +114,10 @@ class World(Inspection):
         for n in range(1, self.settings.controllers + 1):
             self._add(CONTROLLER, n, {m: f"ctl-{m}:1" for m in range(1, self.settings.controllers + 1)})
         self.controller = ControllerClient(self.controllers, self._dialer, Random(self.rng.random()))
+
+    def trace_messages(self, printing: Callable[[str], None] | None) -> None:
+        """Add every message to the trace, which costs too much for scenarios that never look at it."""
+        self.network.on_arrival, self.trace.printing = self.trace.arrived, printing
 
     def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
         process = Process(gid, replica, peers[replica], peers, SimDisk(self.rng))
