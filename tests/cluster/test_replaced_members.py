@@ -36,10 +36,11 @@ async def replace_controllers(world: World) -> None:
 def test_everyone_is_replaced_one_by_one(size: int) -> None:
     @in_world(controllers=size, replicas=size, users=True)
     async def scenario(world: World) -> None:
-        await world.clerk().put("k", "v")
+        idle = world.clerk()
+        await idle.put("k", "v")
         assert await replace_everyone(world, Random(size)) == 3 * size
         await world.settle()
-        assert await world.clerk().get("k") == b"v"
+        assert await world.clerk().get("k") == await idle.get("k") == b"v"
 
     scenario()
 

@@ -11,6 +11,7 @@ import contextlib
 import json
 from random import Random
 
+from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient
 from shardkv.wire.calls import Code, Unreachable
@@ -69,6 +70,21 @@ async def change_users(world: World) -> None:
         raise AssertionError(f"these replicas keep old users: {behind()}") from None
 
 
+async def _wait_until_clerks_know_a_replica(world: World) -> None:
+    """An idle clerk refreshes its addresses only now and then. If it knew no current process, it could never
+    find the cluster again, so an operator must not replace everything faster than that.
+    """
+
+    def is_lost(clerk: AsyncShardClerk) -> bool:
+        if clerk._closed or (config := clerk._router.config) is None:
+            return False
+        return not any(at in world.processes for gid in config.groups for at in clerk._router.addresses(gid))
+
+    async with asyncio.timeout(REPLACE_SECONDS):
+        while any(map(is_lost, world.clerks)):
+            await asyncio.sleep(0.1)
+
+
 async def replace_everyone(world: World, rng: Random) -> int:
     """Needs `Settings.users`. Returns the number of replaced processes."""
     replicas = [each for each in world.processes.values() if each.gid != CONTROLLER]
@@ -76,6 +92,8 @@ async def replace_everyone(world: World, rng: Random) -> int:
     removed = replicas + world.of(CONTROLLER)
     absent: Process | None = None
     for old in removed:
+        if old is removed[len(replicas)]:
+            await _wait_until_clerks_know_a_replica(world)
         if old is removed[len(replicas)] and world.settings.replicas >= 3:
             # This one misses the replacement of all controllers.
             absent = rng.choice([each for each in world.processes.values() if each.gid != CONTROLLER])
