@@ -3,7 +3,10 @@
 
 Without it, most of the suite's time would go to the imports of a thousand short commands and servers. A process
 from the fork server (the *nursery*) is a real process, with its own arguments, environment, files and session.
-`install` makes `subprocess` use the nursery for them. Any other program, Python or locale starts as usual.
+`install` makes `subprocess` use the nursery for them. Any other program, Python or locale starts as usual. Each
+earlier release has a nursery of its own.
+
+When a test worker ends, even by SIGKILL, its nursery kills every process that its tests have left running.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -36,7 +41,12 @@ LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
 CLONE_NEWNET = 0x40000000
 REAL_POPEN = subprocess.Popen
 
-_address = b""  # The address of this test worker's nursery. Forked children inherit it.
+OWNER = "NURSERY_OWNER"  # All descendants of a test worker inherit this variable, which names the worker.
+
+# The address of each nursery of this test worker, by the PYTHONPATH of its code. It is empty until the nursery
+# has started. Forked children inherit the address of their own nursery.
+_addresses = {os.environ.get("PYTHONPATH"): b""}
+_starting = threading.Lock()
 
 
 class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
@@ -48,7 +58,9 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
         original = REAL_POPEN._execute_child  # type: ignore[attr-defined]
         popen_arguments = inspect.signature(original).bind(self, *given).arguments
         sys.audit("subprocess.Popen", None, popen_arguments["args"], None, None)
-        line = _line() if _is_ours(popen_arguments) else None
+        environment = os.environ if popen_arguments["env"] is None else popen_arguments["env"]
+        _start_nursery(OWN_PATH)  # It also cleans up after programs that it has not started.
+        line = _line(environment.get("PYTHONPATH")) if _is_ours(popen_arguments) else None
         if line is None:
             original(self, *given)
             return
@@ -59,7 +71,7 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
                 "arguments": arguments,
                 "network": network,
                 "directory": os.path.realpath(popen_arguments["cwd"] or "."),
-                "environment": dict(os.environ if popen_arguments["env"] is None else popen_arguments["env"]),
+                "environment": dict(environment),
                 "is_leader": popen_arguments["start_new_session"],
                 "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
             }
@@ -124,21 +136,21 @@ def _is_ours(popen_arguments: Mapping[str, Any]) -> bool:
 
 
 def _at_start(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
+    names = environment.keys() - {"PYTHONPATH"}
+    return {name: environment[name] for name in names if name.startswith(READ_AT_START)}
 
 
-AT_START = _at_start(os.environ)
+AT_START, OWN_PATH = _at_start(os.environ), os.environ.get("PYTHONPATH")
 
 
-def _line() -> socket.socket | None:
-    """Open a connection to the nursery. Returns None if it has exited with its test worker, while a detached
-    `up` lives on.
-    """
-    if not _address:
-        _start_nursery()
+def _line(path: str | None) -> socket.socket | None:
+    """Open a connection to the nursery for this PYTHONPATH. Returns None if there is none."""
+    if path not in _addresses:
+        return None
+    _start_nursery(path)
     line = socket.socket(socket.AF_UNIX)
     try:
-        line.connect(_address)
+        line.connect(_addresses[path])
     except OSError:
         line.close()
         return None
@@ -151,23 +163,40 @@ def install() -> None:
     """
     if sys.platform == "linux":
         subprocess.Popen = FromNursery  # type: ignore[misc]
+        os.environ[OWNER] = f"{os.getpid()}-{time.time_ns()}"
 
 
-def _start_nursery() -> None:
-    global _address
+def add_release(code: Path) -> None:
+    """Use a nursery for the commands whose PYTHONPATH is `code`."""
+    _addresses.setdefault(str(code), b"")
+
+
+def _start_nursery(path: str | None) -> None:
+    """Start the nursery for this PYTHONPATH, unless it is running."""
+    with _starting:
+        if not _addresses[path]:
+            _addresses[path] = _spawn_nursery(path)
+
+
+def _spawn_nursery(path: str | None) -> bytes:
+    # The first test to start a process may have changed the environment.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_START)}
+    environment |= AT_START | ({} if path is None else {"PYTHONPATH": path})
+    owner = environment.get(OWNER, "") if path == OWN_PATH else ""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("")  # The kernel chooses the address.
         listener.listen(64)
         life, _ = os.pipe()  # The pipe is never written to. It closes when this process exits.
         REAL_POPEN(
-            [sys.executable, "-m", "tests.nursery", str(listener.fileno()), str(life), " " * PADDING],
+            [sys.executable, "-P", __file__, str(listener.fileno()), str(life), owner, " " * PADDING],
             stdin=subprocess.DEVNULL,
             pass_fds=[listener.fileno(), life],
-            cwd=Path(__file__).parent.parent,
+            cwd="/",
+            env=environment,
             start_new_session=True,  # Ctrl-C must reach only the tests.
         )
         os.close(life)
-        _address = listener.getsockname()
+        return listener.getsockname()
 
 
 # ---- The nursery process
@@ -183,10 +212,8 @@ def _import_everything() -> None:
     assert len(os.listdir("/proc/self/task")) == 1, "only one thread survives a fork"
 
 
-def _serve(listener: socket.socket, life: int) -> None:
-    """Returns in each child, which then runs the requested program. Returns in the nursery itself when its work
-    is over.
-    """
+def _serve(listener: socket.socket, life: int, owner: str) -> None:
+    """Returns in each child, which then runs the requested program. The nursery exits with its test worker."""
     lines: dict[int, socket.socket] = {}
     woken, wakes = os.pipe()
     os.set_blocking(wakes, False)
@@ -198,6 +225,7 @@ def _serve(listener: socket.socket, life: int) -> None:
     while True:
         ready = [file for file, _ in look.poll()]
         if life in ready:
+            _kill_descendants(owner)
             sys.exit()
         if woken in ready:
             os.read(woken, 4096)
@@ -220,6 +248,18 @@ def _serve(listener: socket.socket, life: int) -> None:
             lines[pid] = line
             for file in files:
                 os.close(file)
+
+
+def _kill_descendants(owner: str) -> None:
+    """Kill the processes that have inherited the variable of this test worker, detached ones included."""
+    variable, seen = f"{OWNER}={owner}".encode(), {str(os.getpid())}
+    # A process may start another one before it is killed.
+    while owner and (pids := set(filter(str.isdecimal, os.listdir("/proc"))) - seen):
+        seen |= pids
+        for pid in pids:
+            with suppress(OSError):
+                if variable in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
+                    os.kill(int(pid), signal.SIGKILL)
 
 
 def _reap(lines: dict[int, socket.socket]) -> None:
@@ -266,7 +306,7 @@ if __name__ == "__main__":
     _import_everything()
     subprocess.Popen = FromNursery  # type: ignore[misc]
     with socket.socket(fileno=int(sys.argv[1])) as entrance:
-        _address = entrance.getsockname()
+        _addresses[OWN_PATH] = entrance.getsockname()
         gc.freeze()  # A garbage collection would write to every object, and so copy all pages.
-        _serve(entrance, int(sys.argv[2]))
+        _serve(entrance, int(sys.argv[2]), sys.argv[3])
     sys.modules[MODULE].main()

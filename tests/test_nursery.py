@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from bench.live import SHARDKV
+from tests.check.sources import ROOT
 from tests.nursery import FromNursery
 
 pytestmark = [
@@ -61,3 +63,25 @@ def test_a_process_that_is_never_awaited_is_reaped_silently(monkeypatch: pytest.
     del process
     gc.collect()
     assert not unraisable
+
+
+WORKER = """
+import subprocess, sys
+from tests import nursery
+nursery.install()
+ours = [sys.executable, "-m", nursery.MODULE, "serve", "controller", "--id", "1", "--peers", "127.0.0.1:0"]
+for command in ([*ours, "--data", sys.argv[1]], ["sleep", "1000"]):
+    print(subprocess.Popen(command, start_new_session=True).pid, flush=True)
+input()
+"""
+
+
+def test_the_processes_of_a_killed_worker_do_not_outlive_it(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", WORKER, str(tmp_path)]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        processes = [os.pidfd_open(int(worker.stdout.readline())) for _ in range(2)]
+        assert select.select(processes, [], [], 0)[0] == []
+        worker.kill()
+    for process in processes:
+        assert select.select([process], [], [], 30)[0]
+        os.close(process)
