@@ -3,6 +3,7 @@
 import gc
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -53,20 +54,21 @@ def pytest_runtest_protocol(item: pytest.Item):
 
 
 @pytest.fixture(autouse=True)
-def _new_command_line():
-    """Reset the login that a command run in this process may have left behind."""
+def _same_process_state():
+    """Undo what a command run in this process may have changed: its login, the umask and signal handlers.
+
+    With a command's handlers, the tests could not be interrupted.
+    """
     if (options := sys.modules.get("shardkv.cli.options")) is not None:
         options._tls_files.clear()
         options._login.clear()
-
-
-@pytest.fixture(autouse=True)
-def _same_umask():
-    """Restore the umask, which a command run in this process may have changed."""
-    before = os.umask(0o077)
-    os.umask(before)
+    umask = os.umask(0o077)
+    os.umask(umask)
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     yield
-    os.umask(before)
+    os.umask(umask)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -118,8 +120,14 @@ def _collect_garbage() -> None:
     gc.freeze()
 
 
+def pytest_sessionstart() -> None:
+    gc.disable()  # Collecting the tests creates millions of objects, and hardly any garbage.
+
+
 def pytest_collection_finish() -> None:
     _collect_garbage()
+    gc.set_threshold(50_000)  # At the default of 700, a simulation's messages in flight are scanned many times.
+    gc.enable()
 
 
 def pytest_runtest_logfinish() -> None:
