@@ -266,7 +266,8 @@ def main() -> None:
     """
     set_private_umask()
     # The final error has the reason. Without a handler, Python would print a line for each connection attempt.
-    logging.getLogger("shardkv.wire").addHandler(logging.NullHandler())
+    if not (wire_log := logging.getLogger("shardkv.wire")).handlers:
+        wire_log.addHandler(logging.NullHandler())
 
 
 if __name__ == "__main__":
