@@ -4,13 +4,14 @@ A mutant (in the files beside this one) is a small patch of the production code.
 seeds of one scenario (random walks over bare Raft cores, a group, a cluster and so on) until one fails. If that
 takes more seeds than the bound, the simulation is too weak. `invariant` is for bugs whose order of events is
 too rare for random walks: one named test has to fail. `python -m tests.mutants.test_mutants` prints how many
-seeds each mutant took.
+seeds each mutant took, and the `first_seed` with which it takes only one.
 """
 
 from __future__ import annotations
 
 import inspect
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -204,15 +205,15 @@ MUTANTS: dict[Patch, Finder] = {
     raft.a_torn_tail_is_left: walk(raft_scenario, 60),
     raft.a_change_of_members_undoes_another: walk(operators_scenario, 40),
     raft.the_log_goes_before_the_state_is_durable: walk(raft_scenario, 60, first_seed=2),
-    raft.the_applied_index_runs_ahead_of_the_data: walk(raft_scenario, 60, first_seed=9),
+    raft.the_applied_index_runs_ahead_of_the_data: walk(raft_scenario, 60, first_seed=27),
     raft.the_data_runs_ahead_of_the_applied_index: walk(raft_scenario, 150, first_seed=1),
     raft.replies_before_the_sync: walk(raft_orders, 1000),
     raft.does_not_truncate_a_conflict: walk(raft_orders, 1000),
     raft.an_old_append_truncates: walk(raft_orders, 1000, first_seed=254),
     raft.a_minority_is_enough: walk(raft_orders, 1000),
     raft.the_log_does_not_follow_an_installed_snapshot: walk(raft_orders, 1000, first_seed=17),
-    raft.writes_in_flight_are_clamped_one_too_high: walk(raft_orders, 1000),
-    raft.a_deferred_reply_gets_a_newer_term: walk(raft_scenario, 60, first_seed=3),
+    raft.writes_in_flight_are_clamped_one_too_high: walk(raft_orders, 1000, first_seed=4),
+    raft.a_deferred_reply_gets_a_newer_term: walk(raft_scenario, 60, first_seed=7),
     raft.requests_votes_before_the_sync: walk(raft_scenario, 60),
     raft.the_header_of_the_state_file_is_unchecked: invariant(
         test_engines.test_every_bit_of_a_state_file_is_inside_its_checksum
@@ -223,7 +224,7 @@ MUTANTS: dict[Patch, Finder] = {
     raft.no_sync_at_append: walk(raft_scenario, 60),
     raft.no_directory_sync_after_a_rename: walk(raft_scenario, 60),
     raft.unsynced_data_counts_as_durable_after_a_restart: walk(raft_scenario, 60),
-    raft.the_checksum_of_messages_is_unchecked: walk(raft_scenario, 60),
+    raft.the_checksum_of_messages_is_unchecked: walk(raft_scenario, 60, first_seed=7),
     raft.the_number_of_a_stream_is_unchecked: invariant(
         test_snapshots.test_two_streams_of_one_state_are_never_spliced
     ),
@@ -455,8 +456,8 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     # ---- Read snapshots
     snapshots.a_barrier_is_released_early: walk(snapshots_scenario, 60, first_seed=2),
-    snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60),
-    snapshots.a_prepare_is_admitted_under_a_barrier: walk(snapshots_scenario, 60, first_seed=3),
+    snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60, first_seed=8),
+    snapshots.a_prepare_is_admitted_under_a_barrier: walk(snapshots_scenario, 60, first_seed=13),
     # ---- Watches
     watches.a_watch_begins_at_the_present_after_a_move: walk(watchers_scenario, 10),
     watches.a_watch_stays_at_a_group_that_its_keys_have_left: walk(watchers_scenario, 10),
@@ -470,7 +471,7 @@ MUTANTS: dict[Patch, Finder] = {
         test_blocking_locks.test_a_forked_child_neither_has_the_lock_nor_releases_it
     ),
     locks.a_dead_waiter_keeps_its_turn: walk(lock_order_scenario, 100),
-    locks.a_new_leader_does_not_wait_for_the_waiters: walk(lock_order_scenario, 100),
+    locks.a_new_leader_does_not_wait_for_the_waiters: walk(lock_order_scenario, 100, first_seed=17),
     locks.the_newest_waiter_is_first: walk(lock_order_scenario, 100),
     locks.a_returning_waiter_loses_its_place: walk(lock_order_scenario, 100),
     locks.tickets_ignore_migrations: walk(lock_order_scenario, 100),
@@ -591,5 +592,8 @@ def test_the_lost_groups_scenario_passes_without_a_mutant() -> None:
 
 
 if __name__ == "__main__":
-    for each in MUTANTS:
-        print(f"{each.__name__}: {seeds_until_found(each) or 'SURVIVED'}", flush=True)
+    for each, finder in MUTANTS.items():
+        if each.__name__ in sys.argv or not sys.argv[1:]:
+            took = seeds_until_found(each)
+            seed = took and f"{took}, first_seed={(finder.first_seed + took - 1) % finder.max_seeds}"
+            print(f"{each.__name__}: {seed or 'SURVIVED'}", flush=True)
