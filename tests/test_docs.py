@@ -20,6 +20,7 @@ import shardkv
 import shardkv.testing
 from shardkv.cli.main import main
 from shardkv.state.ownership import TRANSITIONS
+from tests.check.sources import sources
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "examples/README.md"])
@@ -139,9 +140,9 @@ def test_the_examples_in_the_help_are_command_lines(tmp_path: Path, monkeypatch:
 def test_the_messages_in_the_table_of_failures_exist() -> None:
     """The first table of docs/failures.md quotes them, with … for what differs."""
     messages = set[str]()
-    for folder in ("raft", "shardctrler", "client", "shardkv", "wire"):
-        for path in (ROOT / folder).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
+    for source in sources():
+        if source.package != "bench":
+            for node in source.nodes:
                 if isinstance(node, ast.JoinedStr):
                     parts = (each.value if isinstance(each, ast.Constant) else "\0" for each in node.values)
                     messages.add("".join(map(str, parts)))

@@ -74,7 +74,9 @@ def everything(cluster: LiveCluster) -> dict[bytes, bytes]:
 
 
 def fill(cluster: LiveCluster, count: int, size: int = 1000, seed: int = 1) -> None:
+    """Replace the keys of the cluster, so that no test backs up and restores the data of the earlier ones."""
     rng = random.Random(seed)
+    cluster.clear()
     with cluster.clerk() as clerk:
         for start in range(0, count, 500):
             with clerk.batch() as batch:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent.parent
@@ -35,7 +35,15 @@ class Source:
 
     @cached_property
     def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(self.tree))
+        """Every node, except those that only say whether a name is read or written."""
+        nodes: list[ast.AST] = [self.tree]
+        for node in nodes:  # `ast.walk` takes much longer.
+            for value in vars(node).values():
+                if type(value) is list:
+                    nodes += [each for each in value if isinstance(each, ast.AST)]
+                elif isinstance(value, ast.AST) and not isinstance(value, ast.expr_context):
+                    nodes.append(value)
+        return nodes
 
     @property
     def package(self) -> str:
@@ -59,6 +67,7 @@ class Source:
         return found
 
 
+@cache
 def _import(module: str, name: str) -> Import:
     top, _, rest = module.partition(".")
     if top == "shardkv" and (rest or name).split(".")[0] in MOUNTED:
@@ -73,6 +82,7 @@ def _import(module: str, name: str) -> Import:
     return Import(module, name, module.replace(".", "/") + ".py")
 
 
+@cache
 def sources() -> list[Source]:
     """Return every source file of the layered packages, without generated code."""
     paths = (path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py")))

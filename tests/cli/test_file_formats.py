@@ -38,15 +38,16 @@ def read(
     return [(each.key, each.value, each.ttl) for each in records]
 
 
-@pytest.mark.parametrize("form", FORMS)
 @given(st.lists(st.tuples(data, data, st.none() | st.integers(1, 10_000))))
-def test_what_was_written_is_read_again(form: str, pairs: list[tuple[bytes, bytes, int | None]]) -> None:
+def test_what_was_written_is_read_again(pairs: list[tuple[bytes, bytes, int | None]]) -> None:
     as_lines = "".join(as_json(*pair) for pair in pairs)
     as_table = csv_header() + "".join(as_csv(*pair) for pair in pairs)
-    assert read(forms(as_lines)[form]) == pairs
-    # Otherwise they occur in values too.
-    if form != "with blanks behind each line" or as_table.count("\n") == len(pairs) + 1:
-        assert read(forms(as_table)[form]) == pairs
+    lines, tables = forms(as_lines), forms(as_table)
+    for form in FORMS:
+        assert read(lines[form]) == pairs, form
+        # Otherwise they occur in values too.
+        if form != "with blanks behind each line" or as_table.count("\n") == len(pairs) + 1:
+            assert read(tables[form]) == pairs, form
 
 
 @pytest.mark.parametrize(

@@ -262,9 +262,13 @@ def test_an_extra_alone_does_what_it_is_for(
     (there,) = tmp_path.glob("env/lib/python*/site-packages")
     for package in packages_of(wheel, extra):
         for file in package.files or ():
-            if ".." not in file.parts:
+            if ".." not in file.parts and "__pycache__" not in file.parts:
                 (there / file).parent.mkdir(parents=True, exist_ok=True)
                 (there / file).symlink_to(package.locate_file(file))
+                # With the bytecode cache of the test environment, no package is compiled again.
+                cache = file.parent / "__pycache__"
+                if not (there / cache).exists() and Path(package.locate_file(cache)).exists():
+                    (there / cache).symlink_to(package.locate_file(cache))
     bare = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     bare["PATH"] = f"{tmp_path}/env/bin:{bare['PATH']}"
     bare |= {"HERE": shardkv_cluster.controllers[0], "WEB": str(free_port_base(1))}

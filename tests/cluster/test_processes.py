@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import multiprocessing
-import os
 import re
 import signal
 import socket
@@ -14,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import grpc
@@ -325,11 +325,11 @@ def test_garbage_on_every_port_does_no_harm(live: LiveCluster) -> None:
         garbage = [
             b"GET / HTTP/1.1\r\n\r\n",
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100,
-            os.urandom(4096),
+            Random(1).randbytes(4096),
             pack_hello(99, b""),
             anonymous_hello("another-cluster"),
-            hello + os.urandom(1000),
-            pack_hello(PROTOCOL_VERSION, os.urandom(200)),
+            hello + Random(2).randbytes(1000),
+            pack_hello(PROTOCOL_VERSION, Random(3).randbytes(200)),
             hello + record,
             hello + hugest,
             hello + struct.pack("<I", 7),

@@ -277,6 +277,7 @@ async def test_reads_from_any_replica_continue_if_the_clerk_cannot_reach_the_lea
         while (now := loop.time()) < began + seconds:
             assert await clerk.get("k", consistency="any") == b"v"
             slowest = max(slowest, loop.time() - now)
+            await asyncio.sleep(0.05)
         return slowest
 
     await longest(2.0)
