@@ -40,12 +40,15 @@ $(VENV)/.done: $(VENV)/.run
 	touch $@
 
 # Runs the linters, every test without processes, and each command against a real cluster.
-test: lint proto-check unit
+# The linters run beside the tests, because they use only one core.
+test: venv
+	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
+# It also runs the further seeds of costly simulations.
 # It uses more workers than a small machine has cores, because these tests spend much of their time waiting.
 test-slow: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "processes and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_seeds) and not soak"
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
@@ -58,7 +61,7 @@ lint: venv
 	$(BIN)/mypy
 
 unit: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not processes and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not (processes or more_seeds or soak)"
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files.
 reference: venv

@@ -31,6 +31,7 @@ from tests.backup.restoring import (
     restore,
 )
 from tests.dialling import Scripted
+from tests.seeds import seeds
 from tests.sim.world import World, in_world
 
 
@@ -49,7 +50,7 @@ async def neighbours(world: World) -> list[Shard]:
 # ---- One restore at a time
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
 @pytest.mark.parametrize("other", [NAME, OTHER])
 def test_one_of_two_concurrent_restores_wins_and_the_other_is_rejected(seed: int, other: str) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
@@ -66,7 +67,7 @@ def test_one_of_two_concurrent_restores_wins_and_the_other_is_rejected(seed: int
     scenario()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(range(12), fast=3))
 def test_an_interrupted_restore_is_replaced_and_leaves_nothing_behind(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:
@@ -221,7 +222,7 @@ async def test_clients_are_rejected_until_the_restore_has_ended(world: World) ->
     assert await clerk.cas(b"k", None, b"v"), "no rejected write is applied later"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
 def test_moves_splits_and_merges_wait_for_the_restore(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:
@@ -294,7 +295,7 @@ async def test_a_restore_ends_although_only_a_departed_group_can_name_the_holder
     assert await everything(world) == {}
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
 def test_a_restore_survives_leader_crashes(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:

@@ -13,6 +13,7 @@ from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import layout
 from shardkv.state.ownership import State
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
+from tests.seeds import seeds
 from tests.sim.network import NetworkFaults
 from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
@@ -134,7 +135,7 @@ async def _any_change(world: World, rng: Random) -> None:
             await world.move(shard.id, rng.choice(sorted(config.groups)))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds([1, 0, 2, 3], fast=1))
 def test_concurrent_clients_through_every_change(seed: int) -> None:
     network_faults = NetworkFaults(loss=0.05, repeat=0.05, long_delay=0.1) if seed % 2 else NetworkFaults()
 

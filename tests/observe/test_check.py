@@ -29,6 +29,7 @@ from shardkv.state import layout
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import Code, parse_reply, reject
 from tests.dialling import Scripted
+from tests.seeds import seeds
 from tests.sim.loop import run
 from tests.sim.network import NetworkFaults
 from tests.sim.workload import Workload
@@ -37,7 +38,7 @@ from tests.sim.world import World, in_world
 # ---- In simulation
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
 def test_replicas_agree_while_shards_move_leaders_change_and_processes_die(seed: int) -> None:
     @in_world(
         seed=seed,

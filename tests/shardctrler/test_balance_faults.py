@@ -21,6 +21,7 @@ from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard, successor_key
+from tests.seeds import seeds
 from tests.shardctrler.load_reports import (
     MB,
     UNEVEN,
@@ -36,7 +37,7 @@ from tests.sim.balance_model import START_MS, BalanceModel, Load
 from tests.sim.balance_walk import walk
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(range(2), fast=1))
 def test_a_hot_range_walks_for_ten_hours_amid_all_faults(seed: int) -> None:
     walk(seed, hours=10)
 

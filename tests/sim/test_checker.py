@@ -27,6 +27,7 @@ from tests.check.linearizability import (
     key_is_linearizable,
     step,
 )
+from tests.seeds import seeds
 
 KEY = b"k"
 
@@ -211,7 +212,7 @@ def generate(
     return history
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(range(5), fast=1))
 def test_a_history_of_a_real_register_passes_however_long_it_is(seed: int) -> None:
     for count, clients, lost in ((30, 3, 0.2), (200, 6, 0.05), (3000, 4, 0.01)):
         assert check(generate(Random(seed), count, clients, lost)) == count

@@ -17,11 +17,12 @@ from shardkv.state.locks import Locks
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.kv.frames import RELEASE, RENEW
 from shardkv.wire.kv.ttl import pack_release
+from tests.seeds import seeds
 from tests.sim import coord_model
 from tests.sim.coord_model import Violation
 
 Patch = Callable[[pytest.MonkeyPatch], None]
-WALKS = 20
+WALKS = 5
 
 # ---- Bugs in key expiry
 
@@ -132,8 +133,9 @@ def is_found(bug: Patch | str, seed: int) -> str:
     return ""
 
 
-def test_random_walks_find_no_fault() -> None:
-    assert sum(coord_model.run_seed(seed)[0] for seed in range(WALKS)) > 50 * WALKS
+@pytest.mark.parametrize("first", seeds(range(0, 4 * WALKS, WALKS), fast=1))
+def test_random_walks_find_no_fault(first: int) -> None:
+    assert sum(coord_model.run_seed(first + seed)[0] for seed in range(WALKS)) > 50 * WALKS
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug if isinstance(bug, str) else bug.__name__)

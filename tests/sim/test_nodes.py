@@ -26,6 +26,7 @@ from shardkv.shardctrler.nodes.state import changed
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
 from tests.cluster.sharded_data import all_there, fill
+from tests.seeds import seeds
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.lost_groups import give_up
@@ -37,7 +38,7 @@ from tests.sim.world import CLUSTER, in_world
 State = pb.Assignment
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
 def test_random_histories_keep_the_safety_rules_and_all_writes(seed):
     assert run_seed(seed)["operations checked"] > 20
 

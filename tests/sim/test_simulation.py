@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.seeds import seeds
 from tests.sim import loop, raft_soak, raft_walk, soak
 
 pytestmark = pytest.mark.timeout(300)
@@ -25,18 +26,18 @@ def _silence() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("seed", [0, 3])  # These seeds are cheap. `.ci/run` runs the others too.
+@pytest.mark.parametrize("seed", seeds([0, 3], fast=1))  # These seeds are cheap. `.ci/run` runs the others too.
 def test_whole_clusters_with_every_fault(seed: int) -> None:
     loop.run(soak.scenario(seed), limit=soak.LIMIT_SECONDS)
 
 
-@pytest.mark.parametrize("first", range(0, 50, 25))
+@pytest.mark.parametrize("first", seeds(range(0, 50, 25), fast=1))
 def test_groups_without_shards_survive_all_faults(first: int) -> None:
     for seed in range(first, first + 25):
         raft_soak.run_seed(seed)
 
 
-@pytest.mark.parametrize("first", range(0, 100, 25))
+@pytest.mark.parametrize("first", seeds(range(0, 100, 25), fast=1))
 def test_random_walks_over_bare_cores(first: int) -> None:
     for seed in range(first, first + 25):
         raft_walk.run_seed(seed)
