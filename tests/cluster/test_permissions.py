@@ -553,8 +553,9 @@ def test_users_may_use_their_keys_and_no_others(api, prefix, above, monkeypatch)
             )
             async with open_api(site, user, api) as ask:
                 for right, *call in calls:
+                    named = named_in(call)
                     for keys, inside in kinds(prefix, above):
-                        if named_in(call) == keys.keys() and not (KEY in keys and prefix.endswith(b"\xff")):
+                        if named == keys.keys() and not (KEY in keys and prefix.endswith(b"\xff")):
                             answer = await ask(*filled(call, site.keys | keys))
                             allowed = not isinstance(answer, PermissionDenied)
                             # A watch with a certificate ends where another group's keys begin.

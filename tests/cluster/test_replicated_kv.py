@@ -94,15 +94,15 @@ async def test_a_single_client_does_not_wait_for_heartbeats(world: World) -> Non
     assert (loop.time() - began) / 100 < heartbeat / 3
 
 
-@in_world(groups=(1,), controllers=1, compact_bytes=10_000, segment_bytes=4000)
+@in_world(groups=(1,), controllers=1, compact_bytes=2500, segment_bytes=1000)
 async def test_disk_usage_follows_the_live_state_not_the_history(world: World) -> None:
     clerk = world.clerk()
-    for n in range(1500):
+    for n in range(400):
         await clerk.put("k", f"{n}" * 10)
     await asyncio.sleep(1.0)
     for process in world.of(1):
         logs = sum(len(data) for name, data in process.disk.files.items() if name.startswith("wal-"))
-        assert logs <= 8 * 10_000
+        assert logs <= 8 * 2500
         assert len(process.disk.files["state"]) < 2000, (
             "the state has only one key and its client's session entry"
         )

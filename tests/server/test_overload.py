@@ -62,10 +62,8 @@ async def test_a_busy_leader_sheds_load_and_clerks_retry_later(world: World) -> 
 
     await asyncio.gather(*(call(number) for number in range(CALLERS)))
     assert shed > 0
-    for number in range(CALLERS):
-        assert await clerks[0].get(b"key-%d" % number) == b"0;1;2;3;4;", (
-            "each append was applied once, in order"
-        )
+    values = await clerks[0].multi_get([b"key-%d" % number for number in range(CALLERS)])
+    assert list(values.values()) == [b"0;1;2;3;4;"] * CALLERS, "each append was applied once, in order"
     world.check_failures()
 
 

@@ -76,9 +76,10 @@ async def _wait_until_clerks_know_a_replica(world: World) -> None:
     """
 
     def is_lost(clerk: AsyncShardClerk) -> bool:
-        if clerk._closed or (config := clerk._router.config) is None:
+        router = clerk._core._router
+        if clerk._core._closed or router.config is None:
             return False
-        return not any(at in world.processes for gid in config.groups for at in clerk._router.addresses(gid))
+        return not any(at in world.processes for gid in router.config.groups for at in router.addresses(gid))
 
     async with asyncio.timeout(REPLACE_SECONDS):
         while any(map(is_lost, world.clerks)):

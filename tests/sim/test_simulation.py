@@ -26,14 +26,14 @@ def _silence() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("seed", seeds([0, 3], fast=1))  # These seeds are cheap. `.ci/run` runs the others too.
-def test_whole_clusters_with_every_fault(seed: int) -> None:
-    loop.run(soak.scenario(seed), limit=soak.LIMIT_SECONDS)
+def test_whole_clusters_with_every_fault() -> None:
+    """The last test of this file runs another seed, and `.ci/run` many more."""
+    loop.run(soak.scenario(0), limit=soak.LIMIT_SECONDS)
 
 
-@pytest.mark.parametrize("first", seeds(range(0, 50, 25), fast=1))
+@pytest.mark.parametrize("first", seeds(range(0, 50, 10), fast=1))
 def test_groups_without_shards_survive_all_faults(first: int) -> None:
-    for seed in range(first, first + 25):
+    for seed in range(first, first + 10):
         raft_soak.run_seed(seed)
 
 
