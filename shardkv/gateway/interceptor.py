@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from shardkv.gateway.errors import CallFailed, ErrorCode, abort, is_repetition
+from shardkv.gateway.errors import TEMPORARY, CallFailed, ErrorCode, abort, is_repetition
 from shardkv.gateway.open_calls import OpenCalls
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.server.access.authorizer import AccessControl
@@ -62,7 +62,15 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         async def serve(_: Any, context: Any) -> Any:
             request = None
             try:
-                caller = await self._admit_caller(path, context, handler.response_streaming)
+                try:
+                    caller = await self._admit_caller(path, context, handler.response_streaming)
+                except CallFailed as error:
+                    if error.code in TEMPORARY and GRPC_PERMISSIONS[path] is Permission.WRITE:
+                        # The error depends on whether the write has an identity. Its request is read within
+                        # the limits of callers without a login, like that of a health check.
+                        await self.calls.enter(context.peer(), "", is_stream=False)
+                        request = await _read_request(handler, context)
+                    raise
                 request = await _read_request(handler, context)
                 self._admit_request(caller, path, request, context)
                 if not handler.response_streaming:

@@ -208,3 +208,19 @@ def test_the_simulation_finds_errors_that_describe_only_the_last_attempt(
     with pytest.raises(AssertionError, match="had no effect"):
         for seed in range(10):
             grpc_callers.simulate(seed, faults=2)
+
+
+def test_a_replica_without_its_users_reports_an_unknown_outcome_for_a_write_with_an_identity() -> None:
+    access = AccessControl(lambda: None, Member("c", 1, 1), Secrets(), False, Limits())
+
+    async def scenario() -> None:
+        service = mock.Mock()
+        front_end = FrontEnd(service, access)
+        for name, fields in WRITES.items():
+            requests = [getattr(pb, f"{name}Request")(**fields, identity=each) for each in (None, identity(1))]
+            reasons = [await reason_of(front_end.call(name, sent)) for sent in requests]
+            assert reasons == ["not-reachable", UNKNOWN], name
+        assert await reason_of(front_end.call("Get", pb.GetRequest(key=HERE))) == "not-reachable"
+        assert not service.mock_calls
+
+    run(scenario())
