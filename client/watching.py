@@ -7,11 +7,14 @@ from shardkv.client.coordination.watches import *  # noqa: F403
 from shardkv.client.coordination.watches import Change, TokenSource
 
 
-class Told(TokenSource):
-    """`TokenSource`, as the pickles of releases 0.3 and 0.4 name it and its field `end_cursor`."""
+class PickledTokenSource(TokenSource):
+    """`TokenSource` in the pickles of releases 0.3 and 0.4, which call its field `end_cursor` `upto`."""
 
     __slots__ = ()
     upto = property(fset=lambda source, cursor: setattr(source, "end_cursor", cursor))
+
+
+Told = PickledTokenSource  # Those pickles look the class up by this name.
 
 
 def _restore_change(change: Change, state: list[object]) -> None:

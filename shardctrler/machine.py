@@ -233,7 +233,7 @@ class ControllerMachine(InMemoryMachine):
         if done is not None:
             return done
         if request.seq < record.acked_below:
-            return self._reply(RejectionCode.SESSION_EXPIRED, "the request was already answered")
+            return self._reply(RejectionCode.SESSION_EXPIRED, "the request has already had its reply")
         record.acknowledge(request.acked_below)
         reply = self._execute(request)
         record.add(request.seq, reply)

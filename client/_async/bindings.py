@@ -119,7 +119,7 @@ class Bindings:
         self._dialer, self._owns_dialer, self._rng = dialer, owns_dialer, rng
         self._by_loop: dict[asyncio.AbstractEventLoop, Binding] = {}
         self._last: Binding | None = None
-        self._answered = Counter[int]()  # The operations served on loops that have ended, by group.
+        self._completed = Counter[int]()  # The operations served on loops that have ended, by group.
         self._is_closed = self._is_inherited = False
         self.limits = limits_for_tasks(partial(_current_learner, ref(self))) if learns_limits else None
         _all_bindings.add(self)
@@ -159,7 +159,7 @@ class Bindings:
         dialer = self._next_dialer()
         for other in list(self._by_loop):
             if other.is_closed() and (ended := self._by_loop.pop(other, None)) is not None:
-                self._answered.update(ended.clerk_core.answered_by_group())
+                self._completed.update(ended.clerk_core.answered_by_group())
         rng, self._rng = self._rng or Random(SystemRandom().getrandbits(128)), None
         binding = self._by_loop[loop] = Binding(self._controllers, dialer, rng)
         if self.limits is not None:
@@ -184,10 +184,10 @@ class Bindings:
         return self._dialer
 
     def answered_by_group(self) -> dict[int, int]:
-        answered = self._answered.copy()
+        completed = self._completed.copy()
         for binding in list(self._by_loop.values()):
-            answered.update(binding.clerk_core.answered_by_group())
-        return dict(answered)
+            completed.update(binding.clerk_core.answered_by_group())
+        return dict(completed)
 
     async def close(self) -> None:
         """Close the cores of all loops. The core of a stopped loop closes when that loop runs again."""

@@ -313,7 +313,7 @@ class LeaseKeepAlive:
                         if outcome is Outcome.WAITING:
                             outcome, slot, _ = await place.wait(request.timeout)
                         else:
-                            outcome, slot, _ = await place.ask(action, request.timeout)
+                            outcome, slot, _ = await place.request(action, request.timeout)
                     if outcome is Outcome.WAITING and slot and not is_waiting and deadline < inf:
                         outcome, slot = await self._wait_while_a_slot_is_free(request, place)
                     for key in await self._keys_to_try(request, outcome, slot):
@@ -353,7 +353,7 @@ class LeaseKeepAlive:
         while outcome is Outcome.WAITING and slot and self.loop.time() < deadline:
             if not await self._has_free_slot(request):
                 break
-            outcome, slot, _ = await place.ask(Action.WAIT, request.timeout, OPTIONS.free_slot_seconds)
+            outcome, slot, _ = await place.request(Action.WAIT, request.timeout, OPTIONS.free_slot_seconds)
         return outcome, slot
 
     async def _has_free_slot(self, request: LockRequest) -> bool:

@@ -95,7 +95,7 @@ class Place:
         self.has_queue = True  # False while the group's leader runs a version without queues.
         client.places[self] = None
 
-    async def ask(self, action: Action, timeout: float, wait: float = 0.0) -> QueueReply:
+    async def request(self, action: Action, timeout: float, wait: float = 0.0) -> QueueReply:
         """Return this waiter's outcome, after waiting up to `wait` seconds for a turn. Raises ShardKVError.
 
         If the servers have no queues, every waiter is FIRST.
@@ -104,7 +104,7 @@ class Place:
         if client.router.config is None:
             await client.probe(self._first_key, deadline)
         while True:
-            result = await self._ask_group(action, wait, deadline)
+            result = await self._request_from_group(action, wait, deadline)
             if isinstance(result, QueueReply):
                 return result
             pause = max(result.retry_after, OPTIONS.retry_seconds)
@@ -127,7 +127,7 @@ class Place:
             is_long = client.long_polls < OPTIONS.max_long_polls
             client.long_polls += is_long
             try:
-                reply = await self.ask(Action.WAIT, timeout, OPTIONS.poll_seconds * is_long)
+                reply = await self.request(Action.WAIT, timeout, OPTIONS.poll_seconds * is_long)
             finally:
                 client.long_polls -= is_long
             if reply.outcome is not Outcome.WAITING:
@@ -157,7 +157,7 @@ class Place:
             self._client.send_request(self._address, "kv.queue", payload, OPTIONS.leave_seconds, lambda _: None)
             self._address = ""
 
-    async def _ask_group(self, action: Action, wait: float, deadline: float) -> QueueReply | Rejection:
+    async def _request_from_group(self, action: Action, wait: float, deadline: float) -> QueueReply | Rejection:
         """Try each replica at most once, beginning with the presumed leader."""
         client = self._client
         gid = client.router.lookup(self._first_key)[1]

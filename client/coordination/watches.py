@@ -287,7 +287,9 @@ class WatchBuffer:
             if on_reply is not None:
                 on_reply()
 
-    def tell(self, subscription: Subscription, update: WatchUpdate, after: tuple[WatchSegment, ...]) -> None:
+    def on_update(
+        self, subscription: Subscription, update: WatchUpdate, after: tuple[WatchSegment, ...]
+    ) -> None:
         """Buffer the events of an update for a subscription, whose segment will be replaced by `after`."""
         if not update.changes and update.reset is None:
             return
@@ -616,7 +618,7 @@ class WatchManager:
         """Apply one update: advance the subscription's cursor, or replace its segment."""
         if not update.segments:
             after = replace(subscription.segment, cursor=update.cursor)
-            subscription.watch.tell(subscription, update, (after,))
+            subscription.watch.on_update(subscription, update, (after,))
             subscription.segment = after
             subscription.failed_replicas.clear()
             if not (update.changes and stamp.is_full):
@@ -625,7 +627,7 @@ class WatchManager:
             if not update.changes:
                 subscription.watch.is_quiet()
             return
-        subscription.watch.tell(subscription, update, update.segments)
+        subscription.watch.on_update(subscription, update, update.segments)
         self._remove(subscription)
         for segment in update.segments:
             is_elsewhere = segment.cursor is None and segment.gid != subscription.segment.gid

@@ -453,7 +453,7 @@ class DirectPath(Generic[S]):
         self._idle_timers[address] = self._loop.call_later(delay, self._close_if_idle, address)
 
     def _close_if_idle(self, address: str) -> None:
-        """Close a stream whose routes have expired. Nothing would answer the server's pings on it."""
+        """Close a stream whose routes have expired. Nothing would reply to the server's pings on it."""
         if any(each.route is not None and each.route.address == address for each in list(self.attempts)):
             self._restart_idle_timer(address)
         else:

@@ -204,8 +204,8 @@ class ReplicaSelector:
             leader = self._leader.choose_among(addresses)
         if self._fallback is not None:
             self._presumed_leader = ""
-            if detour := self._fallback.select(addresses, leader, self._method, self._now):
-                return detour
+            if fallback_route := self._fallback.select(addresses, leader, self._method, self._now):
+                return fallback_route
             near = self._near.among(addresses, self._now, leader)
             if near and leader not in near:
                 self._round_robin += 1

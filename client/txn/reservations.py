@@ -159,7 +159,7 @@ class Reservation:
         """Wait for the turn, and return whether it has come.
 
         This takes at most half of `timeout`, which leaves time to try without a turn. If the last attempt took
-        longer than a turn, it returns False at once, because the next would only hold up others in vain.
+        longer than a turn, it returns False at once, because the next would only delay the others.
         """
         is_slow = self._loop.time() - self._attempt_began > TURN_SECONDS
         self.footprint, self._is_guarded, self.body = footprint, guard, None
@@ -245,19 +245,19 @@ class Reservation:
                 break
             action = Action.GUARD if self._is_guarded else Action.WAIT
             # While one group has no leader, the transaction must not hold up others in the remaining groups.
-            asked = {gid: parts[gid] for gid in unreachable if gid in parts} or parts
-            if len(parts) > 1 and (self._ticket == NO_TICKET or asked is not parts):
+            requested = {gid: parts[gid] for gid in unreachable if gid in parts} or parts
+            if len(parts) > 1 and (self._ticket == NO_TICKET or requested is not parts):
                 action = Action.JOIN
-            self._leave_groups([gid for gid in self._addresses if gid not in asked])
-            outcomes = await self._request(action, asked)
+            self._leave_groups([gid for gid in self._addresses if gid not in requested])
+            outcomes = await self._request(action, requested)
             found = set(outcomes.values())
             if Outcome.DROPPED in found:
                 break
             self.has_waited |= not found <= {Outcome.FREE, None}
-            is_complete = len(asked) == len(parts) and not (action is Action.JOIN and self._is_guarded)
+            is_complete = len(requested) == len(parts) and not (action is Action.JOIN and self._is_guarded)
             if found <= {Outcome.FREE, Outcome.TURN} and is_complete:
                 return True
-            was_unreachable, unreachable = unreachable, [gid for gid in asked if outcomes[gid] is None]
+            was_unreachable, unreachable = unreachable, [gid for gid in requested if outcomes[gid] is None]
             if unreachable and was_unreachable:
                 client.router.refresh()
                 await asyncio.sleep(RETRY_SECONDS)

@@ -170,8 +170,8 @@ class Forwarder:
     async def _statuses_of(self, gid: int) -> Statuses:
         """The statuses of a group's reachable replicas. Concurrent and recent callers share the requests."""
         now = asyncio.get_running_loop().time()
-        asked_at, task = self._statuses.get(gid, (now, None))
-        if task is None or (task.done() and now - asked_at > STATUS_SECONDS):
+        requested_at, task = self._statuses.get(gid, (now, None))
+        if task is None or (task.done() and now - requested_at > STATUS_SECONDS):
             task = asyncio.create_task(self._fetch_statuses(gid))
             self._statuses[gid] = now, task
         return await shielded(task)

@@ -1,8 +1,8 @@
 """Founding a cluster, as in `cockroach init`, and starting new controllers after all of theirs were lost.
 
-Both are a two-phase commit without a coordinator's log. Every node first stores the founding, and only then is
-any told to start its controller. The nodes store it in the order of their addresses, and the first founding
-that a node gets stays. So concurrent or repeated commands all finish the same founding.
+Both are a two-phase commit without a coordinator's log. Every node first stores the founding, and only then
+does any start its controller. The nodes store it in the order of their addresses, and the first founding that a
+node gets stays. So concurrent or repeated commands all finish the same founding.
 """
 
 from __future__ import annotations

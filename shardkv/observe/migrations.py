@@ -65,14 +65,14 @@ class MoveProgress:
         self._copied: dict[ShardId, int] = {}  # The bytes that each target has last reported as copied.
         self._moving: set[ShardId] = set()  # All shards that were seen in a migration.
         self._unfinished: set[ShardId] = set()
-        self._most_served = 0
+        self._max_served = 0
         self._copied_before: float | None = None  # What was copied already in the first overview.
 
     def update(self, overview: Overview) -> None:
         self._unfinished = {shard.id for shard in overview.unserved()}
         served = overview.served_counts()[0]
-        if served > self._most_served:
-            self._most_served, self.advanced_at = served, self._clock()
+        if served > self._max_served:
+            self._max_served, self.advanced_at = served, self._clock()
         for _, shard, status in overview.all_shards():
             if status.state == "PULLING":
                 self._moving.add(shard)

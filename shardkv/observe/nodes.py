@@ -20,7 +20,7 @@ MAX_NAMED_GROUPS = 5  # A problem names no more than this many groups.
 
 
 def state_of(status: pb.NodeStatus) -> str:
-    """One of `STATES`. A node that a new leader has not heard from yet still counts as active."""
+    """One of `STATES`. A node whose heartbeat a new leader has not received yet still counts as active."""
     return STATE_NAMES.get(status.node.state, "unreachable" if _is_silent(status) else "active")
 
 

@@ -206,33 +206,36 @@ def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None
 
 def corruption_problems(status: ReplicaStatus) -> list[Problem]:
     """Report corruption of a replica's state that is not repaired yet, and a disk that keeps causing it."""
-    found, damage = [], status.damage
-    if damage.get("state_lost"):
-        found.append(Problem(ProblemKind.DAMAGED, f"{_last_corruption(damage)}; {describe_repair(damage)}"))
-    if damage.get("suspect_disk"):
+    found, corruption = [], status.damage
+    if corruption.get("state_lost"):
+        found.append(
+            Problem(ProblemKind.DAMAGED, f"{_last_corruption(corruption)}; {describe_repair(corruption)}")
+        )
+    if corruption.get("suspect_disk"):
         text = "corruption keeps recurring, probably because of the disk: replace the disk"
         found.append(Problem(ProblemKind.SUSPECT_DISK, text))
     return found
 
 
-def _last_corruption(damage: Mapping[str, Any]) -> str:
-    last = damage["history"][-1]
+def _last_corruption(corruption: Mapping[str, Any]) -> str:
+    last = corruption["history"][-1]
     return f"{last['file']} was found corrupt at {format_local_time(last['found_ms'])} ({last['why']})"
 
 
-def describe_repair(damage: Mapping[str, Any]) -> str:
+def describe_repair(corruption: Mapping[str, Any]) -> str:
     """Describe the progress of the repair of a corrupt state, or what the repair is waiting for."""
-    if damage.get("refused"):
-        source = f"of replica {damage['repairing_from']} " if "percent" in damage else ""
+    if corruption.get("refused"):
+        source = f"of replica {corruption['repairing_from']} " if "percent" in corruption else ""
         return (
-            f"the snapshot {source}cannot be installed: {damage['refused']}. Free some space. The quarantined "
-            "files use space too: if another replica is intact, delete `*.damaged` in the data directory"
+            f"the snapshot {source}cannot be installed: {corruption['refused']}. Free some space. The "
+            "quarantined files use space too: if another replica is intact, delete `*.damaged` in the data "
+            "directory"
         )
-    if "percent" in damage:
-        return f"being repaired from replica {damage['repairing_from']}, {damage['percent']} %"
-    if damage["leader"]:
+    if "percent" in corruption:
+        return f"being repaired from replica {corruption['repairing_from']}, {corruption['percent']} %"
+    if corruption["leader"]:
         return "waiting for the leader's snapshot"
-    if damage["alone"]:
+    if corruption["alone"]:
         return (
             "no other replica has a copy, so nothing can repair it: the replica serves nothing, and its "
             "corrupt files are kept; restore a backup into a new group"
@@ -403,13 +406,13 @@ def map_problems(controllers: Statuses) -> list[Problem]:
 
 def replica_notes(status: ReplicaStatus) -> list[str]:
     """Format the notes about one replica."""
-    lines, damage, truncation = [], status.damage, status.log_cut
-    if damage and not damage["state_lost"]:
-        last = damage["history"][-1]
-        if _is_recent(damage["now_ms"], last["repaired_ms"]):
+    lines, corruption, truncation = [], status.damage, status.log_cut
+    if corruption and not corruption["state_lost"]:
+        last = corruption["history"][-1]
+        if _is_recent(corruption["now_ms"], last["repaired_ms"]):
             source = f" from replica {last['repaired_from']}" if last["repaired_from"] else " from its log"
             lines.append(
-                f"{_last_corruption(damage)}; repaired{source} at {format_local_time(last['repaired_ms'])}"
+                f"{_last_corruption(corruption)}; repaired{source} at {format_local_time(last['repaired_ms'])}"
             )
     if truncation and _is_recent(status.wall_ms, truncation["at_ms"]):
         lines.append(

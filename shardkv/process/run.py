@@ -120,10 +120,10 @@ class StateCorrupted(Exception):
     repairs the state.
     """
 
-    def __init__(self, damage: CorruptState, pause_seconds: float | None) -> None:
+    def __init__(self, corruption: CorruptState, pause_seconds: float | None) -> None:
         """`pause_seconds` is the delay before the restart, or None if a full disk prevented the recording."""
-        super().__init__(str(damage))
-        self.damage, self.pause_seconds = damage, pause_seconds
+        super().__init__(str(corruption))
+        self.corruption, self.pause_seconds = corruption, pause_seconds
 
 
 async def serve(options: ProcessOptions) -> None:
@@ -201,25 +201,25 @@ async def serve(options: ProcessOptions) -> None:
         metrics.export(lambda: replica_metrics(replica))
         directory.on_append = metrics.appends.observe
         await _listen(options, directory, server, transport, dialer, secrets, rng, metrics, certificates)
-    except CorruptState as damage:  # The running replica has found corruption.
-        error = with_relative_path(directory.path, damage)
+    except CorruptState as corruption:  # The running replica has found corruption.
+        error = with_relative_path(directory.path, corruption)
         raise StateCorrupted(error, await try_record_corruption(directory, error)) from None
     finally:
         cancel(*tasks)
         directory.close()
 
 
-async def try_record_corruption(directory: RealDirectory, damage: CorruptState) -> float | None:
+async def try_record_corruption(directory: RealDirectory, corruption: CorruptState) -> float | None:
     """Like `record_corruption`, but returns None if the disk is full. Raises OSError for any other failure."""
     try:
-        return await record_corruption(directory, damage, wall_ms())
+        return await record_corruption(directory, corruption, wall_ms())
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
         return None
 
 
-def record_corruption_when_space_is_free(options: ProcessOptions, damage: CorruptState) -> float:
+def record_corruption_when_space_is_free(options: ProcessOptions, corruption: CorruptState) -> float:
     """Wait for disk space, and then record the corruption. Raises OSError.
 
     The process must not restart before that, or it would use the corrupt state again.
@@ -228,7 +228,7 @@ def record_corruption_when_space_is_free(options: ProcessOptions, damage: Corrup
         _wait_for_space(options)
         directory = RealDirectory(options.data)
         try:
-            delay = asyncio.run(try_record_corruption(directory, damage))
+            delay = asyncio.run(try_record_corruption(directory, corruption))
         finally:
             directory.close()
         if delay is not None:
@@ -441,7 +441,7 @@ def run(options: ProcessOptions) -> None:
         delay = error.pause_seconds
         if delay is None:
             try:
-                delay = record_corruption_when_space_is_free(options, error.damage)
+                delay = record_corruption_when_space_is_free(options, error.corruption)
             except OSError as failed:
                 raise CannotServe(
                     "Disk", f"the disk has failed, so the corruption cannot be recorded: {failed}"

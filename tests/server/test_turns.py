@@ -29,17 +29,17 @@ in_small_world = in_world(controllers=1, replicas=1, shards=2)
 
 async def crowd(call, workers=WORKERS, commits=4 * WORKERS):
     """Repeat `call(worker)` in all workers. Returns the rate, and the most commits that overtook a call."""
-    done, most_overtakes, began = 0, 0, world_time()
+    done, max_overtakes, began = 0, 0, world_time()
 
     async def work(worker):
-        nonlocal done, most_overtakes
+        nonlocal done, max_overtakes
         while done < commits:
             before = done
             await call(worker)
-            done, most_overtakes = done + 1, max(most_overtakes, done - before)
+            done, max_overtakes = done + 1, max(max_overtakes, done - before)
 
     await asyncio.gather(*map(work, range(workers)))
-    return done / (world_time() - began), most_overtakes
+    return done / (world_time() - began), max_overtakes
 
 
 @pytest.mark.parametrize("seed", range(7))
@@ -66,7 +66,7 @@ def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
         await run.run(WORKERS, 5 * WORKERS, clerk_count=clerks)
         assert run.rate >= 0.7 * alone.rate
         assert run.runs <= 2.5 * len(run.commit_times)
-        assert run.most_overtakes <= MAX_OVERTAKES * WORKERS
+        assert run.max_overtakes <= MAX_OVERTAKES * WORKERS
         await world.close()
 
     loop.run(scenario())
@@ -199,7 +199,7 @@ def test_neither_transactions_nor_plain_calls_starve_each_other(keys):
     async def scenario():
         world = await started_world(2, replicas=1)
         run = await Contention(world, Random(2), keys, ["get"]).run(6, 30, plain_pauses=(0.0,) * 4)
-        assert run.most_overtakes <= MAX_OVERTAKES * 6 and run.runs <= 4 * len(run.commit_times)
+        assert run.max_overtakes <= MAX_OVERTAKES * 6 and run.runs <= 4 * len(run.commit_times)
         assert run.longest_plain_call < 0.2 and run.plain_calls > len(run.commit_times)
         await world.close()
 

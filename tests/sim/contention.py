@@ -38,7 +38,7 @@ class Contention:
         self.world, self.rng, self.keys, self.kinds = world, rng, keys, kinds
         self.history = []
         self.commit_times = []
-        self.runs = self.most_overtakes = self.plain_calls = 0
+        self.runs = self.max_overtakes = self.plain_calls = 0
         self.longest_plain_call = 0.0
         self.is_over = False
 
@@ -80,7 +80,7 @@ class Contention:
         while len(self.commit_times) < commits or not self.is_over:
             before = len(self.commit_times)
             await self.transact(clerk)
-            self.most_overtakes = max(self.most_overtakes, len(self.commit_times) - before)
+            self.max_overtakes = max(self.max_overtakes, len(self.commit_times) - before)
             self.commit_times.append(world_time())
 
     async def use_plainly(self, clerk, stop, pause):
@@ -191,7 +191,7 @@ async def scenario(seed):
     # In one group, a transaction that reads nothing is a plain write: it never waits, so it overtakes freely.
     is_uniform = len(kinds) == 1
     limit = MAX_OVERTAKES * workers * (1 if is_uniform and fault not in LEADER_FAULTS else 4)
-    assert run.most_overtakes <= limit, f"a call was overtaken by {run.most_overtakes} commits ({fault})"
+    assert run.max_overtakes <= limit, f"a call was overtaken by {run.max_overtakes} commits ({fault})"
     if fault not in LEADER_FAULTS:
         delay = max(run.longest_gap, run.longest_plain_call)
         assert delay < LOST_WAITER_SECONDS, f"a waiter that {fault} has delayed the others by {delay:.2f} s"

@@ -286,7 +286,7 @@ class MemoryBudget:
     """Limits the memory of all connections: partial frames, running calls and unsent replies.
 
     Above half of the limit, the server applies backpressure: it stops reading from a stream with running calls
-    until they have been answered. Above the limit, it closes the connection that uses the most, and connections
+    until they have their replies. Above the limit, it closes the connection that uses the most, and connections
     of the cluster's processes last.
     """
 

@@ -120,7 +120,7 @@ class BlockingStream:
         return reply
 
     def _wait_with_pings(self, sent_at: float, deadline: float) -> bytes | None:
-        """Wait for a reply that is slow or long, for as long as the peer answers pings."""
+        """Wait for a reply that is slow or long, for as long as the peer replies to pings."""
         keepalive = Keepalive(sent_at, rtt_seconds=self._rtt_seconds)
         while (now := monotonic()) < deadline:
             if now >= keepalive.next_check_at:
@@ -137,7 +137,7 @@ class BlockingStream:
         return None
 
     def _process(self, data: bytes | None) -> bytes | None:  # Hot path: runs per call.
-        """Answer the pings in the received bytes, and return the reply if it is complete."""
+        """Reply to the pings in the received bytes, and return the reply if it is complete."""
         if not data:
             return None
         if self._is_between_records and len(data) >= _HEAD_BYTES:  # Nearly always, this is just the reply.

@@ -251,7 +251,7 @@ class Keepalive:
         return max(MIN_PONG_TIMEOUT_SECONDS, 2 * self.pong_seconds, 2 * self.rtt_seconds)
 
     def is_unresponsive(self, now: float) -> bool:
-        """Whether nothing has arrived for so long that a ping was sent and should have been answered."""
+        """Whether nothing has arrived for so long that a ping was sent and should have had its reply."""
         return now - self.last_received_at >= max(self.ping_interval, self.rtt_seconds) + max(
             PING_SECONDS, self.rtt_seconds
         )
@@ -306,7 +306,7 @@ def is_peer_kernel_alive(transport: Any) -> bool:
     if not info:
         return False
     # If the process does not read, our kernel sends window probes at growing intervals. The last ack may then
-    # be old although every probe was answered.
+    # be old although every probe got a reply.
     probes, segments, since_ack_ms = info
     return since_ack_ms < DEAD_PEER_SECONDS * 1000 or not (segments or probes > 1)
 

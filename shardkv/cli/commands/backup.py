@@ -328,15 +328,15 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
     store = _open_store(url, endpoint, region, key_file)
 
     async def run() -> tuple[list[tuple[Manifest, str | None]], list[Damaged]]:
-        manifests, damaged = await catalog.scan(store)
+        manifests, corrupt = await catalog.scan(store)
         windows = RecoveryWindows(store)
         found = [(manifest, await windows.end_ms(manifest)) for manifest in manifests]
         return [
             (manifest, format_time(ms) if ms else None) for manifest, ms in found
-        ], damaged + windows.damaged
+        ], corrupt + windows.damaged
 
-    found, damaged = run_async(run)
-    for error in damaged:
+    found, corrupt = run_async(run)
+    for error in corrupt:
         print_line(f"! {error}", err=True)
     if output == "json":
         print_json([_manifest_json(manifest, store) | {"archived_until": until} for manifest, until in found])
