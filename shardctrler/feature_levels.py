@@ -5,23 +5,9 @@ state from the same log, and during a rolling upgrade old and new releases apply
 with a log entry, and the leader proposes that entry only after every member has reported in its status that it
 supports the level.
 
-The controllers' levels are these. A new cluster begins with level 4, and an older one rises to it by itself.
-
-    level 1    Each change of the map records its time and its user.
-    level 2    The balancer's state records which moves drained a slow group.
-    level 3    The map can be rebuilt from the groups.
-    level 4    A group that has lost all of its disks can leave, and its shards begin empty elsewhere.
-    level 5    The rate of migrations can be limited. Setting the first limit raises the level.
-    level 6    The state has nodes and assignments. Only a cluster that `shardkv init` founds has this level.
-
-A group's levels are these. A new group begins with the newest. An older one rises, at most to level 4, only
-when a new feature is first used, so that it can be rolled back to an older release until then.
-
-    level 1    Keys may expire.
-    level 2    A migration sends its chunks as packed pages, and journals the keys of many writes in one entry.
-    level 3    TTLs are exact to the millisecond, and transactions can validate deadlines.
-    level 4    Write barriers and read snapshots.
-    level 5    Migrations and restores send SST files. Only an operator raises an existing group to this level.
+`machine.py` lists the controllers' levels, and `wire/kv/features.py` lists those of a group. A new group begins
+with the newest. An older one rises only when a new feature is first used or an operator requests it, so that it
+can be rolled back to an older release until then.
 
 A level never falls. A replica that meets a level above its own stops with an error. Releases from before level
 1 do not stop, and their state diverges from then on. All controllers of a new cluster must support its first

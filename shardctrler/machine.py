@@ -35,16 +35,18 @@ from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnatio
 MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
 # The approximate limit on the changes in one reply, and thus in one entry of a group's log.
 PAGE_BYTES = 4 << 20
-HISTORY_LEVEL = 1  # From this level on, each change records its time and its user.
-LEVEL = 6  # The newest feature level that this release supports. See `feature_levels.py`.
-AUTOMATIC_LEVEL = 4  # The controllers rise to this level by themselves, and further only on demand.
-DRAIN_LEVEL = 2  # From this level on, the state records which moves drained a slow group.
 EXPORT_FORMAT = 1
-REBUILD_LEVEL = 3  # From this level on, the map can be rebuilt from the groups.
-LOSS_LEVEL = 4  # From this level on, a group can leave without its data.
-MOVE_RATE_LEVEL = 5  # From this level on, the state has a limit for the rate of migrations.
-NODES_LEVEL = 6  # A cluster of nodes begins at this level, and no other cluster reaches it.
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
+
+# The controllers' feature levels (`feature_levels.py`). They are stored in the log, so none of them may change.
+HISTORY_LEVEL = 1  # Each change of the map records its time and its user.
+DRAIN_LEVEL = 2  # The balancer's state records which moves drained a slow group.
+REBUILD_LEVEL = 3  # The map can be rebuilt from the groups.
+LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shards begin empty elsewhere.
+MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited. Setting the first limit raises the level.
+NODES_LEVEL = 6  # The state has nodes. Only a cluster that `shardkv init` founds has this level.
+AUTOMATIC_LEVEL = LOSS_LEVEL  # A new cluster begins with this level, and an older one rises to it by itself.
+LEVEL = NODES_LEVEL  # The highest level that this release supports.
 
 
 class ControllerMachine(InMemoryMachine):

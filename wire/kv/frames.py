@@ -295,6 +295,14 @@ def pack_frame(
     return header + b"".join(sections)
 
 
+def with_sections(frame: bytes, sections: Sequence[Section]) -> bytes:
+    """Return the frame with its sections replaced by as many others."""
+    packed = (
+        pack_section(s.shard, s.session, s.acked_below, s.kinds, s.seqs, s.keys, s.values) for s in sections
+    )
+    return frame[: FRAME.size] + b"".join(packed)
+
+
 def version_for(kinds: bytes) -> int:
     """Return the lowest version that has all of these kinds, so that older servers can read the frame."""
     newest = max(kinds)

@@ -11,7 +11,7 @@ rejects it.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
@@ -129,6 +129,12 @@ def parse_single_get(frame: bytes, limits: Limits) -> tuple[int, bytes] | None: 
 def pack_single_result(clock_ms: int, status: int, value: bytes) -> bytes:  # Hot path: runs per frame.
     """Pack the whole reply to a frame with one operation."""
     return _ONE_RESULT.pack(clock_ms, 1, 1, len(value), status, len(value)) + value
+
+
+def merge_writes(small: Sequence[bytes], header: frames.FrameHeader) -> bytes:  # Hot path: runs per batch.
+    """Join the sections of several write frames under one header. `split_reply` divides the reply again."""
+    head = FRAME.pack(MAGIC, header.version, WRITE, header.sections, 0, 0, header.issued_ms, header.max_seen_ms)
+    return b"".join([head, *[frame[FRAME.size :] for frame in small]])
 
 
 def split_reply(reply: bytes, section_counts: Iterable[int]) -> Iterator[bytes]:  # Hot path: runs per frame.

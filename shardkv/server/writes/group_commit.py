@@ -34,9 +34,8 @@ from shardkv.raft.errors import OutcomeUnknown, RaftError
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.state.machine import ShardMachine
 from shardkv.state.write_context import FRAME_BYTES
-from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import FIRST_VERSION, FRAME, MAX_SECTIONS, TTL_VERSION, WRITE, FrameHeader, Limits
-from shardkv.wire.kv.small_frames import parse_small_write, split_reply
+from shardkv.wire.kv.frames import FIRST_VERSION, MAX_SECTIONS, TTL_VERSION, WRITE, FrameHeader, Limits
+from shardkv.wire.kv.small_frames import merge_writes, parse_small_write, split_reply
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +68,7 @@ class _Batch:
     sections: int = 0
     appends: int = 0
     size: int = 0  # The bytes of the original frames, which are at least those of the merged one.
-    bodies: list[bytes] = field(default_factory=list)  # The frames without their headers.
+    frames: list[bytes] = field(default_factory=list)
     section_counts: list[int] = field(default_factory=list)
     callbacks: list[OnResult] = field(default_factory=list)
 
@@ -143,7 +142,7 @@ class GroupCommit:
         batch.appends += appends
         batch.size += size
         self._backlog.batched_bytes += size
-        batch.bodies.append(frame[FRAME.size :])
+        batch.frames.append(frame)
         batch.section_counts.append(sections)
         batch.callbacks.append(on_result)
         return True
@@ -181,12 +180,12 @@ class GroupCommit:
         if self._open is batch:
             self._open = None
         self._backlog.batched_bytes -= batch.size
-        issued_ms, max_seen_ms, version = batch.issued_ms, batch.max_seen_ms, batch.version
-        head = FRAME.pack(frames.MAGIC, version, WRITE, batch.sections, 0, 0, issued_ms, max_seen_ms)
-        header = FrameHeader(WRITE, batch.sections, 0, issued_ms, max_seen_ms, version=version)
+        header = FrameHeader(
+            WRITE, batch.sections, 0, batch.issued_ms, batch.max_seen_ms, version=batch.version
+        )
         results: list[bytes | RaftError]
         try:
-            reply = await self._propose(b"".join((head, *batch.bodies)), header)
+            reply = await self._propose(merge_writes(batch.frames, header), header)
             results = list(split_reply(reply, batch.section_counts))
             self.frames += len(results)
             self.entries += 1

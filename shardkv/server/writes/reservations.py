@@ -237,11 +237,7 @@ class Waiters:
             section.kinds = bytes(kinds)
         if not aborted:
             return frame, []
-        packed = [
-            frames.pack_section(s.shard, s.session, s.acked_below, s.kinds, s.seqs, s.keys, s.values)
-            for s in sections
-        ]
-        return frame[: frames.FRAME.size] + b"".join(packed), aborted
+        return frames.with_sections(frame, sections), aborted
 
     def _abort_for(self, kind: int, prepare: bytes) -> bytes | None:
         """The query-or-abort that replaces a prepare, or None if the prepare may vote."""
