@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
-from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation
+from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdentity
 from shardkv.gateway.errors import ErrorCode
 from shardkv.gateway.forwarding import Forwarder
 from shardkv.gateway.principal import Principal
@@ -88,14 +88,14 @@ async def by_clerk(group: ScriptedGroup) -> str:
         return group.outcome_of_success()
 
 
-async def by_dispatcher(group: ScriptedGroup) -> str:
+async def by_dispatcher(group: ScriptedGroup, identity: WriteIdentity | None = None) -> str:
     """The dispatcher runs at a replica of another group."""
     machine = SimpleNamespace(gid=9, served_descriptor=lambda key: None)
     replica = SimpleNamespace(is_leader=True, is_stalled=False, check_serving=lambda: None)
     server = SimpleNamespace(machine=machine, replica=replica, now_ms=lambda: NOW_MS)
     forwarder, put = Forwarder(["c:1"], lambda _: group, Random(0)), KeyOperation(PUT, b"k", b"v")
     dispatcher = Dispatcher(server, forwarder, Limits(), Random(0), lambda: True)
-    await dispatcher.write(Call.begin(Principal(), 10), [put], None)
+    await dispatcher.write(Call.begin(Principal(), 10), [put], identity)
     await forwarder.close()
     if put.error is None:
         return group.outcome_of_success()
@@ -130,3 +130,15 @@ def test_both_loops_remember_which_attempts_may_have_been_applied(code: Code) ->
     after_unrecorded = UNKNOWN if code in (Code.RETRY, Code.STOPPED) else FAILED
     assert outcomes(reject(code, ""), with_status(Status.OUT_OF_SPACE)) == (after_unrecorded, after_unrecorded)
     assert outcomes(reject(code, ""), with_status(Status.OVERFLOW)) == (FAILED, FAILED)
+
+
+def test_a_later_attempt_that_was_not_applied_does_not_clear_the_doubt_about_an_earlier_one() -> None:
+    replies = reject(Code.RETRY, ""), reject(Code.NOT_LEADER, ""), with_status(Status.OUT_OF_SPACE)
+    assert outcomes(*replies) == (UNKNOWN, UNKNOWN)
+
+
+def test_an_expired_write_is_not_issued_again_if_its_caller_has_set_its_time() -> None:
+    """The group may have forgotten an earlier call, so a newer time could apply the write twice."""
+    group = ScriptedGroup([with_status(Status.SESSION_EXPIRED)])
+    assert run(by_dispatcher(group, WriteIdentity(b"s" * 16, 1, issued_ms=1))) == FAILED
+    assert group.writes == 1
