@@ -264,8 +264,22 @@ class Learn(_message.Message):
     changes: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, changes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
+class Table(_message.Message):
+    __slots__ = ("crc", "first", "last", "timed", "hash")
+    CRC_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    TIMED_FIELD_NUMBER: _ClassVar[int]
+    HASH_FIELD_NUMBER: _ClassVar[int]
+    crc: int
+    first: bytes
+    last: bytes
+    timed: _containers.RepeatedScalarFieldContainer[bytes]
+    hash: bytes
+    def __init__(self, crc: _Optional[int] = ..., first: _Optional[bytes] = ..., last: _Optional[bytes] = ..., timed: _Optional[_Iterable[bytes]] = ..., hash: _Optional[bytes] = ...) -> None: ...
+
 class Install(_message.Message):
-    __slots__ = ("shard", "epoch", "next", "items", "final", "clock_ms", "attempt", "left_ms", "fences", "last_fence", "page", "gone")
+    __slots__ = ("shard", "epoch", "next", "items", "final", "clock_ms", "attempt", "left_ms", "fences", "last_fence", "page", "gone", "table", "announces_tables")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +293,8 @@ class Install(_message.Message):
     LAST_FENCE_FIELD_NUMBER: _ClassVar[int]
     PAGE_FIELD_NUMBER: _ClassVar[int]
     GONE_FIELD_NUMBER: _ClassVar[int]
+    TABLE_FIELD_NUMBER: _ClassVar[int]
+    ANNOUNCES_TABLES_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     next: Cursor
@@ -291,7 +307,9 @@ class Install(_message.Message):
     last_fence: int
     page: bytes
     gone: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., attempt: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., **kwargs) -> None: ...
+    table: Table
+    announces_tables: bool
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., attempt: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., table: _Optional[_Union[Table, _Mapping]] = ..., announces_tables: bool = ..., **kwargs) -> None: ...
 
 class Begin(_message.Message):
     __slots__ = ("incarnation",)
@@ -347,7 +365,7 @@ class Changes(_message.Message):
     def __init__(self, items: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "can_finish", "level", "is_busy")
+    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "can_finish", "level", "is_busy", "table_pages")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -357,6 +375,7 @@ class PullRequest(_message.Message):
     CAN_FINISH_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     IS_BUSY_FIELD_NUMBER: _ClassVar[int]
+    TABLE_PAGES_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     gid: int
@@ -365,10 +384,11 @@ class PullRequest(_message.Message):
     can_finish: bool
     level: int
     is_busy: bool
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., **kwargs) -> None: ...
+    table_pages: int
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves")
+    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables")
     READY_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
@@ -389,6 +409,8 @@ class PullReply(_message.Message):
     GONE_FIELD_NUMBER: _ClassVar[int]
     LEFT_CHANGES_FIELD_NUMBER: _ClassVar[int]
     LEAVES_FIELD_NUMBER: _ClassVar[int]
+    TABLE_FIELD_NUMBER: _ClassVar[int]
+    HAS_TABLES_FIELD_NUMBER: _ClassVar[int]
     ready: bool
     items: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Item]
     next: Cursor
@@ -409,7 +431,9 @@ class PullReply(_message.Message):
     gone: _containers.RepeatedScalarFieldContainer[bytes]
     left_changes: int
     leaves: bool
-    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ...) -> None: ...
+    table: Table
+    has_tables: bool
+    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ...) -> None: ...
 
 class ServesRequest(_message.Message):
     __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen")

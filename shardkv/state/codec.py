@@ -5,6 +5,7 @@ from __future__ import annotations
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state.ownership import Cursor, Event, QueuedEvent, RestoreLock, ShardDescriptor, State
+from shardkv.storage.engine import Table
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import pack_page, unpack_page
 
@@ -49,6 +50,14 @@ def items_of(chunk: pb.PullReply | pb.Install) -> Items:
     items: Items = dict(unpack_page(page)[2])
     items.update(dict.fromkeys(chunk.gone))
     return items
+
+
+def table_to_pb(table: Table) -> pb.Table:
+    return pb.Table(crc=table.crc, first=table.first, last=table.last)
+
+
+def table_from_pb(message: pb.Table, data: bytes | memoryview) -> Table:
+    return Table(data, message.crc, message.first, message.last, message.hash)
 
 
 def restore_lock_to_pb(lock: RestoreLock | None) -> pb.RestoreFence | None:

@@ -7,6 +7,7 @@ A command is a kind (u8), followed by:
     RAISE_LEVEL   the new feature level (u8)
     SKIP_TOKENS   nothing
     READ_SNAPSHOT a request for a read snapshot (`wire/kv/snapshots.py`)
+    WITH_TABLE    the size of an SST file (u32); the file; the command that installs it
     all others    a protobuf message
 
 From feature level 3 on, frames and protobuf messages end with the time that has elapsed since the leader's
@@ -26,11 +27,12 @@ ABANDON, THAW, GIVE_UP, TAKE_BACK = 9, 10, 11, 12
 RESTORE, RESTORE_CHUNK, COPY_SESSIONS = 13, 14, 15
 TAKE_BACK_UNFROZEN, ENDED, EMPTY = 16, 17, 18
 RAISE_LEVEL, TICK, SKIP_TOKENS = 19, 20, 21
-READ_SNAPSHOT = 22
+READ_SNAPSHOT, WITH_TABLE = 22, 23
 FRAME_HEADER = struct.Struct("<BI")
+TABLE_HEADER = struct.Struct("<BI")
 HAS_ELAPSED = 1 << 31
 ELAPSED = struct.Struct("<H")
-PROTOBUF_KINDS = frozenset(range(LEARN, TICK + 1)) - {CHECK, RAISE_LEVEL}
+PROTOBUF_KINDS = frozenset((*range(LEARN, TICK + 1), WITH_TABLE)) - {CHECK, RAISE_LEVEL}
 
 
 def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
@@ -64,8 +66,26 @@ def unpack_frame(data: bytes, offset: int) -> tuple[bytes, int, int | None]:  # 
     return data[start:end], max_value - HAS_ELAPSED, ELAPSED.unpack_from(data, end)[0]
 
 
+def with_table(data: bytes | memoryview, body: bytes) -> bytes:
+    """Put the file of a table, if any, before a command or a protobuf message.
+
+    Inside a message, the megabytes of the file would be copied at every step. No message begins with the byte
+    `WITH_TABLE`, because that is not a valid tag.
+    """
+    return b"".join((TABLE_HEADER.pack(WITH_TABLE, len(data)), data, body)) if data else body
+
+
+def split_table(packed: bytes, offset: int = 0) -> tuple[bytes | memoryview, bytes]:
+    """The two arguments of `with_table`, from its result at `offset`."""
+    start = offset + TABLE_HEADER.size
+    if len(packed) < start or packed[offset] != WITH_TABLE:
+        return b"", packed[offset:]
+    end = start + TABLE_HEADER.unpack_from(packed, offset)[1]
+    return memoryview(packed)[start:end], packed[end:]
+
+
 def elapsed_in(command: bytes) -> int | None:
-    """The elapsed time in a command other than a frame, or None if it has none."""
+    """The elapsed time in a command other than a frame, after `split_table`. None if it has none."""
     if command[0] not in PROTOBUF_KINDS:
         return None
     message = pb.Elapsed.FromString(command[1:])

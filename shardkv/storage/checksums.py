@@ -103,6 +103,7 @@ class Checksums:
     def __init__(self, directory: Path, files: dict[str, FileChecksum]) -> None:
         self.directory, self.files = directory, files
         self._save_lock = threading.Lock()
+        self._expected: dict[str, FileChecksum] = {}  # For tables that are being ingested, by their tails.
 
     @classmethod
     def create(cls, directory: Path, files: dict[str, FileChecksum]) -> Checksums:
@@ -138,6 +139,15 @@ class Checksums:
         body = json.dumps(self.files).encode()
         digest = hashlib.blake2b(body, digest_size=HASH_BYTES).digest()
         replace_durably(self.directory / SUMS, MAGIC + digest + body)
+
+    def expect(self, data: bytes | memoryview, hash: bytes) -> None:
+        """Record the known hash of a table that is being ingested, so that `refresh` need not read it."""
+        tail = hashlib.blake2b(data[-TAIL_BYTES:], digest_size=HASH_BYTES).hexdigest()
+        self._expected[tail] = FileChecksum(len(data), hash.hex(), tail)
+
+    def forget_expected(self) -> None:
+        """Drop the hashes of the ingested tables that were compacted away before a `refresh`."""
+        self._expected = {}
 
     def are_complete(self) -> bool:
         """Whether the directory has exactly the known files, so that none was added or removed."""
@@ -179,6 +189,9 @@ class Checksums:
         RocksDB syncs its tables before it uses them, but appends to its MANIFEST on another thread.
         """
         path = self.directory / name
+        # The tail identifies a table, because it includes a unique id.
+        if self._expected and (known := self._expected.pop(hash_tail(path), None)) is not None:
+            return known
         found = hash_file(path, throttle=throttle)
         if not TABLE.fullmatch(name):
             with path.open("rb") as file:

@@ -8,9 +8,9 @@ in a `WriteBatch` and reads through it, as with RocksDB's WriteBatchWithIndex.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
@@ -36,6 +36,28 @@ class View(Protocol):
 
 class ViewGone(Exception):
     """The view was closed, or a snapshot has replaced its engine's contents."""
+
+
+class Table(NamedTuple):
+    """Sorted pairs as one file, which an engine installs without any work per key."""
+
+    data: bytes | memoryview
+    crc: int
+    first: bytes
+    last: bytes
+    hash: bytes = b""  # The result of `Engine.check_table`.
+
+
+class TableWriter(Protocol):
+    """Builds one table. The caller must `close` it."""
+
+    def add(self, pairs: Mapping[bytes, bytes | None]) -> None:
+        """Add pairs in key order, after the earlier ones. No value may be None."""
+
+    def finish(self) -> Table | None:
+        """The table, or None if it has no pairs."""
+
+    def close(self) -> None: ...
 
 
 class Engine(Protocol):
@@ -66,6 +88,9 @@ class Engine(Protocol):
     The owner sets it. The calls cover a random sample of the deleted keys, and all of `count_deleted`.
     """
 
+    has_tables: bool
+    """Whether this engine builds and checks tables. All engines can `ingest`, because the leader decides."""
+
     @property
     def applied(self) -> SnapshotMeta: ...
 
@@ -94,6 +119,24 @@ class Engine(Protocol):
         self, deleted: Sequence[Range], changes: dict[bytes, bytes | None], applied: SnapshotMeta
     ) -> None:
         """Delete the ranges, then put the keys (None deletes a key), and set the applied index, atomically."""
+
+    def table_writer(self) -> TableWriter: ...
+
+    async def check_table(self, table: Table) -> bytes | None:
+        """The hash of a received table, or None if it is corrupt or has other keys than it declares."""
+
+    def prepare_ingest(self, start: bytes, end: bytes) -> None:
+        """Prepare an empty range for tables, in the background. A crash may leave stray keys in it."""
+
+    async def wait_for_ingest(self, seconds: float) -> None:
+        """Wait at most so long until the engine can ingest a table cheaply."""
+
+    def ingest(self, table: Table, end: bytes, durable_index: Index) -> None:
+        """Add a table to a range that is empty from the table's first key to `end`.
+
+        The table may be durable at once, but not before the writes up to `durable_index` are. After a crash,
+        the rest of the range may have stray keys.
+        """
 
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Free the disk space of a deleted range, in the background."""

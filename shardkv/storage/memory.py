@@ -10,8 +10,8 @@ from typing import Any
 from sortedcontainers import SortedDict
 
 from shardkv.raft.machine import InMemoryMachine
-from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage.engine import Range, View, ViewGone
+from shardkv.raft.protocol.messages import Index, SnapshotMeta
+from shardkv.storage.engine import Range, Table, TableWriter, View, ViewGone
 
 PAIR_LENGTHS = struct.Struct("<II")
 
@@ -21,6 +21,7 @@ class MemoryEngine(InMemoryMachine):
 
     # This is never called, because there is no background work.
     on_fault: Callable[[BaseException], None] | None = None
+    has_tables = False  # They would save no work.
 
     def __init__(self, directory: Any) -> None:
         super().__init__(directory)
@@ -61,6 +62,23 @@ class MemoryEngine(InMemoryMachine):
             elif (old := self._pairs.pop(key, None)) is not None:
                 self.on_deleted(key, 1, len(key) + len(old))
         self._applied = applied
+
+    def table_writer(self) -> TableWriter:
+        raise NotImplementedError
+
+    async def check_table(self, table: Table) -> bytes | None:
+        raise NotImplementedError
+
+    def prepare_ingest(self, start: bytes, end: bytes) -> None:
+        pass
+
+    async def wait_for_ingest(self, seconds: float) -> None:
+        pass
+
+    def ingest(self, table: Table, end: bytes, durable_index: Index) -> None:
+        from shardkv.storage.sst import read_pairs  # Only a leader that stores its data on disk sends tables.
+
+        self._pairs.update(read_pairs(table))
 
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Does nothing: the memory is already free."""

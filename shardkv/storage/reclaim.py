@@ -20,7 +20,7 @@ from itertools import pairwise, zip_longest
 from pathlib import Path
 from typing import Any
 
-from rocksdict import CompactOptions, Rdict
+from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from shardkv.storage.engine import Range
 from shardkv.storage.tables import check_ended, read_to_end
@@ -164,6 +164,15 @@ def compact(database: Rdict, step: Range, free_bytes: int, check: Callable[[int]
     database.compact_range(*step, options)
     database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
     return True
+
+
+def rewrite(database: Rdict, span: Range) -> None:
+    """Compact a range, including its tables in the last level. Raises RocksDB's errors."""
+    options = CompactOptions()
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+    # With an exclusive compaction, new data would pile up until writes stall.
+    options.set_exclusive_manual_compaction(False)
+    database.compact_range(*span, options)
 
 
 def _compactions(tables: Sequence[Table], step: Range) -> Iterable[tuple[int, Range]]:

@@ -33,6 +33,7 @@ from rocksdict import (
     Options,
     Rdict,
     ReadOptions,
+    WriteOptions,
 )
 
 from shardkv.raft.disk import UNREADABLE_ERRNOS
@@ -55,6 +56,9 @@ VERIFY_PIECE_KEYS = 2000
 # Pinned, because RocksDB raises its default from time to time. Snapshots are copies of tables, so a replica
 # with a newer RocksDB would write tables that its peers, and its own previous version, cannot read.
 TABLE_FORMAT_VERSION = 6
+
+WITHOUT_WAL = WriteOptions()  # The Raft log replaces RocksDB's own log.
+WITHOUT_WAL.disable_wal = True
 
 # Called with the number of bytes before each read. It may sleep, or raise Interrupted.
 Throttle = Callable[[int], None]

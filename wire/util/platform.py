@@ -12,12 +12,13 @@ import os
 import re
 import socket
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 try:
     import fcntl
@@ -102,6 +103,15 @@ def drop_cached_pages(descriptor: int, offset: int, length: int) -> None:
     """Make the next read of this part of a file come from the disk. macOS has no such call."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
+
+
+def scratch_file() -> tuple[IO[bytes], str]:
+    """An open file, in memory if possible, and a path with which a library can open it. Closing deletes it."""
+    if hasattr(os, "memfd_create") and (PROC / "self/fd").is_dir():
+        descriptor = os.memfd_create("shardkv")
+        return os.fdopen(descriptor, "rb", buffering=0), f"{PROC}/self/fd/{descriptor}"
+    file = tempfile.NamedTemporaryFile("rb", buffering=0, prefix="shardkv-")  # noqa: SIM115
+    return file, file.name
 
 
 def known_errnos(*names: str) -> frozenset[int]:

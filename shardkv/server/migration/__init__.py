@@ -10,6 +10,10 @@ The algorithm is a pre-copy live migration, like MongoDB's chunk migration:
    serving when it installs the final chunk.
 4. The source polls the target, and deletes its copy once the target reports that it serves the shard.
 
+A chunk is a *page* of pairs, which each replica of the target writes one by one. The data of a large shard
+comes in *tables* instead: the source joins several pages into an SST file, which the replicas ingest as a whole
+(`state/incoming_tables.py`).
+
 Migration is pull-based: no group commands another. Each leader runs background tasks that query a peer and
 propose the reply to their own Raft log, where the state machine decides whether the reply still applies
 (`state/ownership.py` has the transition table). A task may be interrupted anywhere, run twice, or run on both a

@@ -50,6 +50,10 @@ class Pacer:
         """The work units per second that these groups do for clients."""
         return sum(self._samples[gid].work_per_second if gid in self._samples else inf for gid in gids)
 
+    def max_bytes(self, seconds: float) -> float:
+        """How much the operator's limit allows in this time."""
+        return self._max_rate() * seconds or inf
+
     async def admit(self, size: int, items: int, latency_seconds: float, load: float) -> None:
         """Wait for a chunk's turn, or until the operator changes the limit. `load` is from `client_load`."""
         options, max_rate = self._options, self._max_rate()

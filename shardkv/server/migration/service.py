@@ -39,7 +39,10 @@ class MigrationService:
                 return reject(Code.NOT_LEADER, self._replica.leader_address)
             await self._freeze_shard(request.shard, request.epoch, request.attempt)
         with self._replica.guard_read():
-            return ok_reply(source.pull(self._machine, request, self._options).SerializeToString())
+            if not source.sends_table(self._machine, request):
+                return ok_reply(source.pull(self._machine, request, self._options).SerializeToString())
+            check_serving = self._replica.check_serving
+            return ok_reply(await source.pull_table(self._machine, request, self._options, check_serving))
 
     async def _freeze_shard(self, shard: int, epoch: int, attempt: int) -> None:
         """Freeze the shard, so that this group stops serving it. Concurrent requests share one proposal."""

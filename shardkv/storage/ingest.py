@@ -1,0 +1,131 @@
+"""Ingests tables into RocksDB's last level, where they cause no further compactions.
+
+Two things stand in the way.
+
+**A table that spans the range.** The keys below and above an incoming shard usually share a table. Ingested
+tables then land in level 0, and the spanning table is rewritten after every few of them. RocksDB has no call
+that splits a table at a key, but a compaction ends a table once it is large enough. So a *split* puts a large
+marker into the range, and compacts it down to the last level, where it ends the lower part of the spanning
+table. A second compaction drops the marker. The marker is deleted at once, and only RocksDB snapshots keep it
+alive, so no read sees it. Ordinary compactions may join the two parts again, and the split is then repeated.
+
+**Many small tables.** An entry of the Raft log holds only a few megabytes, but RocksDB keeps few files open,
+and listing them takes time. So runs of ingested tables are merged later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from rocksdict import Rdict
+
+from shardkv.storage.engine import Range, Table
+from shardkv.storage.reclaim import compact, rewrite
+from shardkv.storage.sst import ingest_file
+from shardkv.storage.tables import WITHOUT_WAL
+
+LAST_LEVEL = 6
+TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
+MARKER_BYTES = 8 << 20  # During a split, compactions end their tables at this size.
+NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
+MAX_SMALL_TABLES = 128  # Ingested tables are merged once there are this many.
+# Copies wait while level 0 has this many tables. RocksDB slows down writes at 20.
+CROWDED_TABLES = 8
+POLL_SECONDS = 0.02
+
+
+class Ingester:
+    """Ingests the tables of one database. Its methods raise RocksDB's errors."""
+
+    def __init__(
+        self, database: Rdict, directory: Path, submit: Callable[[Callable[[], object]], None]
+    ) -> None:
+        """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
+        self._database, self._directory, self._submit = database, directory, submit
+        # A range is identified by its end, because its start advances.
+        self._splitting: set[bytes] = set()
+        self._bytes_since_split = 0
+        self._small_tables: dict[bytes, Range] = {}  # The bounds of the tables that are not merged yet.
+        self._small_count = self._small_bytes = 0
+
+    def prepare(self, start: bytes, end: bytes) -> None:
+        """Split the table that spans an empty range, if there is one."""
+        self._split_if_spanned(start, end)
+
+    async def wait_until_ready(self, seconds: float) -> None:
+        """Wait at most so long until no split is running, and level 0 has room."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._splitting or self._tables_in(0) >= CROWDED_TABLES:
+                    await asyncio.sleep(POLL_SECONDS)
+
+    def ingest(self, path: Path, table: Table, end: bytes) -> None:
+        """Move the file of a table into the database. The range from its last key to `end` is empty."""
+        before, following = self._tables_in(LAST_LEVEL), table.last + b"\0"
+        ingest_file(self._database, path)
+        self._bytes_since_split += len(table.data)
+        if self._tables_in(LAST_LEVEL) <= before:
+            if self._bytes_since_split >= TABLE_BYTES:  # A split may fail, and costs at least this much.
+                self._split_if_spanned(following, end)
+            return
+        self._small_tables[end] = min(table.first, self._small_tables.get(end, (end, end))[0]), following
+        self._small_count, self._small_bytes = self._small_count + 1, self._small_bytes + len(table.data)
+        if self._small_count >= MAX_SMALL_TABLES:
+            self.merge()
+
+    def merge(self) -> None:
+        """Merge the ingested tables in the background, if the disk has space for a copy of them."""
+        if self._small_bytes < self._usable_bytes():
+            for span in self._small_tables.values():
+                self._submit(partial(rewrite, self._database, span))
+        self._small_tables, self._small_count, self._small_bytes = {}, 0, 0
+
+    def _tables_in(self, level: int) -> int:
+        return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
+
+    def _usable_bytes(self) -> int:
+        return shutil.disk_usage(self._directory).free // 2
+
+    def _split_if_spanned(self, start: bytes, end: bytes) -> None:
+        # The marker lies above all likely keys, because tables keep arriving. Its random end makes it unique.
+        stem = end.rstrip(b"\0")
+        marker = stem[:-1] + bytes([stem[-1] - 1]) + b"\xff" * 8 + os.urandom(16)
+        if marker < start or end in self._splitting:
+            return
+        spanning = [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
+        # Much data in the upper levels would soon be compacted into a spanning table.
+        above = sum(table["size"] for table in spanning)
+        above += self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+        if above < MARKER_BYTES and all(table["level"] < LAST_LEVEL for table in spanning):
+            return
+        # A table ends one entry after the one that fills it, and an older version of a key follows a newer one.
+        snapshots = []
+        for value in b"", os.urandom(NOISE_BYTES) * (MARKER_BYTES // NOISE_BYTES):
+            self._database.put(marker, value, WITHOUT_WAL)
+            snapshots.append(self._database.snapshot())
+        self._database.delete(marker, WITHOUT_WAL)
+
+        def split() -> None:
+            database = self._database
+            database.set_options({"target_file_size_base": str(MARKER_BYTES)})
+            try:
+                # From `start` on, this also drops what remains of an earlier copy of the shard.
+                has_fitted = compact(
+                    database, (start, marker + b"\0"), self._usable_bytes(), lambda count: None
+                )
+            finally:
+                snapshots.clear()  # This releases them.
+                database.set_options({"target_file_size_base": str(TABLE_BYTES)})
+            if has_fitted:
+                rewrite(database, (marker, marker + b"\0"))
+            self._splitting.discard(end)
+
+        self._splitting.add(end)
+        self._bytes_since_split = 0
+        self._submit(split)
