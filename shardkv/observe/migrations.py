@@ -48,11 +48,24 @@ def _progress(target: ShardStatus, source: ShardStatus | None) -> str:
     text = PHASES.get(phase, phase)
     if not copied:
         return text
-    # The target's estimate omits data that the source has not flushed to table files yet.
-    remaining = max(target.left_bytes, source.bytes - copied if source and phase == "data" else 0)
+    remaining = _remaining_bytes(target, source)
+    if remaining is None:
+        return f"{text}, {copied / 1e6:,.1f} MB copied"
     text += f", {100 * copied // (copied + remaining)} % copied"
     seconds = target.copied_seconds * remaining / copied
     return f"{text}, about {seconds:,.0f} s left" if seconds else text
+
+
+def _remaining_bytes(target: ShardStatus, source: ShardStatus | None) -> int | None:
+    """Estimate what a migration has yet to copy, or return None if that is unknown.
+
+    The target's estimate comes from the source's table files. It omits unflushed data, and is nearly 0 for a
+    narrow range inside wide tables. So the source's measured size corrects it, and a remainder under 1 % is not
+    trusted.
+    """
+    copied = target.copied_bytes
+    remaining = max(target.left_bytes, source.bytes - copied if source and target.copying == "data" else 0)
+    return remaining if 100 * remaining >= copied else None
 
 
 class MoveProgress:
@@ -79,7 +92,8 @@ class MoveProgress:
                 # A new leader counts from 0 again, so any change is progress.
                 if status.copied_bytes not in (0, self._copied.get(shard)):
                     self._copied[shard], self.advanced_at = status.copied_bytes, self._clock()
-                    self._sizes[shard] = status.copied_bytes + status.left_bytes
+                    remaining = _remaining_bytes(status, overview.shards(status.peer).get(shard))
+                    self._sizes[shard] = status.copied_bytes + (remaining or 0)
         if self._copied_before is None:
             self._copied_before = self._totals()[0]
 
@@ -97,7 +111,7 @@ class MoveProgress:
         """The progress of all migrations together. For a single one, see `describe_migrations`."""
         copied, left = self._totals()
         recent = copied - (self._copied_before or 0)
-        if len(self._moving) < 2 or recent <= 0 or not left:
+        if len(self._moving) < 2 or recent <= 0 or 100 * left < copied:
             return ""
         seconds = (self._clock() - self.began_at) * left / recent
         return f"about {100 * copied // (copied + left):.0f} % copied and {seconds:,.0f} s left in all"

@@ -331,6 +331,11 @@ def test_the_status_shows_the_progress_of_a_move_and_names_pinned_shards_that_ar
     source = {"role": "leader", "term": 1, "shards": {"1": {"state": "LENDING", "bytes": 60 << 20}}}
     new = overview_of(config, {}, {1: {"a:1": source}, 2: {"b:1": leader}})
     assert describe_migrations(new) == [f"{moving}, 50 % copied, about 8 s left"]
+    for left in (0, 50_000):  # Table files give such estimates for a narrow range of keys.
+        row["left_bytes"] = left
+        assert describe_migrations(overview_of(config, {}, {2: {"b:1": leader}})) == [
+            f"{moving}, 31.5 MB copied"
+        ]
     assert not balancer_notes(overview)
     leader["shards"] = {"1": {"state": "SERVING", "epoch": 3, "waiting": 0, "bytes": 300 << 20}}
     overview.groups[2] = parsed({"b:1": leader})

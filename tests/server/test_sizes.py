@@ -112,6 +112,20 @@ def test_the_first_status_after_a_load_or_its_expiry_is_exact(small_limits) -> N
     scenario()
 
 
+@in_world(groups=(1, 2), controllers=1, replicas=1, shards=1)
+async def test_a_command_that_waits_gets_the_known_size_of_a_moving_shard(world: World) -> None:
+    """The source's table files may suggest that nothing is left to copy."""
+    exact, source = await load_two_shapes(world), (await world.leader(1)).group
+    await watch(source._sizes, 2)
+    world.kill(await world.leader(2))
+    await world.move(1, 2)
+    await asyncio.sleep(2 * sizes.IDLE_SECONDS)
+    shard = source.status(with_sizes=False)["shards"]["1"]
+    assert (shard["state"], shard["bytes"]) == ("LENDING", exact.size)
+    await world.clerk().delete_prefix("users/")
+    assert "bytes" not in source.status(with_sizes=False)["shards"]["1"], "that size is outdated"
+
+
 def test_a_split_shard_does_not_keep_the_size_of_the_whole(small_limits) -> None:
     @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
     async def scenario(world: World) -> None:

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import State
 from shardkv.storage.engine import Range
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -122,6 +123,14 @@ class ShardSizes:
             for shard, scan in self._complete.items()
         } | self._interim
 
+    def outgoing(self) -> dict[int, ShardSize]:
+        """The known sizes of the shards that are moving out, for their progress. Starts no measuring."""
+        return {
+            shard: ShardSize(scan.size, scan.keys, is_estimate=True)
+            for shard, scan in self._complete.items()
+            if self._is_outgoing(scan) and not scan.is_outdated(self._changes(shard))
+        }
+
     async def refresh(self) -> None:
         """Call this before `all`. After a long time without requests, it waits briefly for fresh sizes, because
         the old ones may be hours old.
@@ -144,7 +153,17 @@ class ShardSizes:
 
     def _is_current(self, scan: _Scan) -> bool:
         """Whether the shard has not been moved, split or merged since the scan began."""
-        return self._served(scan.shard) == (scan.epoch, scan.span)
+        return self._served(scan.shard) == (scan.epoch, scan.span) or self._is_outgoing(scan)
+
+    def _is_outgoing(self, scan: _Scan) -> bool:
+        """Whether the scanned shard is moving out, which changes its epoch but not its data."""
+        descriptor = self._machine.ownership.descriptors.get(scan.shard)
+        return (
+            descriptor is not None
+            and descriptor.state is State.LENDING
+            and descriptor.served_epoch <= scan.epoch
+            and layout.data_range(descriptor.start, descriptor.end) == scan.span
+        )
 
     def _forget_replaced(self) -> None:
         self._complete = {shard: scan for shard, scan in self._complete.items() if self._is_current(scan)}
