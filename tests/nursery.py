@@ -171,6 +171,24 @@ def add_release(code: Path) -> None:
     _addresses.setdefault(str(code), b"")
 
 
+def shell_command() -> list[str]:
+    """Return a replacement for `shardkv` in shell scripts, which runs the command in the nursery."""
+    if subprocess.Popen is not FromNursery:
+        return OURS[1]
+    _start_nursery(OWN_PATH)
+    return [sys.executable, "-S", "-P", __file__, "relay", _addresses[OWN_PATH].hex()]
+
+
+def _relay(address: str, *arguments: str) -> int:
+    """Run a command with the streams of this process, pass signals on to it, and return its exit status."""
+    _addresses[OWN_PATH] = bytes.fromhex(address)
+    child = FromNursery([*OURS[1], *arguments])
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda received, _: child.send_signal(received))
+    status = child.wait()
+    return status if status >= 0 else 128 - status
+
+
 def _start_nursery(path: str | None) -> None:
     """Start the nursery for this PYTHONPATH, unless it is running."""
     with _starting:
@@ -303,6 +321,8 @@ def _set_process_title(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    if sys.argv[1] == "relay":
+        sys.exit(_relay(*sys.argv[2:]))
     _import_everything()
     subprocess.Popen = FromNursery  # type: ignore[misc]
     with socket.socket(fileno=int(sys.argv[1])) as entrance:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.process.local_cluster import Cluster, free_port_base
-from shardkv.testing import SHARDKV
+from tests import nursery
 from tests.check.sources import ROOT
 
 FENCE = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -113,7 +113,7 @@ def open_shell(directory: Path) -> Iterator[Shell]:
     """A shell in the empty directory `directory/work`. All clusters that it starts are stopped at the end."""
     port, command = free_port_base(2 * PORTS_PER_RANGE), directory / "bin/shardkv"
     command.parent.mkdir()
-    command.write_text(COMMAND.format(port=port, shardkv=shlex.join(SHARDKV)))
+    command.write_text(COMMAND.format(port=port, shardkv=shlex.join(nursery.shell_command())))
     command.chmod(0o700)
     (directory / "work").mkdir()
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
