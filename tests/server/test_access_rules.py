@@ -518,7 +518,8 @@ def test_a_group_checks_with_the_controllers_before_it_serves(answer: Accounts |
             return answer
 
     class Replica:
-        async def read_barrier(self) -> None: ...
+        async def wait_until_current(self) -> bool:
+            return True
 
     with pytest.raises(DataIsLost) if isinstance(answer, DataIsLost) else nullcontext():
         asyncio.run(_confirm_membership(access, Replica(), Controller()))  # type: ignore[arg-type]

@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+from shardkv.raft.errors import NotLeader
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import Balancer
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
@@ -58,6 +59,10 @@ class Leader:
 
     def __init__(self) -> None:
         self.term, self.is_leader, self.leader, self.at_ms = 1, True, 1, START_MS
+
+    def check_leader(self) -> None:
+        if not self.is_leader:
+            raise NotLeader(self.leader)
 
     def now_ms(self) -> int:
         return self.at_ms
