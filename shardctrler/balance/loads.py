@@ -14,9 +14,10 @@ from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.liveness import Liveness
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
+from shardkv.wire.util.immutable import immutable
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ShardLoad:
     """One shard's load in a window. `work` is in work units (`shardkv/state/shard_load.py`) per second."""
 

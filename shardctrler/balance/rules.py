@@ -405,8 +405,7 @@ def _split_tail(view: _View) -> BalanceOperation | None:
         if view.work[source] < OPTIONS.min_load:
             break
         for shard, load in view.shards(source):
-            keys = view.keys(shard)
-            if load.work < OPTIONS.min_load or not has_sequential_keys(keys):
+            if load.work < OPTIONS.min_load or not has_sequential_keys(keys := view.keys(shard)):
                 continue
             view.notes.append(
                 f"shard {shard.id} of group {source} gets sequential keys, so all inserts go to one group at a "
