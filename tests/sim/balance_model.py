@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from random import Random
 
 from shardkv.shardctrler import planner
@@ -34,6 +35,7 @@ def key_at(position: float) -> bytes:
     return int(position * (1 << 32)).to_bytes(4, "big")
 
 
+@lru_cache(4096)
 def position_of(key: bytes) -> float:
     return int.from_bytes(key[:4].ljust(4, b"\0"), "big") / (1 << 32)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -72,6 +73,12 @@ def entry(index: int, clock_ms: int, command: bytes) -> Entry:
     return Entry(index, 1, EntryKind.COMMAND, STAMP.pack(clock_ms, 0) + command)
 
 
+@cache
+def one_of(*values: Any) -> st.SearchStrategy[Any]:
+    """Validating a new strategy for each draw would cost more than the test."""
+    return st.sampled_from(values)
+
+
 def status_of(reply: bytes) -> int:
     return frames.unpack_reply(reply)[1][0].statuses[0]
 
@@ -93,16 +100,16 @@ def histories(draw: st.DrawFn) -> list[tuple[int, bytes]]:
     if draw(st.booleans()):
         steps.append(learn(Change(3, moves=(Move(1, b"", b"m", ONE, TWO),))))
     for _ in range(draw(st.integers(1, 40))):
-        now += draw(st.sampled_from([0, 1, 60, 150, TTL_MS // 3, TTL_MS, 3 * TTL_MS]))
+        now += draw(one_of(0, 1, 60, 150, TTL_MS // 3, TTL_MS, 3 * TTL_MS))
         if steps and draw(st.integers(0, 9)) == 0:
             history.append((now, steps.pop(0)))
             continue
-        session = draw(st.sampled_from(SESSIONS))
-        seqs[session] += draw(st.sampled_from([0, 1, 1]))
-        kind = draw(st.sampled_from([PUT, APPEND, frames.DELETE]))
-        issued = now - draw(st.sampled_from([0, 0, 10, TTL_MS, 2 * TTL_MS]))
-        seen_ms = draw(st.sampled_from([0, now, now + TTL_MS]))
-        key = draw(st.sampled_from([b"a", b"k", b"z"]))
+        session = draw(one_of(*SESSIONS))
+        seqs[session] += draw(one_of(0, 1, 1))
+        kind = draw(one_of(PUT, APPEND, frames.DELETE))
+        issued = now - draw(one_of(0, 0, 10, TTL_MS, 2 * TTL_MS))
+        seen_ms = draw(one_of(0, now, now + TTL_MS))
+        key = draw(one_of(b"a", b"k", b"z"))
         history.append(
             (now, frame(session, max(1, seqs[session]), issued, seen_ms, kind, key, b"%d;" % len(history)))
         )
@@ -273,17 +280,17 @@ def test_no_write_is_applied_twice_with_any_clocks_and_delays(data: st.DataObjec
     scenario = Scenario()
     sent: list[bytes] = []
     for seq in range(1, data.draw(st.integers(1, 4)) + 1):
-        issued = scenario.now_ms + data.draw(st.sampled_from([-2 * TTL_MS, -10, 0, 5, TTL_MS, 5 * TTL_MS]))
-        seen_ms = max(issued, scenario.now_ms) + data.draw(st.sampled_from([0, TTL_MS]))
-        session = data.draw(st.sampled_from([b"s" * 16, b"t" * 16]))
+        issued = scenario.now_ms + data.draw(one_of(-2 * TTL_MS, -10, 0, 5, TTL_MS, 5 * TTL_MS))
+        seen_ms = max(issued, scenario.now_ms) + data.draw(one_of(0, TTL_MS))
+        session = data.draw(one_of(b"s" * 16, b"t" * 16))
         sent.append(frame(session, seq, issued, seen_ms, value=b"<%d>" % seq))
         for _ in range(data.draw(st.integers(1, 8))):
             if data.draw(st.booleans()):
                 scenario.apply(data.draw(st.sampled_from(sent)))
             elif data.draw(st.booleans()):
-                scenario.pass_time(data.draw(st.sampled_from([100, TTL_MS // 2, TTL_MS, 2 * TTL_MS])))
+                scenario.pass_time(data.draw(one_of(100, TTL_MS // 2, TTL_MS, 2 * TTL_MS)))
             else:
-                scenario.now_ms += data.draw(st.sampled_from([1, TTL_MS, 10 * TTL_MS]))
+                scenario.now_ms += data.draw(one_of(1, TTL_MS, 10 * TTL_MS))
     value = scenario.value or b""
     for seq in range(1, len(sent) + 1):
         assert value.count(b"<%d>" % seq) <= 1

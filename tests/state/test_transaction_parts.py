@@ -17,10 +17,11 @@ from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.txn.participant import Participant, ParticipantState, ShardParticipants
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
+from tests.seeds import seeds
 from tests.sim import tx_model, tx_walk
 
 Patch = Callable[[pytest.MonkeyPatch], None]
-WALKS = 150
+WALKS = 50
 
 
 def the_first_yes_is_enough(patch: pytest.MonkeyPatch) -> None:
@@ -266,8 +267,9 @@ def test_a_clerk_decides_by_the_participant_statuses_that_it_has(
     assert attempt.decision is decision
 
 
-def test_random_walks_find_no_fault() -> None:
-    assert sum(map(tx_walk.run_seed, range(WALKS))) > 15 * WALKS
+@pytest.mark.parametrize("first", seeds(range(0, 3 * WALKS, WALKS), fast=1))
+def test_random_walks_find_no_fault(first: int) -> None:
+    assert sum(map(tx_walk.run_seed, range(first, first + WALKS))) > 15 * WALKS
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
