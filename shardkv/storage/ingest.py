@@ -34,7 +34,7 @@ LAST_LEVEL = 6
 TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
 MARKER_BYTES = 8 << 20  # During a split, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
-MAX_SMALL_TABLES = 128  # Ingested tables are merged once there are this many.
+MAX_SMALL_TABLES = 256  # Ingested tables are merged once there are this many.
 # Copies wait while level 0 has this many tables. RocksDB slows down writes at 20.
 CROWDED_TABLES = 8
 POLL_SECONDS = 0.02

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
-import os
 import shutil
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import count, islice
+from operator import itemgetter
 from pathlib import Path
 
 import google_crc32c
 from rocksdict import (
-    DBCompactionStyle,
-    FifoCompactOptions,
     IngestExternalFileOptions,
     Options,
     Rdict,
@@ -28,9 +25,7 @@ from shardkv.raft.errors import StorageError
 from shardkv.storage.checksums import HASH_BYTES
 from shardkv.storage.engine import Table
 from shardkv.storage.tables import VERIFY_PIECE_KEYS, check_ended, classify_error, read_to_end
-from shardkv.wire.util.platform import scratch_file, sync_file
-
-log = logging.getLogger(__name__)
+from shardkv.wire.util.platform import memory_directory, scratch_file, sync_file
 
 
 class SstWriter:
@@ -64,45 +59,75 @@ def ingest_file(database: Rdict, path: Path) -> None:
     database.ingest_external_file([str(path)], options)
 
 
-def _open_scratch(path: Path) -> Rdict:
-    """Open a database whose compaction deletes all of its tables, without reading them."""
-    options, fifo = Options(raw_mode=True), FifoCompactOptions()
-    fifo.max_table_files_size = 1
-    options.set_compaction_style(DBCompactionStyle.fifo())
-    options.set_fifo_compaction_options(fifo)
-    options.set_disable_auto_compactions(True)
-    return Rdict(str(path), options)
+@contextmanager
+def _opened(table: Table) -> Iterator[Rdict]:
+    """A scratch database with only this table. Raises CorruptState, OSError.
+
+    It is in memory if possible, because RocksDB syncs several files while it holds the GIL. The files are
+    deleted while they are open, so that a crash leaves none.
+    """
+    directory = Path(tempfile.mkdtemp(prefix="shardkv-", dir=memory_directory(2 * len(table.data))))
+    options = Options(raw_mode=True)
+    options.set_max_file_opening_threads(1)
+    options.set_manifest_preallocation_size(0)
+    try:
+        (directory / "table.sst").write_bytes(table.data)
+        with Rdict(str(directory / "db"), options) as database:
+            ingest_file(database, directory / "table.sst")
+            shutil.rmtree(directory)
+            yield database
+    except Exception as error:
+        raise classify_error(error, directory) from None
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def read_pairs(table: Table) -> Iterator[tuple[bytes, bytes]]:
     """The pairs of a table, for a replica that keeps its data in memory. Raises CorruptState, OSError."""
-    with tempfile.TemporaryDirectory(prefix="shardkv-") as name:
-        path = Path(name, "table.sst")
-        path.write_bytes(table.data)
+    with _opened(table) as database:
+        iterator = database.iter()
+        iterator.seek_to_first()
+        yield from read_to_end(iterator)
+        check_ended(iterator)
+
+
+async def is_valid(table: Table) -> bool:
+    """Whether a table is intact, and has only values, from its first key to its last. Raises OSError.
+
+    An ingest accepts a corrupt table, which would then stop all replicas of the group. So this reads every
+    block.
+    """
+    if google_crc32c.value(table.data) != table.crc:
+        return False
+    with suppress(StorageError), _opened(table) as database:
+        keys, readable = database.keys(), 0
         try:
-            with _open_scratch(Path(name, "db")) as database:
-                ingest_file(database, path)
-                iterator = database.iter()
-                iterator.seek_to_first()
-                yield from read_to_end(iterator)
-                check_ended(iterator)
-        except Exception as error:
-            raise classify_error(error, path) from None
+            while piece := len(list(islice(keys, VERIFY_PIECE_KEYS))):  # This ends at a corrupt block.
+                readable += piece
+                await asyncio.sleep(0)
+        finally:
+            del keys  # An iterator keeps the database open.
+        describe = itemgetter("start_key", "end_key", "num_entries", "num_deletions")
+        return list(map(describe, database.live_files())) == [(table.first, table.last, readable, 0)]
+    return False
 
 
 class TableStage:
-    """Keeps received tables as files until they are ingested, and checks them at the leader.
-
-    An ingest accepts a corrupt table, which would then stop all replicas of the group. So the leader reads
-    every block in a scratch database before it proposes a table.
-    """
+    """Keeps received tables as files until they are ingested."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._numbers = directory, count()
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
-        self._checking = asyncio.Lock()
-        self._scratch: Rdict | None = None
-        self._synced: dict[bytes, Path] = {}  # The files of checked tables, by their hashes.
+        self._synced: dict[bytes, Path] = {}  # The files from `store`, by their hashes.
+
+    async def store(self, table: Table) -> bytes:
+        """Write and sync the table's file in the background, and return its hash for SUMS. Raises OSError."""
+
+        def run() -> bytes:
+            hash = hashlib.blake2b(table.data, digest_size=HASH_BYTES).digest()
+            self._synced[hash] = self._write(table, sync_file)
+            return hash
+
+        return await asyncio.to_thread(run)
 
     def take_file(self, table: Table) -> Path:
         """A file with the table, which the caller must move away. Raises OSError."""
@@ -117,57 +142,7 @@ class TableStage:
             sync(file.fileno())
         return path
 
-    async def check(self, table: Table) -> bytes | None:
-        """See `engine.Engine.check_table`. Raises OSError."""
-        if google_crc32c.value(table.data) != table.crc:
-            return None
-        async with self._checking:
-            try:
-                path, hash = await asyncio.get_running_loop().run_in_executor(self._thread, self._store, table)
-                if not await self._has_declared_keys(path, table):
-                    return None
-            except Exception as error:
-                if isinstance(fault := classify_error(error, self._directory), StorageError):
-                    return None
-                raise fault from None
-            self._synced[hash] = path
-            return hash
-
-    def _store(self, table: Table) -> tuple[Path, bytes]:
-        """Empty the scratch database, and write the table's file. Returns it, with its hash for SUMS."""
-        if self._scratch is not None:
-            self._scratch.compact_range(None, None)
-        return self._write(table, sync_file), hashlib.blake2b(table.data, digest_size=HASH_BYTES).digest()
-
-    async def _has_declared_keys(self, path: Path, table: Table) -> bool:
-        if self._scratch is None:
-            self._scratch = _open_scratch(self._directory / "db")
-        os.link(path, link := path.with_suffix(".link"))
-        ingest_file(self._scratch, link)
-        found, keys, readable = self._scratch.live_files(), self._scratch.keys(), 0
-        while piece := len(list(islice(keys, VERIFY_PIECE_KEYS))):  # The iteration ends at a corrupt block.
-            readable += piece
-            await asyncio.sleep(0)
-        described = [
-            (each["start_key"], each["end_key"], each["num_entries"], each["num_deletions"]) for each in found
-        ]
-        return described == [(table.first, table.last, readable, 0)]
-
     def clear(self) -> None:
-        """Delete the scratch database and the files that were not ingested, unless a check is running."""
-        if not self._checking.locked():
-            self._synced.clear()
-            self._thread.submit(self._remove).result()
-
-    def close(self) -> None:
-        self._thread.submit(self._remove)
-        self._thread.shutdown(wait=True)
-
-    def _remove(self) -> None:
-        scratch, self._scratch = self._scratch, None
-        try:
-            if scratch is not None:
-                scratch.close()
-        except Exception as error:
-            log.warning("cannot close the scratch database: %s", error)
+        """Delete the files that were not ingested."""
+        self._synced.clear()
         shutil.rmtree(self._directory, ignore_errors=True)

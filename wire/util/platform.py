@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shutil
 import socket
 import sys
 import tempfile
@@ -103,6 +104,12 @@ def drop_cached_pages(descriptor: int, offset: int, length: int) -> None:
     """Make the next read of this part of a file come from the disk. macOS has no such call."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
+
+
+def memory_directory(size_bytes: int) -> str | None:
+    """A directory in memory with room for temporary files of this size, or None if there is none."""
+    path = "/dev/shm"
+    return path if os.access(path, os.W_OK) and shutil.disk_usage(path).free > size_bytes else None
 
 
 def scratch_file() -> tuple[IO[bytes], str]:
