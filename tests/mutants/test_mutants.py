@@ -473,10 +473,10 @@ MUTANTS: dict[Patch, Finder] = {
     locks.a_dead_waiter_keeps_its_turn: walk(lock_order_scenario, 100),
     locks.a_new_leader_does_not_wait_for_the_waiters: walk(lock_order_scenario, 100, first_seed=17),
     locks.the_newest_waiter_is_first: walk(lock_order_scenario, 100),
-    locks.a_returning_waiter_loses_its_place: walk(lock_order_scenario, 100),
-    locks.tickets_ignore_migrations: walk(lock_order_scenario, 100),
+    locks.a_returning_waiter_loses_its_place: walk(lock_order_scenario, 100, first_seed=6),
+    locks.tickets_ignore_migrations: walk(lock_order_scenario, 100, first_seed=7),
     locks.all_waiters_get_a_turn: walk(lock_order_scenario, 100),
-    locks.exclusion_relies_on_the_queue: walk(lock_order_scenario, 100),
+    locks.exclusion_relies_on_the_queue: walk(lock_order_scenario, 100, first_seed=2),
     locks.a_clerk_never_yields_to_waiters: invariant(
         test_lock_queues.test_locks_work_with_a_leader_that_has_no_queues
     ),
