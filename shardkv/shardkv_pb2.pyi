@@ -147,7 +147,7 @@ class ShardRow(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., state: _Optional[int] = ..., epoch: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., served_epoch: _Optional[int] = ..., journal: _Optional[int] = ..., cursor: _Optional[_Union[Cursor, _Mapping]] = ..., queue: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., attempt: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., restored: _Optional[int] = ..., inherits: _Optional[int] = ..., folds: bool = ..., inherited: _Optional[bytes] = ..., cut: _Optional[int] = ..., rests_until: _Optional[int] = ...) -> None: ...
 
 class RestoreFence(_message.Message):
-    __slots__ = ("run", "name", "generation", "beat", "next", "later", "sealed")
+    __slots__ = ("run", "name", "generation", "beat", "next", "later", "sealed", "cursor")
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +155,7 @@ class RestoreFence(_message.Message):
     NEXT_FIELD_NUMBER: _ClassVar[int]
     LATER_FIELD_NUMBER: _ClassVar[int]
     SEALED_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
     run: str
     name: str
     generation: int
@@ -162,7 +163,8 @@ class RestoreFence(_message.Message):
     next: int
     later: _containers.RepeatedScalarFieldContainer[int]
     sealed: bool
-    def __init__(self, run: _Optional[str] = ..., name: _Optional[str] = ..., generation: _Optional[int] = ..., beat: _Optional[int] = ..., next: _Optional[int] = ..., later: _Optional[_Iterable[int]] = ..., sealed: bool = ...) -> None: ...
+    cursor: bytes
+    def __init__(self, run: _Optional[str] = ..., name: _Optional[str] = ..., generation: _Optional[int] = ..., beat: _Optional[int] = ..., next: _Optional[int] = ..., later: _Optional[_Iterable[int]] = ..., sealed: bool = ..., cursor: _Optional[bytes] = ...) -> None: ...
 
 class RestoreStep(_message.Message):
     __slots__ = ("kind", "shard", "run", "name", "generation", "over_run", "over_beat", "chunks", "last_fence")
@@ -199,23 +201,25 @@ class RestoreStep(_message.Message):
     def __init__(self, kind: _Optional[_Union[RestoreStep.Kind, str]] = ..., shard: _Optional[int] = ..., run: _Optional[str] = ..., name: _Optional[str] = ..., generation: _Optional[int] = ..., over_run: _Optional[str] = ..., over_beat: _Optional[int] = ..., chunks: _Optional[int] = ..., last_fence: _Optional[int] = ...) -> None: ...
 
 class RestoreChunk(_message.Message):
-    __slots__ = ("shard", "run", "number", "page", "digest", "ttls")
+    __slots__ = ("shard", "run", "number", "page", "digest", "ttls", "table")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PAGE_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TTLS_FIELD_NUMBER: _ClassVar[int]
+    TABLE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     run: str
     number: int
     page: bytes
     digest: bytes
     ttls: bool
-    def __init__(self, shard: _Optional[int] = ..., run: _Optional[str] = ..., number: _Optional[int] = ..., page: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., ttls: bool = ...) -> None: ...
+    table: Table
+    def __init__(self, shard: _Optional[int] = ..., run: _Optional[str] = ..., number: _Optional[int] = ..., page: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., ttls: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ...) -> None: ...
 
 class RestoreReply(_message.Message):
-    __slots__ = ("outcome", "start", "end", "fence", "fenced", "givers")
+    __slots__ = ("outcome", "start", "end", "fence", "fenced", "givers", "has_tables")
     class Outcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[RestoreReply.Outcome]
@@ -238,13 +242,15 @@ class RestoreReply(_message.Message):
     FENCE_FIELD_NUMBER: _ClassVar[int]
     FENCED_FIELD_NUMBER: _ClassVar[int]
     GIVERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_TABLES_FIELD_NUMBER: _ClassVar[int]
     outcome: RestoreReply.Outcome
     start: bytes
     end: bytes
     fence: RestoreFence
     fenced: _containers.RepeatedCompositeFieldContainer[FencedShard]
     givers: _containers.RepeatedCompositeFieldContainer[Peer]
-    def __init__(self, outcome: _Optional[_Union[RestoreReply.Outcome, str]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., fenced: _Optional[_Iterable[_Union[FencedShard, _Mapping]]] = ..., givers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ...) -> None: ...
+    has_tables: bool
+    def __init__(self, outcome: _Optional[_Union[RestoreReply.Outcome, str]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., fenced: _Optional[_Iterable[_Union[FencedShard, _Mapping]]] = ..., givers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., has_tables: bool = ...) -> None: ...
 
 class FencedShard(_message.Message):
     __slots__ = ("shard", "fence", "start", "end")

@@ -259,8 +259,8 @@ def read_log(directory: Path) -> RecoveredLog:
         magic, version, salt = SEGMENT.unpack_from(data)
         if (magic, version) != (SEGMENT_MAGIC, SEGMENT_VERSION):
             raise Damaged(f"{path} is not a log of shardkv 0.1")
-        offset = SEGMENT.size
-        while data[offset:].strip(b"\0"):
+        offset, end = SEGMENT.size, len(data.rstrip(b"\0"))
+        while offset < end:
             batch = _read_batch(data, offset, salt)
             if batch is None and path == paths[-1] and data.find(MARKER, offset + 1) < 0:
                 break  # This is a torn write, which was never acknowledged.

@@ -21,6 +21,7 @@ import hashlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from random import Random
 
 from google.protobuf.message import DecodeError
@@ -30,7 +31,11 @@ from shardkv.backup.manifest import BackupError, first_error
 from shardkv.backup.source import Throttle
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, inside
-from shardkv.state import layout
+from shardkv.state import commands
+from shardkv.state.codec import table_to_pb
+from shardkv.storage.engine import TableWriter
+from shardkv.storage.sst import SstWriter
+from shardkv.storage.tables import RocksOptions, rocks_options
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.upgrades import UPGRADE_FIRST
@@ -54,14 +59,20 @@ class RestoreOptions:
     retry_seconds: float = 0.2
     # A group that has left the cluster has this long to reply.
     departed_timeout_seconds: float = 10.0
-    # A chunk ends once it has this many bytes.
+    # A page ends once it has this many bytes.
     chunk_bytes: int = 512 << 10
-    # A chunk has at most this many pairs.
+    # A page has at most this many pairs.
     chunk_pairs: int = 4096
-    # This many chunks may be in flight to one group. It must be less than `restore_steps.CHUNK_WINDOW`.
+    # This many pages may be in flight to one group. It must be less than `restore_steps.CHUNK_WINDOW`.
     max_chunks_in_flight: int = 8
-    # This is the timeout of one attempt.
+    # A table ends once it has this many bytes or pairs. For a smaller shard, an ingest would not pay.
+    table_bytes: int = 4 << 20
+    table_pairs: int = 32768
+    # This many tables may be in flight to one group.
+    max_tables_in_flight: int = 3
+    # The timeouts of one attempt. Three times as many bytes are in flight with tables as with pages.
     call_timeout_seconds: float = 10.0
+    table_timeout_seconds: float = 30.0
     # A step fails if no leader replies within this time.
     leader_timeout_seconds: float = 60.0
     # These are the first and the maximum delay between attempts.
@@ -85,7 +96,13 @@ class LockedShard:
     target: GroupClient
     start: bytes
     end: bytes
+    accepts_tables: bool
     chunks: int = 0  # This counts the chunks that were sent.
+    is_out_of_order: bool = False  # Whether a table has overtaken an earlier one, and must be resent.
+
+    @classmethod
+    def from_reply(cls, shard: int, target: GroupClient, reply: Reply) -> LockedShard:
+        return cls(shard, target, reply.start, reply.end, reply.has_tables and bool(reply.fence.cursor))
 
 
 class RestoreRun:
@@ -146,13 +163,13 @@ class RestoreRun:
                 owner = f"group {shard.gid}"
                 reply = await self._lock_shard(shard.id, target)
                 if reply.outcome == Reply.DONE and _contains(reply, position):
-                    return LockedShard(shard.id, target, reply.start, reply.end)
+                    return LockedShard.from_reply(shard.id, target, reply)
             # A shard that an interrupted run has locked stays at its group, regardless of the current map.
             for target, found in await self._list_locks(config):
                 if _contains(found, position):
                     reply = await self._lock_shard(found.shard, target)
                     if reply.outcome == Reply.DONE:
-                        return LockedShard(found.shard, target, reply.start, reply.end)
+                        return LockedShard.from_reply(found.shard, target, reply)
             if asyncio.get_running_loop().time() > deadline:
                 raise BackupError(
                     f"shard {shard.id} is not served by {owner}, its group in the map: "
@@ -341,41 +358,86 @@ async def abort(controller: ControllerClient, dialer: Dialer) -> int:
             raise BackupError(
                 f"shard {locked.shard} of {target} has changed meanwhile: abort the restore again"
             )
-        run.shards.append(LockedShard(locked.shard, target, reply.start, reply.end))
+        run.shards.append(LockedShard.from_reply(locked.shard, target, reply))
     await run._end()
     return len(found)
 
 
 # ---- Writing the data
 #
-# The data goes to the groups in chunks, several at a time. Each chunk becomes one entry of a group's log. That
-# is slower than copying database files, but works for any number of groups and replicas, and needs no second
-# write path into the storage.
+# The data goes to the groups in chunks, several at a time. Each chunk becomes one entry of a group's log, which
+# works for any number of groups and replicas. If the reply to a chunk is lost, the chunk is resent, and the
+# group deduplicates it by its number.
 #
-# Chunks are limited in pairs and in bytes, so that a group needs only a few milliseconds for each. If the reply
-# to a chunk is lost, the chunk is resent, and the group deduplicates it by its number.
+# A chunk is a page, which is limited in pairs and in bytes, so that a group needs only a few milliseconds for
+# it. If a shard has enough data to fill a table (an SST file), and its group accepts tables, then its pages are
+# joined into tables. The replicas ingest those without any work per key.
 
 
 Pair = tuple[bytes, bytes]
+Page = tuple[list[Pair], int]  # The pairs, and their size in bytes.
 
 
-def chunks_of(pairs: Iterable[Pair]) -> Iterator[tuple[list[Pair], int]]:  # Hot path: runs per pair.
-    """Divide the pairs into chunks, each with its size in bytes. A chunk has either data or TTL records.
+def chunks_of(pairs: Iterable[Pair]) -> Iterator[Page]:  # Hot path: runs per pair.
+    """Divide the pairs into pages. A pair that is larger than a page ends its page."""
+    page: list[Pair] = []
+    size, max_bytes, max_pairs = 0, OPTIONS.chunk_bytes, OPTIONS.chunk_pairs
+    rest = iter(pairs)
+    while True:
+        for pair in islice(rest, max_pairs):
+            page.append(pair)
+            size += len(pair[0]) + len(pair[1])
+            if size >= max_bytes:
+                break
+        if not page:
+            return
+        yield page, size
+        page, size = [], 0
 
-    A pair that is larger than a chunk ends its chunk.
-    """
-    chunk: list[Pair] = []
-    size = 0
-    for pair in pairs:
-        if chunk and (
-            size >= OPTIONS.chunk_bytes or len(chunk) >= OPTIONS.chunk_pairs or pair[0][0] != chunk[0][0][0]
-        ):
-            yield chunk, size
-            chunk, size = [], 0
-        chunk.append(pair)
-        size += len(pair[0]) + len(pair[1])
-    if chunk:
-        yield chunk, size
+
+def _take_table(pages: Iterator[Page]) -> tuple[list[Page], bool]:
+    """Take the pages for one table. Also returns whether they fill it."""
+    taken, pairs, size = list[Page](), 0, 0
+    for page in pages:
+        taken.append(page)
+        pairs, size = pairs + len(page[0]), size + page[1]
+        if size >= OPTIONS.table_bytes or pairs >= OPTIONS.table_pairs:
+            return taken, True
+    return taken, False
+
+
+def table_writer() -> TableWriter:
+    return SstWriter(rocks_options(RocksOptions(), None))
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """A chunk that is ready to be sent."""
+
+    message: pb.RestoreChunk
+    pairs: int
+    size: int
+    table_data: bytes | memoryview = b""
+
+
+def _page_chunk(pairs: list[Pair], size: int, is_ttls: bool = False) -> Chunk:
+    page = frames.pack_page(True, b"", pairs)
+    digest = hashlib.sha256(page).digest()
+    return Chunk(pb.RestoreChunk(page=page, digest=digest, ttls=is_ttls), len(pairs), size)
+
+
+async def _table_chunk(pages: list[Page]) -> Chunk:
+    with contextlib.closing(table_writer()) as writer:
+        for pairs, _ in pages:
+            await asyncio.sleep(0)  # Earlier chunks are being sent meanwhile.
+            writer.add(dict(pairs))
+        table = writer.finish()
+    assert table is not None, "no page is empty"
+    count, size = sum(len(pairs) for pairs, _ in pages), sum(size for _, size in pages)
+    return Chunk(pb.RestoreChunk(table=table_to_pb(table)), count, size, table.data)
+
+
+PairsIn = Callable[[bytes, bytes], Iterable[Pair]]
 
 
 class Installer:
@@ -386,10 +448,10 @@ class Installer:
         self._run, self._throttle, self._on_installed = run, throttle, on_installed
         self.keys = self.size = 0
 
-    async def install(self, pairs_in: Callable[[bytes, bytes], Iterable[Pair]]) -> None:
-        """Fill every shard with `pairs_in(start, end)`, by engine keys. Raises BackupError, AccessDenied.
+    async def install(self, data_in: PairsIn, ttls_in: PairsIn) -> None:
+        """Fill every shard with `data_in(start, end)`, by engine keys. Raises BackupError, AccessDenied.
 
-        The TTL records of expiring keys follow the data (`state/layout.py::expiry_key`, `wire/kv/ttl.py`).
+        The TTL records of `ttls_in` follow the data (`state/layout.py::expiry_key`, `wire/kv/ttl.py`).
         """
         by_group: dict[int, list[LockedShard]] = {}
         for locked in self._run.shards:
@@ -397,41 +459,71 @@ class Installer:
         try:
             async with asyncio.TaskGroup() as groups:
                 for shards in by_group.values():
-                    groups.create_task(self._fill(shards, pairs_in))
+                    groups.create_task(self._fill(shards, data_in, ttls_in))
         except ExceptionGroup as failed:
             raise first_error(failed) from None
 
-    async def _fill(
-        self, shards: Sequence[LockedShard], pairs_in: Callable[[bytes, bytes], Iterable[Pair]]
-    ) -> None:
+    async def _fill(self, shards: Sequence[LockedShard], data_in: PairsIn, ttls_in: PairsIn) -> None:
         """Fill the shards of one group, one after the other."""
-        slots = asyncio.Semaphore(OPTIONS.max_chunks_in_flight)
+        page_slots = asyncio.Semaphore(OPTIONS.max_chunks_in_flight)
+        table_slots = asyncio.Semaphore(OPTIONS.max_tables_in_flight)
         async with asyncio.TaskGroup() as sending:
             for locked in shards:
-                for pairs, size in chunks_of(pairs_in(locked.start, locked.end)):
-                    await self._throttle.take(size)
+                previous: asyncio.Task[None] | None = None
+                follows_table = False
+                async for chunk in _chunks(locked, data_in, ttls_in):
+                    await self._throttle.take(chunk.size)
+                    slots = table_slots if chunk.table_data else page_slots
                     await slots.acquire()
-                    number, locked.chunks = locked.chunks, locked.chunks + 1
-                    sent = sending.create_task(self._send(locked, number, pairs, size))
-                    sent.add_done_callback(lambda _: slots.release())
+                    if previous is not None and (
+                        locked.is_out_of_order or (follows_table and not chunk.table_data)
+                    ):
+                        # This chunk would be too far ahead of the tables that have yet to be installed.
+                        await previous
+                        locked.is_out_of_order = False
+                    follows_table = bool(chunk.table_data)
+                    chunk.message.MergeFrom(
+                        pb.RestoreChunk(shard=locked.shard, run=self._run.id, number=locked.chunks)
+                    )
+                    locked.chunks += 1
+                    previous = sending.create_task(self._send(locked, chunk, previous, slots))
 
-    async def _send(self, locked: LockedShard, number: int, pairs: list[Pair], size: int) -> None:
-        page = frames.pack_page(True, b"", pairs)
-        digest = hashlib.sha256(page).digest()
-        chunk = pb.RestoreChunk(shard=locked.shard, run=self._run.id, number=number, page=page, digest=digest)
-        chunk.ttls = pairs[0][0] >= layout.expiry_key(b"")
-        reply = await locked.target.chunk(chunk.SerializeToString())
+    async def _send(
+        self, locked: LockedShard, chunk: Chunk, previous: asyncio.Task[None] | None, slots: asyncio.Semaphore
+    ) -> None:
+        """Send a chunk, and then release its slot. `previous` sends the chunk before it."""
+        payload = commands.with_table(chunk.table_data, chunk.message.SerializeToString())
+        timeout = OPTIONS.table_timeout_seconds if chunk.table_data else OPTIONS.call_timeout_seconds
+        reply = await locked.target.chunk(payload, timeout)
+        if reply.outcome == Reply.TOO_FAR and chunk.table_data and previous is not None:
+            locked.is_out_of_order = True
+            await previous
+            reply = await locked.target.chunk(payload, timeout)
         # Release 0.2 treats TTL records as keys outside the shard.
-        if chunk.ttls and reply.outcome == Reply.MALFORMED:
+        if chunk.message.ttls and reply.outcome == Reply.MALFORMED:
             raise BackupError(
                 f"the backup has keys that expire, which {locked.target} does not support: {UPGRADE_FIRST}. "
                 "Then repeat the restore, or open the shards with `shardkv admin abort-restore`"
             )
         self._run.check(locked, reply)
-        if not chunk.ttls:
+        slots.release()
+        if not chunk.message.ttls:
             # The size excludes the one-byte prefix of engine keys.
-            self.keys, self.size = self.keys + len(pairs), self.size + size - len(pairs)
-            self._on_installed(size)
+            self.keys, self.size = self.keys + chunk.pairs, self.size + chunk.size - chunk.pairs
+            self._on_installed(chunk.size)
+
+
+async def _chunks(locked: LockedShard, data_in: PairsIn, ttls_in: PairsIn) -> AsyncIterator[Chunk]:
+    """The chunks of a shard: its data, either all as tables or all as pages, and then its TTL records."""
+    pages = chunks_of(data_in(locked.start, locked.end))
+    taken, is_large = _take_table(pages) if locked.accepts_tables else ([], False)
+    while is_large and taken:
+        yield await _table_chunk(taken)
+        taken, _ = _take_table(pages)
+    for page in chain(taken, pages):
+        yield _page_chunk(*page)
+    for page in chunks_of(ttls_in(locked.start, locked.end)):
+        yield _page_chunk(*page, is_ttls=True)
 
 
 # ---- Sending steps to a group
@@ -457,25 +549,23 @@ class GroupClient:
 
     async def step(self, step: Step) -> Reply:
         """Send a step. Raises BackupError, AccessDenied."""
-        return await self._call_leader("kv.restore", step.SerializeToString())
+        return await self._call_leader("kv.restore", step.SerializeToString(), OPTIONS.call_timeout_seconds)
 
     async def list_locks(self) -> Reply:
         """List the shards that have a restore lock. Raises BackupError, AccessDenied."""
         return await self.step(Step(kind=Step.LOOK))
 
-    async def chunk(self, chunk: bytes) -> Reply:
+    async def chunk(self, chunk: bytes, timeout: float) -> Reply:
         """Send an encoded RestoreChunk. Raises BackupError, AccessDenied."""
-        return await self._call_leader("kv.restore_chunk", chunk)
+        return await self._call_leader("kv.restore_chunk", chunk, timeout)
 
-    async def _call_leader(self, method: str, payload: bytes) -> Reply:
+    async def _call_leader(self, method: str, payload: bytes, timeout: float) -> Reply:
         loop = asyncio.get_running_loop()
         deadline, backoff = loop.time() + OPTIONS.leader_timeout_seconds, OPTIONS.backoff_seconds[0]
         while True:
             address = self._leader.address
             try:
-                code, body = parse_reply(
-                    await self._dialer.call(address, method, payload, OPTIONS.call_timeout_seconds)
-                )
+                code, body = parse_reply(await self._dialer.call(address, method, payload, timeout))
                 if code is Code.OK:
                     reply = Reply.FromString(body)
                     self._leader.on_reply(address)

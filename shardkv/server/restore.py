@@ -9,10 +9,13 @@ from collections.abc import Callable
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
 from shardkv.state import commands, restore_steps
+from shardkv.state.codec import table_from_pb
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.kv.frames import (
-    Limits,
-)
+from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.frames import Limits
+
+# A table waits at most this long for the engine's compactions. The command's timeout must be longer.
+INGEST_WAIT_SECONDS = 5.0
 
 
 async def restore_step(
@@ -29,21 +32,57 @@ async def restore_step(
         raise ValueError("a step of a restore must name its run, and the first step also a generation")
     if step.last_fence:
         check_level()
-    return await replica.propose(commands.restore(payload))
+    reply = await replica.propose(commands.restore(payload))
+    # Concatenated messages are merged. The state machine cannot set this field, because engines may differ.
+    return (
+        reply + pb.RestoreReply(has_tables=step.kind == step.BEGIN and _has_tables(machine)).SerializeToString()
+    )
 
 
 async def restore_chunk(
-    replica: Replica, payload: bytes, limits: Limits, check_level: Callable[[], None]
+    replica: Replica, machine: ShardMachine, payload: bytes, limits: Limits, check_level: Callable[[], None]
 ) -> bytes:
     """Apply a RestoreChunk, and return a RestoreReply. `check_level` is called for a chunk with TTLs. Raises
     DecodeError, ValueError, RaftError.
     """
-    chunk = pb.RestoreChunk.FromString(payload)
-    if len(payload) > limits.frame_bytes:
-        raise ValueError(f"the chunk has {len(payload)} bytes: it may have at most {limits.frame_bytes}")
+    table_data, packed = commands.split_table(payload)
+    chunk = pb.RestoreChunk.FromString(packed)
+    # A table may end with the largest page, and its index repeats keys.
+    max_bytes = limits.frame_bytes * (2 if table_data else 1)
+    if len(payload) > max_bytes:
+        raise ValueError(f"the chunk has {len(payload)} bytes: it may have at most {max_bytes}")
+    if table_data:
+        await _check_table(replica, machine, chunk, table_data)
+        command = commands.restore_chunk(chunk.SerializeToString())
+        return await replica.propose(commands.with_table(table_data, command))
     if not hmac.compare_digest(hashlib.sha256(chunk.page).digest(), chunk.digest):
         raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} does not match its digest")
     if chunk.ttls:
         check_level()
     replica.check_space()
-    return await replica.propose(commands.restore_chunk(payload))
+    return await replica.propose(commands.restore_chunk(packed))
+
+
+def _has_tables(machine: ShardMachine) -> bool:
+    return machine.level >= Feature.TABLES.level and machine.engine.has_tables
+
+
+async def _check_table(
+    replica: Replica, machine: ShardMachine, chunk: pb.RestoreChunk, data: bytes | memoryview
+) -> None:
+    """Wait until a chunk's table can be ingested, and add its hash. Raises ValueError, RaftError.
+
+    The table must have the first and the last key that it declares. The state machine compares those with the
+    shard's range.
+    """
+    replica.check_leader()
+    if not _has_tables(machine):
+        await replica.read_barrier()  # A new leader may not have applied the feature level yet.
+    if not _has_tables(machine):
+        raise ValueError("the group's leader does not accept tables: run the restore again")
+    replica.check_space()
+    await machine.engine.wait_for_ingest(INGEST_WAIT_SECONDS)
+    with replica.guard_read():
+        chunk.table.hash = await machine.engine.check_table(table_from_pb(chunk.table, data)) or b""
+    if not chunk.table.hash:
+        raise ValueError(f"the table in chunk {chunk.number} of shard {chunk.shard} is corrupt")

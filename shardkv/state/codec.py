@@ -71,6 +71,7 @@ def restore_lock_to_pb(lock: RestoreLock | None) -> pb.RestoreFence | None:
         next=lock.next,
         later=lock.later,
         sealed=lock.sealed,
+        cursor=lock.cursor,
     )
 
 
@@ -83,6 +84,7 @@ def restore_lock_from_pb(message: pb.RestoreFence) -> RestoreLock:
         message.next,
         tuple(message.later),
         message.sealed,
+        message.cursor,
     )
 
 

@@ -21,9 +21,11 @@ from shardkv.storage.engine import Engine, Range, Table
 
 def unfilled_range(descriptor: ShardDescriptor) -> Range | None:
     """The engine range that a shard's tables may still fill, or None if it is not receiving data."""
+    start, end = layout.data_range(descriptor.start, descriptor.end)
+    if (lock := descriptor.restore_lock) is not None:
+        return (lock.cursor, end) if lock.cursor and not lock.sealed else None
     if descriptor.state is not State.PULLING or descriptor.cursor.phase == JOURNAL:
         return None
-    start, end = layout.data_range(descriptor.start, descriptor.end)
     return max(start, descriptor.cursor.key) if descriptor.cursor.phase == DATA else start, end
 
 

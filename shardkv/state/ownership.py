@@ -122,6 +122,8 @@ class RestoreLock:
     next: int = 0  # All chunks below this number are installed.
     later: tuple[int, ...] = ()  # Chunks above `next` that are installed too.
     sealed: bool = False  # Whether all chunks are installed.
+    # The shard has no data from this engine key on. A lock without a cursor accepts no tables.
+    cursor: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

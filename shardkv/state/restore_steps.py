@@ -11,6 +11,9 @@ interrupted.
     SEAL    declare that all chunks are installed
     END     release the lock, and open the shard to clients
 
+A chunk is a page or a table. Pages may arrive out of order, but a table must follow all earlier chunks, and lie
+above all earlier data (`incoming_tables.py`).
+
 A run that takes over a lock needs a higher *generation*, and must name the lock's current heartbeat count.
 Between two runs for the whole cluster, the lock on the first shard in key order decides
 (`backup/restore_run.py`).
@@ -23,15 +26,18 @@ from dataclasses import replace
 from operator import lt
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.messages import Index
 from shardkv.shardctrler.shard_map import Gid, Group
 from shardkv.state import layout
-from shardkv.state.codec import peer_to_pb, restore_lock_to_pb
+from shardkv.state.codec import peer_to_pb, restore_lock_to_pb, table_from_pb
 from shardkv.state.expiry import Expiry
+from shardkv.state.incoming_tables import IncomingTables, unfilled_range
 from shardkv.state.locks import Locks
 from shardkv.state.ownership import Effect, Event, Ownership, RestoreLock, ShardDescriptor, State
 from shardkv.state.txn.participant import ParticipantState
-from shardkv.storage.engine import WriteBatch
+from shardkv.storage.engine import Table, WriteBatch
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.ttl import unpack_ttl_and_token
 
@@ -46,18 +52,21 @@ Chunk = pb.RestoreChunk
 class RestoreSteps:
     """Applies the steps of restores, which change descriptors in `ownership` and put data into `batch`."""
 
-    def __init__(self, ownership: Ownership, batch: WriteBatch, expiry: Expiry, locks: Locks) -> None:
+    def __init__(
+        self, ownership: Ownership, batch: WriteBatch, expiry: Expiry, locks: Locks, tables: IncomingTables
+    ) -> None:
         self._ownership, self._batch, self._expiry, self._locks = ownership, batch, expiry, locks
+        self._tables = tables
 
-    def step(self, step: Step) -> tuple[Reply, list[Effect]]:
-        """Apply a BEGIN, BEAT, SEAL or END."""
+    def step(self, step: Step, index: Index, level: int) -> tuple[Reply, list[Effect]]:
+        """Apply the BEGIN, BEAT, SEAL or END at `index`. `level` is the group's feature level."""
         descriptor = self._ownership.descriptors.get(step.shard)
         if step.kind == Step.END:
             return self._end(descriptor, step.run)
         if descriptor is None or descriptor.state is not State.SERVING:
             return Reply(outcome=Reply.NOT_SERVED), []
         if step.kind == Step.BEGIN:
-            return self._begin(descriptor, step), []
+            return self._begin(descriptor, step, index, level), []
         lock = descriptor.restore_lock
         if lock is None or lock.run != step.run:
             return _other_run_reply(descriptor), []
@@ -70,10 +79,11 @@ class RestoreSteps:
         )
         return _done_reply(descriptor), []
 
-    def _begin(self, descriptor: ShardDescriptor, step: Step) -> Reply:
+    def _begin(self, descriptor: ShardDescriptor, step: Step, index: Index, level: int) -> Reply:
         """Acquire the restore lock, refresh it for the same run, or take it over from another run."""
-        lock, new = descriptor.restore_lock, RestoreLock(step.run, step.name, step.generation)
         data = layout.data_range(descriptor.start, descriptor.end)
+        cursor = layout.data_key(_first_key(descriptor)) if level >= Feature.TABLES.level else b""
+        lock, new = descriptor.restore_lock, RestoreLock(step.run, step.name, step.generation, cursor=cursor)
         if lock is None:
             if descriptor.queue:
                 return Reply(outcome=Reply.NOT_SERVED)  # A queued change of the shard map comes first.
@@ -97,6 +107,7 @@ class RestoreSteps:
         else:
             self._batch.delete_range(*data)
             self._expiry.drop_range(descriptor.start, descriptor.end)
+        self._tables.begin(descriptor.shard, index)
         self._set_lock(descriptor, new)
         return _done_reply(descriptor)
 
@@ -109,8 +120,8 @@ class RestoreSteps:
             return Reply(outcome=Reply.INCOMPLETE, fence=restore_lock_to_pb(descriptor.restore_lock)), []
         return Reply(outcome=Reply.DONE), self._ownership.release_restore_lock(descriptor.shard)
 
-    def chunk(self, chunk: Chunk) -> Reply:
-        """Install the pairs of a chunk. Its digest was checked before it was logged."""
+    def chunk(self, chunk: Chunk, table_data: bytes | memoryview) -> Reply:
+        """Install the pairs of a chunk. Its digest, or its table, was checked before it was logged."""
         descriptor = self._ownership.descriptors.get(chunk.shard)
         if descriptor is None:
             return Reply(outcome=Reply.NOT_SERVED)
@@ -119,37 +130,57 @@ class RestoreSteps:
             return _other_run_reply(descriptor)
         if chunk.number < lock.next or chunk.number in lock.later:
             return _done_reply(descriptor)
-        if chunk.number >= lock.next + CHUNK_WINDOW:
+        if chunk.number >= lock.next + (1 if table_data else CHUNK_WINDOW):
             return Reply(outcome=Reply.TOO_FAR, fence=restore_lock_to_pb(lock))
-        try:
-            _, _, pairs = frames.unpack_page(chunk.page)
-            times = [unpack_ttl_and_token(value) for _, value in pairs] if chunk.ttls else []
-        except MalformedFrame:
+        if lock.sealed:
             return Reply(outcome=Reply.MALFORMED)
-        if any(0 < ttl_ms < self._expiry.min_ttl_ms for ttl_ms, _ in times):
-            return Reply(outcome=Reply.MALFORMED)
-        start = descriptor.start or b"\0"  # No key is empty.
-        allowed_range = (
-            layout.expiry_range(start, descriptor.end)
-            if chunk.ttls
-            else layout.data_range(start, descriptor.end)
-        )
-        if lock.sealed or not _inside([key for key, _ in pairs], *allowed_range):
-            return Reply(outcome=Reply.MALFORMED)
-        if chunk.ttls:
-            self._expiry.set(descriptor, [item[1:] for item, _ in pairs], *zip(*times, strict=True))
+        if table_data:
+            end = self._install_table(descriptor, table_from_pb(chunk.table, table_data))
         else:
-            self._batch.changes.update(pairs)
+            end = self._install_page(descriptor, chunk)
+        if end is None:
+            return Reply(outcome=Reply.MALFORMED)
         first, later = lock.next, {*lock.later, chunk.number}
         while first in later:
             later.remove(first)
             first += 1
-        self._set_lock(descriptor, replace(lock, next=first, later=tuple(sorted(later))))
+        cursor = max(lock.cursor, end) if lock.cursor else b""
+        self._set_lock(descriptor, replace(lock, next=first, later=tuple(sorted(later)), cursor=cursor))
         return _done_reply(descriptor)
+
+    def _install_table(self, descriptor: ShardDescriptor, table: Table) -> bytes | None:
+        """Ingest a table. Returns the engine key after its data, or None if it is rejected."""
+        unfilled = unfilled_range(descriptor)
+        if unfilled is None or not unfilled[0] <= table.first <= table.last < unfilled[1]:
+            return None
+        self._tables.ingest(descriptor, table)
+        return table.last + b"\0"
+
+    def _install_page(self, descriptor: ShardDescriptor, chunk: Chunk) -> bytes | None:
+        """Write a page. Returns the engine key after its data (empty for TTLs), or None if it is rejected."""
+        try:
+            _, _, pairs = frames.unpack_page(chunk.page)
+            times = [unpack_ttl_and_token(value) for _, value in pairs] if chunk.ttls else []
+        except MalformedFrame:
+            return None
+        if any(0 < ttl_ms < self._expiry.min_ttl_ms for ttl_ms, _ in times):
+            return None
+        range_of = layout.expiry_range if chunk.ttls else layout.data_range
+        if not _inside([key for key, _ in pairs], *range_of(_first_key(descriptor), descriptor.end)):
+            return None
+        if chunk.ttls:
+            self._expiry.set(descriptor, [item[1:] for item, _ in pairs], *zip(*times, strict=True))
+            return b""
+        self._batch.changes.update(pairs)
+        return pairs[-1][0] + b"\0"
 
     def _set_lock(self, descriptor: ShardDescriptor, lock: RestoreLock) -> None:
         descriptor.restore_lock = lock
         self._ownership.changed.add(descriptor.shard)
+
+
+def _first_key(descriptor: ShardDescriptor) -> bytes:
+    return descriptor.start or b"\0"  # No key is empty.
 
 
 def _inside(keys: Sequence[bytes], low: bytes, high: bytes) -> bool:
