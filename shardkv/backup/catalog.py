@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
+from itertools import chain
 from operator import lt
 
 from shardkv.backup.archive import list_segments, read_watermark, watermark_name
@@ -132,14 +133,16 @@ async def verify(
             )
 
 
-async def fetch_chunks(store: Store, digests: Iterable[str]) -> AsyncIterator[bytes]:
+async def fetch_chunks(
+    store: Store, digests: Iterable[str], check_names: bool = True
+) -> AsyncGenerator[bytes, None]:
     """Yield the contents of chunks in order, with read-ahead. Raises BackupError."""
     waiting: list[asyncio.Task[bytes]] = []
     try:
         for digest in digests:
             if len(waiting) == READ_AHEAD_CHUNKS:
                 yield await waiting.pop(0)
-            waiting.append(asyncio.create_task(store.get_chunk(digest)))
+            waiting.append(asyncio.create_task(store.get_chunk(digest, check_names)))
         while waiting:
             yield await waiting.pop(0)
     finally:
@@ -212,6 +215,27 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
 Pairs = list[tuple[bytes, bytes]]
 
 
+async def read_state(
+    store: Store, backup: str, gid: int, group_backup: GroupBackup
+) -> AsyncIterator[tuple[Pairs, int]]:
+    """Yield the pairs and the size of each of a group's chunks. Raises BackupError.
+
+    The pairs are only verified once the iteration has ended. The manifest's digests cover every pair, so the
+    chunks are not also hashed for their names, except to name a corrupt one.
+    """
+    completeness, names = CompletenessCheck(backup, gid, group_backup), iter(group_backup.chunks)
+    has_digests = group_backup.incarnation != INCARNATION
+    try:
+        async with aclosing(fetch_chunks(store, group_backup.chunks, check_names=not has_digests)) as chunks:
+            async for content in chunks:
+                yield completeness.add(next(names), content), len(content)
+        completeness.finish()
+    except Damaged:
+        async for _ in fetch_chunks(store, group_backup.chunks):
+            pass
+        raise
+
+
 class CompletenessCheck:
     """Takes the chunks of one group in order, and checks at the end that they match the manifest."""
 
@@ -234,7 +258,7 @@ class CompletenessCheck:
                 raise Damaged(f"{self._where}: chunk {name} is out of order or repeated")
             self._last = keys[-1]
         self._digester.add(pairs)
-        self._bytes += sum(len(key) + len(value) for key, value in pairs)
+        self._bytes += sum(map(len, chain.from_iterable(pairs)))
         return pairs
 
     def finish(self) -> None:

@@ -119,7 +119,7 @@ class Store(ABC):
         """Return the digest of the content, and the compressed bytes to store."""
         return self.digest(content), compress(content)
 
-    def unpack(self, name: str, digest: str, stored: bytes) -> bytes:
+    def unpack(self, name: str, digest: str | None, stored: bytes) -> bytes:
         """Decompress a stored chunk. Raises Damaged if it does not match its name or is too large."""
         unpacker = zlib.decompressobj()
         try:
@@ -132,14 +132,14 @@ class Store(ABC):
             )
         if not unpacker.eof:
             raise Damaged(f"{self.url}: {name} is corrupt: the object is cut short")
-        if self.digest(content) != digest:
+        if digest is not None and self.digest(content) != digest:
             raise Damaged(f"{self.url}: {name} is corrupt: its content does not match its name")
         return content
 
-    async def get_chunk(self, digest: str) -> bytes:
-        """Read a chunk. Raises Damaged if the content does not match its name."""
+    async def get_chunk(self, digest: str, check_name: bool = True) -> bytes:
+        """Read a chunk. Raises Damaged if it is corrupt or, with `check_name`, does not match its name."""
         name = chunk_name(digest)
-        return await asyncio.to_thread(self.unpack, name, digest, await self.get(name))
+        return await asyncio.to_thread(self.unpack, name, digest if check_name else None, await self.get(name))
 
 
 def is_backup_object(name: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
 from collections.abc import Callable
@@ -40,10 +41,17 @@ async def restore_step(
 
 
 async def restore_chunk(
-    replica: Replica, machine: ShardMachine, payload: bytes, limits: Limits, check_level: Callable[[], None]
+    replica: Replica,
+    machine: ShardMachine,
+    payload: bytes,
+    limits: Limits,
+    check_level: Callable[[], None],
+    table_order: asyncio.Lock,
 ) -> bytes:
     """Apply a RestoreChunk, and return a RestoreReply. `check_level` is called for a chunk with TTLs. Raises
     DecodeError, ValueError, RaftError.
+
+    Tables are checked concurrently. They queue at `table_order`, so that they are proposed in order of arrival.
     """
     table_data, packed = commands.split_table(payload)
     chunk = pb.RestoreChunk.FromString(packed)
@@ -52,7 +60,12 @@ async def restore_chunk(
     if len(payload) > max_bytes:
         raise ValueError(f"the chunk has {len(payload)} bytes: it may have at most {max_bytes}")
     if table_data:
-        await _check_table(replica, machine, chunk, table_data)
+        checking = asyncio.create_task(_check_table(replica, machine, chunk, table_data))
+        try:
+            async with table_order:
+                await checking
+        finally:
+            checking.cancel()
         command = commands.restore_chunk(chunk.SerializeToString())
         return await replica.propose(commands.with_table(table_data, command))
     if not hmac.compare_digest(hashlib.sha256(chunk.page).digest(), chunk.digest):
