@@ -131,7 +131,9 @@ class TableStage:
 
     def take_file(self, table: Table) -> Path:
         """A file with the table, which the caller must move away. Raises OSError."""
-        return self._synced.pop(table.hash, None) or self._write(table)
+        path = self._synced.pop(table.hash, None)
+        # `clear` may have deleted the file while `store` was waiting for a slow disk.
+        return path if path is not None and path.exists() else self._write(table)
 
     def _write(self, table: Table, sync: Callable[[int], None] = lambda descriptor: None) -> Path:
         self._directory.mkdir(exist_ok=True)

@@ -1,0 +1,191 @@
+"""RocksDB checks, ingests, hashes and merges the SST files in which shards arrive."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import closing
+from random import Random
+
+import google_crc32c
+import pytest
+
+from shardkv.raft.errors import CorruptState
+from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.state.incoming_tables import IncomingTables
+from shardkv.state.ownership import DATA, Cursor, ShardDescriptor, State
+from shardkv.storage import ingest
+from shardkv.storage.checksums import hash_file
+from shardkv.storage.engine import Table
+from shardkv.storage.memory import MemoryEngine
+from shardkv.storage.rocks import RocksEngine
+from shardkv.storage.sst import SstWriter
+from shardkv.storage.tables import RocksOptions, rocks_options
+from tests.sim.disk import SimDisk
+from tests.storage.rocks_files import check_all, flip
+
+pytestmark = pytest.mark.versions
+
+START, END, EVERYTHING = b"dk", b"dl", (b"b", b"\xff")
+
+
+def pairs_of(prefix: bytes, count: int = 100) -> dict[bytes, bytes]:
+    rng = Random(prefix)
+    return {prefix + b"%05d\0\xff" % n: rng.randbytes(100 if n % 9 else 0) for n in range(count)}
+
+
+def table_of(pairs: dict[bytes, bytes], deleted: bytes = b"") -> Table:
+    with closing(SstWriter(rocks_options(RocksOptions(), None))) as writer:
+        writer.add(pairs)
+        if deleted:
+            del writer._writer[deleted]
+        return writer.finish()._replace(last=deleted or max(pairs))
+
+
+def receive(engine: RocksEngine, pairs: dict[bytes, bytes], durable_index: int = 0) -> None:
+    table = table_of(pairs)
+    engine.ingest(table._replace(hash=asyncio.run(engine.check_table(table))), END, durable_index)
+
+
+def levels_within(engine: RocksEngine) -> list[int]:
+    return [table["level"] for table in engine._db.live_files() if START <= table["start_key"] < END]
+
+
+def wait_for_background(engine: RocksEngine) -> None:
+    engine._background.submit(lambda: None).result()
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch):
+    monkeypatch.setattr(ingest, "MARKER_BYTES", 256 << 10)
+    with closing(RocksEngine(tmp_path / "rocks")) as opened:
+        faults = []
+        opened.on_fault = faults.append
+        yield opened
+        assert all(isinstance(fault, CorruptState) for fault in faults)
+
+
+def add_neighbours(engine: RocksEngine) -> dict[bytes, bytes]:
+    """Put keys on both sides of the incoming range into one table of the last level."""
+    neighbours = pairs_of(b"da") | pairs_of(b"dz")
+    engine.write([], dict(neighbours), SnapshotMeta(1, 1))
+    engine._db.compact_range(None, None)
+    assert [table["level"] for table in engine._db.live_files()] == [ingest.LAST_LEVEL]
+    return neighbours
+
+
+def test_tables_land_in_the_last_level_between_neighbours_and_no_read_sees_the_marker(engine) -> None:
+    expected = add_neighbours(engine)
+    engine.prepare_ingest(START, END)
+    view = engine.view()
+    assert dict(engine.scan(*EVERYTHING)) == expected and not list(engine.scan_back(START, END))
+    asyncio.run(engine.wait_for_ingest(20.0))
+    for prefix in b"dk1", b"dk2", b"dk3":
+        receive(engine, pairs_of(prefix))
+    assert levels_within(engine) == [ingest.LAST_LEVEL] * 3
+    assert dict(view.scan(b"")) == expected
+    assert dict(engine.scan(*EVERYTHING)) == expected | pairs_of(b"dk1") | pairs_of(b"dk2") | pairs_of(b"dk3")
+
+
+@pytest.mark.parametrize("span", [(b"d", b"e"), (b"d", b"d\0"), (b"dk", b"dk\0\0"), (b"dz\xff" * 9, b"e")])
+def test_an_engine_that_is_closed_during_a_split_of_any_range_opens_unchanged(
+    tmp_path, monkeypatch, span
+) -> None:
+    monkeypatch.setattr(ingest, "MARKER_BYTES", 256 << 10)
+    with closing(RocksEngine(tmp_path)) as engine:
+        expected = add_neighbours(engine)
+        engine.prepare_ingest(*span)
+    with closing(RocksEngine(tmp_path)) as engine:
+        assert dict(engine.scan(*EVERYTHING)) == expected
+
+
+def test_a_crash_after_an_ingest_recovers_exactly_the_applied_state(engine, tmp_path) -> None:
+    applied = add_neighbours(engine) | pairs_of(b"dk1")
+    engine.write([], pairs_of(b"dk1"), SnapshotMeta(2, 1))  # The copy begins with this entry.
+    receive(engine, pairs_of(b"dk2"), durable_index=2)
+    engine.write([], {b"mlost": b""}, SnapshotMeta(3, 1))
+    shutil.copytree(tmp_path / "rocks", tmp_path / "crashed")
+    with closing(RocksEngine(tmp_path / "crashed")) as crashed:
+        assert crashed.applied.index == 2 and dict(crashed.scan(b"dk2", END)) == pairs_of(b"dk2")
+        descriptor = ShardDescriptor(1, State.PULLING, start=b"k", end=b"l", cursor=Cursor(DATA, b"dk2"))
+        IncomingTables(crashed).recover([descriptor])
+        assert dict(crashed.scan(*EVERYTHING)) == applied
+        receive(crashed, pairs_of(b"dk2", 50))
+        assert dict(crashed.scan(*EVERYTHING)) == applied | pairs_of(b"dk2", 50)
+
+
+def test_scans_see_ingested_keys_in_a_range_that_was_cached_as_empty(engine) -> None:
+    old = pairs_of(b"dk", 5000)
+    engine.write([], dict(old), SnapshotMeta(1, 1))
+    engine.write([], dict.fromkeys(old), SnapshotMeta(2, 1))
+    assert not list(engine.scan(START, END)) and engine._empty_ranges.boundaries
+    receive(engine, new := pairs_of(b"dk02"))
+    assert dict(engine.scan(START, END)) == new == dict(engine.scan_back(START, END))
+
+
+def test_ingested_tables_have_the_right_hashes_and_a_flipped_bit_is_found(engine, tmp_path) -> None:
+    receive(engine, pairs_of(b"dk1", 2000))
+    engine.refresh_checksums()
+    (path,) = tmp_path.glob("rocks/db-*/*.sst")
+    assert engine._checksums.files[path.name] == hash_file(path)
+    flip(path, 100, 1)
+    with pytest.raises(CorruptState, match=path.name):
+        check_all(engine)
+
+
+def test_small_tables_are_merged_and_no_file_is_left_over(engine, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(ingest, "MAX_SMALL_TABLES", 4)
+    for n in range(4):
+        receive(engine, pairs_of(b"dk%d" % n))
+    wait_for_background(engine)
+    assert levels_within(engine) == [ingest.LAST_LEVEL] and len(list(engine.keys(START, END))) == 400
+    check_all(engine)
+    assert not list(tmp_path.glob("rocks/tables/*"))
+    assert asyncio.run(engine.check_table(table_of(pairs_of(b"dk5"))))  # This table is never ingested.
+    engine._clean_up_after_tables()
+    assert not (tmp_path / "rocks/tables").exists()
+
+
+def test_a_table_is_ingested_although_the_cleanup_ran_during_its_slow_sync(engine, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.storage.sst.sync_file", lambda descriptor: engine._stage.clear())
+    receive(engine, pairs_of(b"dk"))
+    assert dict(engine.scan(START, END)) == pairs_of(b"dk")
+
+
+def test_the_check_rejects_bad_tables_and_accepts_the_next_one(engine) -> None:
+    good = table_of(pairs := pairs_of(b"dk"))
+    size = len(good.data)
+
+    def with_data(data: bytes) -> Table:
+        return good._replace(data=data, crc=google_crc32c.value(data))
+
+    def flipped(at: int) -> bytes:
+        return good.data[:at] + bytes([good.data[at] ^ 4]) + good.data[at + 1 :]
+
+    bad = {
+        "CRC": good._replace(data=flipped(0)),
+        "first": good._replace(first=good.first + b"\0"),
+        "last": good._replace(last=START),
+        "tombstone": table_of(pairs, deleted=b"dk9"),
+        "empty": with_data(b""),
+        "truncated": with_data(good.data[:-100]),
+    }
+    # The filter, the index, the properties and the footer are in the last 1,500 bytes.
+    for at in (*range(0, size, 4000), *range(size - 1500, size, 60)):
+        bad[f"byte {at - size}"] = with_data(flipped(at))
+    accepted = [table for table in bad.values() if asyncio.run(engine.check_table(table))]
+    # The check does not read the Bloom filter, which has ten bits per key. RocksDB ignores a corrupt one.
+    assert len(accepted) <= 3 and all(table.data[:-1500] == good.data[:-1500] for table in accepted)
+    for table in accepted:
+        assert len(table.data) == size and table.data != good.data
+        engine.ingest(table._replace(hash=asyncio.run(engine.check_table(table))), END, 0)
+        assert engine.multi_get(list(pairs)) == list(pairs.values())
+        engine.write([(START, END)], {}, engine.applied)
+    receive(engine, pairs)
+    assert dict(engine.scan(START, END)) == pairs
+
+
+def test_a_replica_in_memory_ingests_an_sst_file() -> None:
+    engine = MemoryEngine(SimDisk(Random(1)).open())
+    engine.ingest(table_of(pairs_of(b"dk")), END, 0)
+    assert dict(engine.scan(*EVERYTHING)) == pairs_of(b"dk")
