@@ -242,6 +242,11 @@ class SimDirectory:
             raise Unreadable(OSError(errno.EIO, "simulated bad sector"), name, 0)
         return bytes(content.cached)
 
+    def put(self, name: str, data: bytes) -> None:
+        """Write a file durably and at once, unless the process is dead."""
+        if self._disk.generation == self._generation:
+            self._disk.put(name, data)
+
     async def load(self, name: str) -> bytes:
         await asyncio.sleep(self._disk.faults.sync_seconds[0])
         await self._if_alive()

@@ -117,7 +117,10 @@ async def scenario(
     Raises AssertionError (including NotLinearizable), or TimeoutError if something got stuck.
     """
     rng = Random(seed * 7919 + 1)
-    world = World(seed, replace(settings_of(rng), auto=ON if auto else ""))
+    settings = replace(settings_of(rng), auto=ON if auto else "")
+    if seed % 4 != 3:  # Then every shard with more than two chunks of data moves as tables.
+        settings.migration = replace(settings.migration, min_bytes_for_tables=0, table_pages=2 + seed % 4)
+    world = World(seed, settings)
     world.trace_messages(printing)
     if seed % 3 == 1:
         world.network.distance = three_sites(0.01)
@@ -248,6 +251,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     outcome.counts["elections"] = world.invariants.elections
     outcome.counts["moves of a shard"] = world.invariants.moves
     outcome.counts["deaths at a sync"] = world.deaths
+    outcome.counts.update(world.tables)
     await world.close()
     return outcome
 

@@ -26,7 +26,7 @@ from shardkv.process.wiring import Interfaces, open_server
 from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.interfaces import Directory
-from shardkv.raft.machine import StateFile, pack_state
+from shardkv.raft.machine import StateFile
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership, format_incarnation
 from shardkv.raft.protocol.messages import Entry, Envelope
@@ -34,7 +34,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import ReplicaOptions, membership_of
-from shardkv.raft.snapshot import BytesSource, StreamOptions
+from shardkv.raft.snapshot import StreamOptions
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
@@ -42,12 +42,13 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine, recovery_command
-from shardkv.storage.memory import MemoryEngine, pack_pairs
+from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.durability import DurabilityChecker
+from tests.sim.engine import SimEngine, recover_image
 from tests.sim.inspection import Inspection
 from tests.sim.invariants import Invariants
 from tests.sim.loop import Host, world_time
@@ -60,21 +61,6 @@ START_MS = 1_700_000_000_000
 # A replica's disk reports this much free space at each level.
 FREE_BYTES = {Space.ENOUGH: 10_000_000, Space.LOW: 999, Space.FULL: 0}
 RESTART_SECONDS = (0.05, 1.5)  # A supervisor restarts a crashed process after a delay in this range.
-
-
-class ShuffledSnapshotEngine(MemoryEngine):
-    """An engine whose snapshots encode the same state in different bytes, as RocksDB does on different
-    replicas.
-    """
-
-    def __init__(self, directory: Directory, rng: Random) -> None:
-        self._rng = rng
-        super().__init__(directory)
-
-    async def open_snapshot(self) -> BytesSource:
-        pairs = list(self._pairs.items())
-        self._rng.shuffle(pairs)
-        return BytesSource(self.applied, pack_state(self.applied, pack_pairs(pairs)))
 
 
 async def _cancel_at_stop(tasks: Iterable[asyncio.Task[None]]) -> None:
@@ -101,6 +87,7 @@ class World(Inspection):
         self.on_refused: Callable[[Process], None] = lambda process: None
         self.deaths = 0  # This counts the processes that died of a disk fault or at a crash point.
         self.joining = Counter[int]()  # This counts the joins in progress for each group.
+        self.tables = Counter[str]()  # This counts the ingested and the rejected tables of all replicas.
         self._next_replica = 100
         self._background: dict[asyncio.Task[None], None] = {}
         self._failures: list[BaseException] = []
@@ -198,6 +185,7 @@ class World(Inspection):
         self.note(f"{process.address} starts")
 
     async def _open(self, process: Process, host: Host) -> ControllerServer | GroupServer:
+        recover_image(process.disk)
         directory = process.disk.open()
         peers = {n: address for n, address in process.peers.items() if n != process.replica}
         rng = Random(self.rng.random())
@@ -218,7 +206,7 @@ class World(Inspection):
                 made: ControllerMachine | ShardMachine = controller
             else:
                 made = ShardMachine(
-                    process.gid, ShuffledSnapshotEngine(directory, rng), self.settings.session_ttl_ms
+                    process.gid, SimEngine(directory, rng, self.tables), self.settings.session_ttl_ms
                 )
             self.invariants.watch(process.gid, made)
             return made
@@ -385,6 +373,7 @@ class World(Inspection):
                 process.disk.wipe()
         self.note(f"{survivor.address} goes on alone")
         self.invariants.forget(survivor.gid)
+        recover_image(survivor.disk)
         directory = survivor.disk.open()
         identity = Identity.decode(directory.read(IDENTITY))
         machine: ControllerMachine | ShardMachine

@@ -1,0 +1,183 @@
+"""Shards that move as tables, in the simulator: crashes, corrupt tables, snapshots, backups and the archive."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from contextlib import closing
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from shardkv.backup.archive import Archiver
+from shardkv.backup.create import Backup
+from shardkv.state.ownership import DATA
+from shardkv.storage.rocks import RocksEngine
+from tests.backup.archived_logs import restored
+from tests.backup.in_memory import InMemory
+from tests.cluster.sharded_data import rows
+from tests.server.migrations import partition, wait_for
+from tests.sim import table_moves
+from tests.sim.engine import SimTableWriter, unpack_table
+from tests.sim.loop import world_time
+from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
+from tests.sim.world import START_MS, World, in_world
+
+with_tables = in_world(controllers=1, shards=1, migration=SMALL_TABLES)
+
+
+@pytest.mark.parametrize(
+    ("crash", "replicas"),
+    [
+        ("all replicas", 1),
+        *(pytest.param(crash, 3, marks=pytest.mark.more_seeds) for crash in table_moves.CRASHES),
+    ],
+)
+def test_a_move_survives_a_crash_between_every_two_steps(crash: str, replicas: int) -> None:
+    counts = table_moves.run_seed(0, crash, replicas)
+    assert counts["crashes"] >= 10 and counts["ingested tables"] >= counts["crashes"]
+
+
+async def stop_amid_tables(world: World) -> int:
+    """Begin a move, and partition the groups once the target has a table. Returns the target."""
+    target = 3 - await owner(world)
+    await world.move(SHARD, target)
+    await wait_for(lambda: world.tables["ingested tables"] > 0)
+    partition(world, 1, 2)
+    await asyncio.sleep(1.0)
+    assert {rows(process)[SHARD].cursor.phase for process in world.of(target)} == {DATA}
+    return target
+
+
+@pytest.mark.parametrize("fault", ["bit", "bit with its CRC", "first key", "key of another shard"])
+def test_a_corrupt_table_is_pulled_again(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    finish, spoiled = SimTableWriter.finish, []
+
+    def spoil(writer: SimTableWriter):
+        if len(spoiled) == 2:
+            return finish(writer)
+        spoiled.append(writer)
+        if fault == "key of another shard":
+            writer.add({b"mrow": b""})
+            return finish(writer)
+        table = finish(writer)
+        if fault == "first key":
+            return table._replace(first=table.first + b"\0")
+        data = table.data[:9] + bytes([table.data[9] ^ 1]) + table.data[10:]
+        return table._replace(data=data, crc=table.crc if fault == "bit" else zlib.crc32(data))
+
+    monkeypatch.setattr(SimTableWriter, "finish", spoil)
+
+    @with_tables
+    async def scenario(world: World) -> None:
+        await (contents := Contents(world)).fill()
+        await world.move(SHARD, 3 - await owner(world))
+        await world.settle()
+        await contents.verify()
+        await check_replicas(world)
+        assert len(spoiled) == 2 and world.tables["ingested tables"] and not world.deaths
+
+    scenario()
+
+
+@with_tables
+async def test_a_cancelled_move_leaves_no_key_for_the_next_one(world: World) -> None:
+    await (contents := Contents(world)).fill()
+    target = await stop_amid_tables(world)
+    await world.move(SHARD, 3 - target)
+    await contents.change(60)
+    world.network.heal()
+    await world.settle()
+    await world.move(SHARD, target)
+    await world.settle()
+    for process in world.of(target):
+        await world.restart(process)
+    await contents.verify()
+    await check_replicas(world)
+
+
+def test_tables_skip_the_keys_that_follow_with_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardkv.state.journal.MAX_GROUPED_CHANGES", 0)
+    add, sent = SimTableWriter.add, set()
+    monkeypatch.setattr(SimTableWriter, "add", lambda self, pairs: (sent.update(pairs), add(self, pairs)))
+
+    @with_tables
+    async def scenario(world: World) -> None:
+        await (contents := Contents(world)).fill()
+        await stop_amid_tables(world)
+        await world.clerk().put(b"new", b"value")
+        contents.values[b"new"] = b"value"
+        world.network.heal()
+        await world.settle()
+        await contents.verify()
+        assert b"d" + KEYS[-1] in sent and b"dnew" not in sent
+
+    scenario()
+
+
+@with_tables
+async def test_a_read_snapshot_from_the_middle_of_a_move_outlives_it(world: World) -> None:
+    await (contents := Contents(world)).fill()
+    await stop_amid_tables(world)
+    snapshot, before = await world.clerk().snapshot(), sorted(contents.values.items())
+    world.network.heal()
+    await contents.change(10)
+    await world.settle()
+    assert [pair async for pair in snapshot.scan()] == before != sorted(contents.values.items())
+    await contents.verify()
+
+
+def test_a_table_of_large_values_is_no_larger_than_its_pages_allow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Eight pages of one 16 MiB value each would exceed the largest message."""
+    finish, sizes = SimTableWriter.finish, []
+    monkeypatch.setattr(
+        SimTableWriter, "finish", lambda self: (sizes.append(len(self._pairs)), finish(self))[1]
+    )
+
+    @in_world(controllers=1, replicas=1, shards=1, migration=replace(SMALL_TABLES, chunk_bytes=100))
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        await asyncio.gather(*(clerk.put(key, bytes(1000)) for key in KEYS[:12]))
+        await world.move(SHARD, 3 - await owner(world))
+        await world.settle()
+
+    scenario()
+    assert max(sizes) == 1
+
+
+def test_a_restore_replays_the_tables_in_the_archive(tmp_path, monkeypatch) -> None:
+    async def inline(work, *arguments):
+        return work(*arguments)
+
+    def ingest_as_sst(engine: RocksEngine, table, end: bytes, durable_index: int) -> None:
+        with closing(engine.table_writer()) as writer:
+            writer.add(unpack_table(table))
+            replayed.append(ingest(engine, writer.finish(), end, durable_index))
+
+    store, ingest, replayed, times = InMemory(), RocksEngine.ingest, [], []
+    monkeypatch.setattr(RocksEngine, "ingest", ingest_as_sst)
+    pairs = {f"k{n:02}": str(n) for n in range(70)}
+
+    @with_tables
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        await asyncio.gather(*(clerk.put(key, value) for key, value in pairs.items()))
+        await Backup(world.controller, world._dialer, store, Random(1)).create()
+        await stop_amid_tables(world)
+        await clerk.put("k69", "later")
+        world.network.heal()
+        await world.settle()
+        await asyncio.sleep(10.0)
+        times.append(START_MS + int(world_time() * 1000))
+        await asyncio.sleep(10.0)
+        archiver = Archiver(world.controller, world._dialer, store, lambda: START_MS + int(world_time() * 1000))
+        await archiver.start()
+        await archiver.run_round()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", inline)
+        scenario()
+    assert asyncio.run(restored(store, tmp_path / "backup", None)) == pairs
+    assert asyncio.run(restored(store, tmp_path / "later", times[0])) == pairs | {"k69": "later"}
+    assert replayed
