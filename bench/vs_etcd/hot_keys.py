@@ -35,14 +35,14 @@ class Tally:
     commits: int = 0
     attempts: int = 0
     failures: int = 0
-    most_overtakes: int = 0
+    max_commits_waited: int = 0
     rate: float = 0.0
 
     def is_running(self) -> bool:
         return time.monotonic() < self.ends_at
 
     def count_commit(self, commits_before: int) -> None:
-        self.most_overtakes = max(self.most_overtakes, self.commits - commits_before)
+        self.max_commits_waited = max(self.max_commits_waited, self.commits - commits_before)
         self.commits += 1
 
     def finish(self, duration: float) -> Tally:
@@ -97,7 +97,7 @@ def row(title: str, alone: Tally, crowd: Tally) -> tuple[str, ...]:
         f"{alone.rate:.0f}",
         f"{crowd.rate:.0f} ({crowd.rate / alone.rate:.0%})",
         f"{crowd.attempts / crowd.commits:.1f}",
-        f"{crowd.most_overtakes / WORKERS:.1f}",
+        f"{crowd.max_commits_waited / WORKERS:.1f}",
         str(crowd.failures),
     )
 
