@@ -47,12 +47,13 @@ class IncomingTables:
                 break
 
     def begin(self, shard: int, index: Index) -> None:
-        """Record that the entry at `index` begins to fill a shard."""
+        """Record that the state at `index` is ready for a shard's tables."""
         self._began_at[shard] = index
 
     def prepare(self, descriptor: ShardDescriptor) -> None:
-        """Let the engine prepare for the shard's tables in the background."""
+        """Begin a migration's tables, and let the engine prepare for them in the background."""
         if (unfilled := unfilled_range(descriptor)) is not None:
+            self.begin(descriptor.shard, self._engine.applied.index)
             self._engine.prepare_ingest(*unfilled)
 
     def ingest(self, descriptor: ShardDescriptor, table: Table) -> None:
