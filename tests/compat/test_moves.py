@@ -7,10 +7,12 @@ from __future__ import annotations
 import time
 from math import inf
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from bench.live import Appenders, LiveCluster, attempt
+from shardkv.server.migration.options import DEFAULT_OPTIONS
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of, run_with
 
@@ -116,3 +118,21 @@ def test_an_upgraded_group_can_be_rolled_back_until_an_operator_raises_its_level
         assert any("kv.raise_level 5" in Path(each.data, "audit.log").read_text() for each in target)
         plan.kill(target[-1])
         assert "start the newer version again" in run_with(old, plan.command(target[-1])).stderr
+
+
+def test_a_large_shard_moves_between_a_group_of_0_5_and_one_that_uses_tables(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    value = Random(1).randbytes(500_000)
+    pairs = {b"k%03d" % n: value for n in range(DEFAULT_OPTIONS.min_bytes_for_tables // len(value) + 20)}
+    monkeypatch.setenv("PYTHONPATH", str(code_of("0.5", tmp_path_factory)))
+    with LiveCluster(shards=1, replicas=1, controllers=1) as cluster, cluster.clerk() as clerk:
+        monkeypatch.delenv("PYTHONPATH")
+        upgrade(cluster, {(2, 0)})
+        cluster.run("admin", "raise-level", "2")
+        wait_for_levels(cluster, {"1": {4}, "2": {5}})
+        for key in pairs:
+            clerk.put(key, value)
+        for gid in ("2", "1"):
+            cluster.run("admin", "move", "1", gid, "--wait")
+            assert dict(clerk.scan()) == pairs
