@@ -361,8 +361,8 @@ def option_row(option: click.Option) -> tuple[str, str]:
         values = option.default if isinstance(option.default, tuple | list) else [option.default]
         notes.append("Default: " + ", ".join(f"`{str(value).removesuffix('.0')}`" for value in values) + ".")
     if option.envvar:
-        names = [option.envvar] if isinstance(option.envvar, str) else option.envvar
-        notes.append(f"Environment: {' or '.join(f'`{name}`' for name in names)}.")
+        variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar
+        notes.append(f"Environment: {' or '.join(f'`{name}`' for name in variables)}.")
     return f"`{names}`", " ".join(notes)
 
 

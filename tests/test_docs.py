@@ -229,3 +229,10 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
     for page in tmp_path.rglob("*.html"):
         remote = re.findall(r'<(?:script|link|img)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*', page.read_text())
         assert not remote, f"{page.name} needs a network"
+
+
+def test_the_command_reference_names_options_that_have_an_environment_variable() -> None:
+    rows = [
+        row for row in (ROOT / "docs/command-reference.md").read_text().splitlines() if "Environment:" in row
+    ]
+    assert rows and all(row.startswith("| `-") for row in rows)
