@@ -18,15 +18,15 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from rocksdict import Rdict
 
-from shardkv.storage.engine import Range, Table
-from shardkv.storage.reclaim import compact, rewrite
+from shardkv.storage.engine import Table
+from shardkv.storage.reclaim import STEP_BYTES, compact, rewrite
 from shardkv.storage.sst import ingest_file
 from shardkv.storage.tables import WITHOUT_WAL
 
@@ -40,6 +40,14 @@ CROWDED_TABLES = 8
 POLL_SECONDS = 0.02
 
 
+class _Run(NamedTuple):
+    """Consecutive tables that are not merged yet."""
+
+    start: bytes
+    end: bytes
+    size: int
+
+
 class Ingester:
     """Ingests the tables of one database. Its methods raise RocksDB's errors."""
 
@@ -51,8 +59,9 @@ class Ingester:
         # A range is identified by its end, because its start advances.
         self._splitting: set[bytes] = set()
         self._bytes_since_split = 0
-        self._small_tables: dict[bytes, Range] = {}  # The bounds of the tables that are not merged yet.
-        self._small_count = self._small_bytes = 0
+        self._runs: dict[bytes, _Run] = {}  # The run to which each range's next table is added.
+        self._full_runs: list[_Run] = []
+        self._small_count = 0
 
     def prepare(self, start: bytes, end: bytes) -> None:
         """Split the table that spans an empty range, if there is one."""
@@ -74,17 +83,30 @@ class Ingester:
             if self._bytes_since_split >= TABLE_BYTES:  # A split may fail, and costs at least this much.
                 self._split_if_spanned(following, end)
             return
-        self._small_tables[end] = min(table.first, self._small_tables.get(end, (end, end))[0]), following
-        self._small_count, self._small_bytes = self._small_count + 1, self._small_bytes + len(table.data)
+        first, _, size = self._runs.get(end, (table.first, following, 0))
+        self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
+        if run.size >= STEP_BYTES:
+            self._full_runs.append(self._runs.pop(end))
+        self._small_count += 1
         if self._small_count >= MAX_SMALL_TABLES:
             self.merge()
 
     def merge(self) -> None:
-        """Merge the ingested tables in the background, if the disk has space for a copy of them."""
-        if self._small_bytes < self._usable_bytes():
-            for span in self._small_tables.values():
-                self._submit(partial(rewrite, self._database, span))
-        self._small_tables, self._small_count, self._small_bytes = {}, 0, 0
+        """Merge the ingested tables in the background."""
+        self._merge_later([*self._full_runs, *self._runs.values()])
+        self._runs, self._full_runs, self._small_count = {}, [], 0
+
+    def _merge_later(self, runs: Sequence[_Run]) -> None:
+        """Merge one run at a time, and queue up behind the flushes for the next, which keeps the log short."""
+
+        def merge_first() -> None:
+            if runs[0].size < self._usable_bytes():
+                rewrite(self._database, (runs[0].start, runs[0].end))
+            with suppress(RuntimeError):  # The engine is being closed.
+                self._merge_later(runs[1:])
+
+        if runs:
+            self._submit(merge_first)
 
     def _tables_in(self, level: int) -> int:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)

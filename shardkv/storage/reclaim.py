@@ -158,11 +158,7 @@ def compact(database: Rdict, step: Range, free_bytes: int, check: Callable[[int]
     free_bytes -= sum(table["size"] for table in tables) - before
     if not all(_fits(database, size, span, free_bytes, check) for size, span in _compactions(tables, step)):
         return False
-    options = CompactOptions()
-    options.set_exclusive_manual_compaction(False)
-    database.set_options({"max_compaction_bytes": str(STEP_BYTES)})
-    database.compact_range(*step, options)
-    database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
+    _compact_range(database, step, CompactOptions())
     return True
 
 
@@ -170,9 +166,15 @@ def rewrite(database: Rdict, span: Range) -> None:
     """Compact a range, including its tables in the last level. Raises RocksDB's errors."""
     options = CompactOptions()
     options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+    _compact_range(database, span, options)
+
+
+def _compact_range(database: Rdict, span: Range, options: CompactOptions) -> None:
     # With an exclusive compaction, new data would pile up until writes stall.
     options.set_exclusive_manual_compaction(False)
+    database.set_options({"max_compaction_bytes": str(STEP_BYTES)})
     database.compact_range(*span, options)
+    database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
 
 
 def _compactions(tables: Sequence[Table], step: Range) -> Iterable[tuple[int, Range]]:
