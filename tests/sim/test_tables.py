@@ -6,6 +6,7 @@ import asyncio
 import zlib
 from contextlib import closing
 from dataclasses import replace
+from itertools import groupby
 from random import Random
 
 import pytest
@@ -19,7 +20,7 @@ from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import rows
 from tests.server.migrations import partition, wait_for
 from tests.sim import table_moves
-from tests.sim.engine import SimTableWriter, unpack_table
+from tests.sim.engine import SimEngine, SimTableWriter, unpack_table
 from tests.sim.loop import world_time
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
@@ -181,3 +182,44 @@ def test_a_restore_replays_the_tables_in_the_archive(tmp_path, monkeypatch) -> N
     assert asyncio.run(restored(store, tmp_path / "backup", None)) == pairs
     assert asyncio.run(restored(store, tmp_path / "later", times[0])) == pairs | {"k69": "later"}
     assert replayed
+
+
+async def begin_two_moves(world: World) -> None:
+    """Begin to move a shard of group 1 and one of group 2 to group 3."""
+    await world.join(3)
+    await world.split(SHARD, KEYS[31])
+    shards = sorted((await world.config()).by_id)
+    for gid, shard in enumerate(shards, start=1):
+        if (await world.config()).by_id[shard].gid != gid:
+            await world.move(shard, gid)
+    await world.settle()
+    clerk = world.clerk()
+    await asyncio.gather(*(clerk.put(key + b"%d" % n, key) for key in KEYS for n in range(3)))
+    for shard in shards:
+        await world.move(shard, 3)
+
+
+def test_shards_send_their_tables_one_after_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    ingest, ranges = SimEngine.ingest, []
+    monkeypatch.setattr(SimEngine, "ingest", lambda *given: (ranges.append(given[2]), ingest(*given)))
+
+    @in_world(controllers=1, replicas=1, shards=1, migration=SMALL_TABLES)
+    async def scenario(world: World) -> None:
+        await begin_two_moves(world)
+        await world.settle()
+        await check_replicas(world)
+
+    scenario()
+    assert len(ranges) > 6 and len(list(groupby(ranges))) == 2, ranges
+
+
+@in_world(controllers=1, replicas=1, shards=1, migration=SMALL_TABLES)
+async def test_an_unreachable_source_does_not_block_the_tables_of_another(world: World) -> None:
+    await begin_two_moves(world)
+    await wait_for(lambda: world.tables["ingested tables"] > 0)
+    (target,) = world.of(3)
+    copy, _ = (fetcher := target.group.leader_tasks._fetcher)._sending_tables
+    ((stalled, _),) = [key for key, each in fetcher.copies.items() if each is copy]
+    partition(world, rows(target)[stalled].peer.gid, 3)
+    await wait_for(lambda: sum(row.serves for row in rows(target).values()) == 1)
+    assert rows(target)[stalled].cursor.phase == DATA
