@@ -26,7 +26,7 @@ from typing import NamedTuple
 from rocksdict import Rdict
 
 from shardkv.storage.engine import Table
-from shardkv.storage.reclaim import STEP_BYTES, compact, rewrite
+from shardkv.storage.reclaim import STEP_BYTES, compact, rewrite, small_steps
 from shardkv.storage.sst import ingest_file
 from shardkv.storage.tables import WITHOUT_WAL
 
@@ -101,7 +101,8 @@ class Ingester:
 
         def merge_first() -> None:
             if runs[0].size < self._usable_bytes():
-                rewrite(self._database, (runs[0].start, runs[0].end))
+                with small_steps(self._database):
+                    rewrite(self._database, (runs[0].start, runs[0].end))
             with suppress(RuntimeError):  # The engine is being closed.
                 self._merge_later(runs[1:])
 

@@ -15,7 +15,7 @@ import json
 import random
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import pairwise, zip_longest
 from pathlib import Path
 from typing import Any
@@ -158,22 +158,30 @@ def compact(database: Rdict, step: Range, free_bytes: int, check: Callable[[int]
     free_bytes -= sum(table["size"] for table in tables) - before
     if not all(_fits(database, size, span, free_bytes, check) for size, span in _compactions(tables, step)):
         return False
-    _compact_range(database, step, CompactOptions())
+    with small_steps(database):
+        database.compact_range(*step, _beside_others())
     return True
 
 
 def rewrite(database: Rdict, span: Range) -> None:
     """Compact a range, including its tables in the last level. Raises RocksDB's errors."""
-    options = CompactOptions()
+    options = _beside_others()
     options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-    _compact_range(database, span, options)
-
-
-def _compact_range(database: Rdict, span: Range, options: CompactOptions) -> None:
-    # With an exclusive compaction, new data would pile up until writes stall.
-    options.set_exclusive_manual_compaction(False)
-    database.set_options({"max_compaction_bytes": str(STEP_BYTES)})
     database.compact_range(*span, options)
+
+
+def _beside_others() -> CompactOptions:
+    """With an exclusive compaction, new data would pile up until writes stall."""
+    options = CompactOptions()
+    options.set_exclusive_manual_compaction(False)
+    return options
+
+
+@contextmanager
+def small_steps(database: Rdict) -> Iterator[None]:
+    """Apply `STEP_BYTES` to the compactions in a `with` block."""
+    database.set_options({"max_compaction_bytes": str(STEP_BYTES)})
+    yield
     database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
 
 
