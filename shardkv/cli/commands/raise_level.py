@@ -23,7 +23,7 @@ from shardkv.wire.upgrades import UPGRADE_FIRST
 @click.argument("gids", nargs=-1, type=Number(), metavar="[GID…]")
 @controllers_option
 @timeout_option
-@output_option_with("failed (the reason by group), groups (a list of changed, gid, level), ok")
+@output_option_with("failed, groups, ok")
 @handle_errors
 def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, output: str) -> None:
     """Raise groups to the newest feature level.
