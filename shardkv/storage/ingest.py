@@ -138,10 +138,13 @@ class Ingester:
             database = self._database
             database.set_options({"target_file_size_base": str(MARKER_BYTES)})
             try:
-                # From `start` on, this also drops what remains of an earlier copy of the shard.
-                has_fitted = compact(
-                    database, (start, marker + b"\0"), self._usable_bytes(), lambda count: None
-                )
+                with small_steps(database):
+                    # The marker may by now be in a sparse table that spans gigabytes of the next level. Another
+                    # tombstone makes the compaction begin at level 0, so that it first divides that table.
+                    database.delete(marker, WITHOUT_WAL)
+                    # From `start` on, this also drops what remains of an earlier copy of the shard.
+                    span = start, marker + b"\0"
+                    has_fitted = compact(database, span, self._usable_bytes(), lambda count: None)
             finally:
                 snapshots.clear()  # This releases them.
                 database.set_options({"target_file_size_base": str(TABLE_BYTES)})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from contextlib import closing
 from random import Random
 
@@ -20,7 +21,7 @@ from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
-from shardkv.storage.tables import RocksOptions, rocks_options
+from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
 from tests.sim.disk import SimDisk
 from tests.storage.rocks_files import check_all, flip
 
@@ -189,3 +190,26 @@ def test_a_replica_in_memory_ingests_an_sst_file() -> None:
     engine = MemoryEngine(SimDisk(Random(1)).open())
     engine.ingest(table_of(pairs_of(b"dk")), END, 0)
     assert dict(engine.scan(*EVERYTHING)) == pairs_of(b"dk")
+
+
+def test_a_split_does_not_rewrite_all_tables_below_a_sparse_one(engine, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.storage.reclaim.STEP_BYTES", 100_000)
+    database = engine._db
+    for n in range(30):
+        receive(engine, pairs_of(b"dk%02d" % n, 1000))
+    database.set_options({"max_bytes_for_level_base": "1000000", "level0_file_num_compaction_trigger": "2"})
+    before, flush = live_tables(database), engine._flush
+
+    def flush_and_compact(applied: int) -> None:
+        """RocksDB compacts the marker and the sparse keys into one table before the split begins."""
+        flush(applied)
+        while any(table["level"] == 0 for table in database.live_files()):
+            time.sleep(0.01)
+
+    monkeypatch.setattr(engine, "_flush", flush_and_compact)
+    engine.write([], {b"dk%02d" % n: b"" for n in range(30)} | {b"dz": b""}, SnapshotMeta(1, 1))
+    database.flush()
+    engine.write([], {b"dz": b""}, SnapshotMeta(2, 1))
+    engine.prepare_ingest(b"dk1500500\1", b"dk1500500\2")
+    wait_for_background(engine)
+    assert 20 < len(before & live_tables(database)) < 30
