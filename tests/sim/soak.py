@@ -222,10 +222,9 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         expired = await expiring.verify(world.clerk())
         watched = await watching.verify(world.clerk())
         held = await holding.verify(world.clerk())
-    # A distant follower that only gets a trickle falls ever further behind a loop of transactions. A read there
-    # waits for the log and not for a lock, so the number of commits meanwhile says nothing about starvation.
+    # A distant follower that only gets a trickle falls ever further behind a loop of transactions.
     lags = _trickles(world.settings) and seed % 3 == 1
-    contended = 0 if lags else await check_no_starvation(world.clerk(), world.clerk(), Random(seed))
+    contended = await check_no_starvation(world.clerk(), world.clerk(), Random(seed), followers_lag=lags)
     if not _trickles(world.settings):  # Otherwise a waiter may be too slow to use its turn.
         faults.counts += await Round(world, Random(seed), b"queued lock", arrival_seconds=0.25).run()
     await world.decide_all(SETTLE_SECONDS)

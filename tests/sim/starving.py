@@ -39,6 +39,7 @@ BLOCKED_CALLS: dict[str, Call] = {
     "expire": lambda clerk: clerk.expire(HIGH, None),
     "transaction in one group": lambda clerk: clerk.atomic().add(HIGH, 0).put(HIGH + b"/note", "x").commit(),
 }
+LEADER_CALLS = {"incr", "cas", "expire", "transaction in one group"}
 
 
 class TransactionLoop:
@@ -68,11 +69,11 @@ class TransactionLoop:
             assert world_time() < deadline, "the transactions starve"
             await asyncio.sleep(0.005)
 
-    async def commits_during(self, call: Awaitable[object]) -> int:
+    async def commits_during(self, call: Awaitable[object], is_bounded: bool = True) -> int:
         """How many transactions commit while the call runs. Fails early if the call starves."""
         before, task = self.commits, asyncio.ensure_future(call)
         while not task.done():
-            assert self.commits - before <= 10 * MAX_COMMITS, "the call starves"
+            assert not is_bounded or self.commits - before <= 10 * MAX_COMMITS, "the call starves"
             await asyncio.wait([task], timeout=0.1)
         task.result()
         return self.commits - before
@@ -82,10 +83,13 @@ class TransactionLoop:
         assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"%d" % -self.commits, HIGH: b"%d" % self.commits}
 
 
-async def check_no_starvation(looping: AsyncShardClerk, other: AsyncShardClerk, rng: Random) -> int:
+async def check_no_starvation(
+    looping: AsyncShardClerk, other: AsyncShardClerk, rng: Random, followers_lag: bool = False
+) -> int:
     """For the soak: a few random calls are served beside the loop. Returns their number.
 
-    The bound on commits is looser than `MAX_COMMITS`, because the clerk may be far away.
+    The bound on commits is looser than `MAX_COMMITS`, because the clerk may be far away. A read at a
+    lagging follower waits for the log and not for a lock, so it only has to succeed while the loop runs.
     """
     names = rng.sample(sorted(BLOCKED_CALLS), 3)
     for key in (LOW, HIGH):  # Find the leaders, and let the groups enable TTLs, before commits are counted.
@@ -93,7 +97,8 @@ async def check_no_starvation(looping: AsyncShardClerk, other: AsyncShardClerk, 
         await other.get(key)
     async with TransactionLoop(looping, tasks=2) as loop:
         for name in names:
-            await loop.commits_during(BLOCKED_CALLS[name](other))
+            may_lag = followers_lag and name not in LEADER_CALLS
+            await loop.commits_during(BLOCKED_CALLS[name](other), is_bounded=not may_lag)
         await loop.wait_for_commits(1)
     await loop.check_counters(other)
     return len(names)
