@@ -17,3 +17,23 @@ def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) ->
         return found
 
     assert loop.run(remainders())[1:] == pytest.approx(range(8000, -1, -1000), abs=1)
+
+
+def shares_copied(estimates: list[int]) -> list[float]:
+    """The share that `--wait` shows after each chunk of 1,000 bytes."""
+    copy, found = ShardCopy(0.0), []
+    for estimate in estimates:
+        copy.record_estimate(estimate)
+        copy.record_chunk(1000)
+        found.append(1000 * (len(found) + 1) / copy.total_bytes)
+    return found
+
+
+def test_the_progress_is_right_if_the_estimate_omits_the_first_table() -> None:
+    shares = shares_copied([70_000 - n for n in range(30)] + list(range(70_000, 0, -1000)))
+    assert shares == pytest.approx([n / 100 for n in range(1, 101)], abs=0.04)
+
+
+def test_the_progress_is_right_if_the_estimate_omits_nearly_everything() -> None:
+    shares = shares_copied(list(range(500, 0, -5)))
+    assert shares[1:] == pytest.approx([n / 100 for n in range(2, 101)], abs=0.01)
