@@ -4,10 +4,10 @@ Two things stand in the way.
 
 **A table that spans the range.** The keys below and above an incoming shard usually share a table. Ingested
 tables then land in level 0, and the spanning table is rewritten after every few of them. RocksDB has no call
-that splits a table at a key, but a compaction ends a table once it is large enough. So a *split* puts a large
-marker into the range, and compacts it down to the last level, where it ends the lower part of the spanning
-table. A second compaction drops the marker. The marker is deleted at once, and only RocksDB snapshots keep it
-alive, so no read sees it. Ordinary compactions may join the two parts again, and the split is then repeated.
+that divides a table at a key, but a compaction ends a table once it is large enough. So to *open a gap*, a
+large marker is put into the range and compacted down to the last level, where it ends the lower part of the
+spanning table. A second compaction drops the marker. The marker is deleted at once, and only RocksDB snapshots
+keep it alive, so no read sees it. If ordinary compactions join the two parts again, the gap is reopened.
 
 **Many small tables.** An entry of the Raft log holds only a few megabytes, but RocksDB keeps few files open,
 and listing them takes time. So runs of ingested tables are merged later.
@@ -32,7 +32,7 @@ from shardkv.storage.tables import WITHOUT_WAL
 
 LAST_LEVEL = 6
 TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
-MARKER_BYTES = 8 << 20  # During a split, compactions end their tables at this size.
+MARKER_BYTES = 8 << 20  # While a gap is opened, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
 MAX_SMALL_TABLES = 256  # Ingested tables are merged once there are this many.
 # Copies wait while level 0 has this many tables. RocksDB slows down writes at 20.
@@ -57,31 +57,31 @@ class Ingester:
         """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
         self._database, self._directory, self._submit = database, directory, submit
         # A range is identified by its end, because its start advances.
-        self._splitting: set[bytes] = set()
-        self._bytes_since_split = 0
+        self._opening: set[bytes] = set()
+        self._bytes_since_gap = 0
         self._runs: dict[bytes, _Run] = {}  # The run to which each range's next table is added.
         self._full_runs: list[_Run] = []
         self._small_count = 0
 
     def prepare(self, start: bytes, end: bytes) -> None:
-        """Split the table that spans an empty range, if there is one."""
-        self._split_if_spanned(start, end)
+        """Open a gap in the table that spans an empty range, if there is one."""
+        self._open_gap_if_spanned(start, end)
 
     async def wait_until_ready(self, seconds: float) -> None:
-        """Wait at most so long until no split is running, and level 0 has room."""
+        """Wait at most so long until no gap is being opened, and level 0 has room."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self._splitting or self._tables_in(0) >= CROWDED_TABLES:
+                while self._opening or self._tables_in(0) >= CROWDED_TABLES:
                     await asyncio.sleep(POLL_SECONDS)
 
     def ingest(self, path: Path, table: Table, end: bytes) -> None:
         """Move the file of a table into the database. The range from its last key to `end` is empty."""
         before, following = self._tables_in(LAST_LEVEL), table.last + b"\0"
         ingest_file(self._database, path)
-        self._bytes_since_split += len(table.data)
+        self._bytes_since_gap += len(table.data)
         if self._tables_in(LAST_LEVEL) <= before:
-            if self._bytes_since_split >= TABLE_BYTES:  # A split may fail, and costs at least this much.
-                self._split_if_spanned(following, end)
+            if self._bytes_since_gap >= TABLE_BYTES:  # An attempt may fail, and costs at least this much.
+                self._open_gap_if_spanned(following, end)
             return
         first, _, size = self._runs.get(end, (table.first, following, 0))
         self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
@@ -115,11 +115,11 @@ class Ingester:
     def _usable_bytes(self) -> int:
         return shutil.disk_usage(self._directory).free // 2
 
-    def _split_if_spanned(self, start: bytes, end: bytes) -> None:
+    def _open_gap_if_spanned(self, start: bytes, end: bytes) -> None:
         # The marker lies above all likely keys, because tables keep arriving. Its random end makes it unique.
         stem = end.rstrip(b"\0")
         marker = stem[:-1] + bytes([stem[-1] - 1]) + b"\xff" * 8 + os.urandom(16)
-        if marker < start or end in self._splitting:
+        if marker < start or end in self._opening:
             return
         spanning = [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
         # Much data in the upper levels would soon be compacted into a spanning table.
@@ -134,7 +134,7 @@ class Ingester:
             snapshots.append(self._database.snapshot())
         self._database.delete(marker, WITHOUT_WAL)
 
-        def split() -> None:
+        def open_gap() -> None:
             database = self._database
             database.set_options({"target_file_size_base": str(MARKER_BYTES)})
             try:
@@ -150,8 +150,8 @@ class Ingester:
                 database.set_options({"target_file_size_base": str(TABLE_BYTES)})
             if has_fitted:
                 rewrite(database, (marker, marker + b"\0"))
-            self._splitting.discard(end)
+            self._opening.discard(end)
 
-        self._splitting.add(end)
-        self._bytes_since_split = 0
-        self._submit(split)
+        self._opening.add(end)
+        self._bytes_since_gap = 0
+        self._submit(open_gap)

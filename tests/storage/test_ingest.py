@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 import time
 from contextlib import closing
 from random import Random
@@ -89,9 +90,7 @@ def test_tables_land_in_the_last_level_between_neighbours_and_no_read_sees_the_m
 
 
 @pytest.mark.parametrize("span", [(b"d", b"e"), (b"d", b"d\0"), (b"dk", b"dk\0\0"), (b"dz\xff" * 9, b"e")])
-def test_an_engine_that_is_closed_during_a_split_of_any_range_opens_unchanged(
-    tmp_path, monkeypatch, span
-) -> None:
+def test_an_engine_that_is_closed_while_it_opens_any_gap_is_unchanged(tmp_path, monkeypatch, span) -> None:
     monkeypatch.setattr(ingest, "MARKER_BYTES", 256 << 10)
     with closing(RocksEngine(tmp_path)) as engine:
         expected = add_neighbours(engine)
@@ -192,16 +191,17 @@ def test_a_replica_in_memory_ingests_an_sst_file() -> None:
     assert dict(engine.scan(*EVERYTHING)) == pairs_of(b"dk")
 
 
-def test_a_split_does_not_rewrite_all_tables_below_a_sparse_one(engine, monkeypatch) -> None:
+def test_opening_a_gap_does_not_rewrite_all_tables_below_a_sparse_one(engine, monkeypatch) -> None:
     monkeypatch.setattr("shardkv.storage.reclaim.STEP_BYTES", 100_000)
     database = engine._db
     for n in range(30):
         receive(engine, pairs_of(b"dk%02d" % n, 1000))
     database.set_options({"max_bytes_for_level_base": "1000000", "level0_file_num_compaction_trigger": "2"})
-    before, flush = live_tables(database), engine._flush
+    before, flush, has_marker = live_tables(database), engine._flush, threading.Event()
 
     def flush_and_compact(applied: int) -> None:
-        """RocksDB compacts the marker and the sparse keys into one table before the split begins."""
+        """RocksDB compacts the marker and the sparse keys into one table before the gap is opened."""
+        has_marker.wait()
         flush(applied)
         while any(table["level"] == 0 for table in database.live_files()):
             time.sleep(0.01)
@@ -211,5 +211,6 @@ def test_a_split_does_not_rewrite_all_tables_below_a_sparse_one(engine, monkeypa
     database.flush()
     engine.write([], {b"dz": b""}, SnapshotMeta(2, 1))
     engine.prepare_ingest(b"dk1500500\1", b"dk1500500\2")
+    has_marker.set()
     wait_for_background(engine)
     assert 20 < len(before & live_tables(database)) < 30
