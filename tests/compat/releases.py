@@ -12,7 +12,14 @@ import pytest
 from tests import nursery
 from tests.check.sources import ROOT
 
-COMMITS = {"0.2": "0bab198", "0.3": "16576f20", "0.4": "1c20a91f", "0.5": "4a9a316e", "0.6": "c269794b"}
+COMMITS = {
+    "0.2": "0bab198",
+    "0.3": "16576f20",
+    "0.4": "1c20a91f",
+    "0.5": "4a9a316e",
+    "0.6": "c269794b",
+    "0.7": "cb076a02",
+}
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
 
