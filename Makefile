@@ -35,8 +35,10 @@ $(VENV)/.run: pyproject.toml
 	touch $@
 
 # We use only parts of most of these packages, so Python compiles their modules on first import instead.
+# Collecting the tests compiles them once, which each worker would otherwise do.
 $(VENV)/.done: $(VENV)/.run
 	$(PIP) --no-compile -e '.[dev]'
+	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@
 
 # Runs the linters, every test without processes, and each command against a real cluster.
@@ -45,10 +47,10 @@ test: venv
 	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
-# It also runs the further seeds of costly simulations.
+# It also runs the further cases of costly tests.
 # It uses more workers than a small machine has cores, because these tests spend much of their time waiting.
 test-slow: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_seeds) and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases) and not soak"
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
@@ -61,7 +63,7 @@ lint: venv
 	$(BIN)/mypy
 
 unit: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not (processes or more_seeds or soak)"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not (processes or more_cases or soak)"
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files.
 reference: venv

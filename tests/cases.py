@@ -1,13 +1,16 @@
-"""Divides the seeds of a costly scenario between `make test` and `make test-slow`."""
+"""Divides the cases of a costly test between `make test` and `make test-slow`."""
 
 from collections.abc import Iterable
 
 import pytest
 
 
-def seeds(every: Iterable[int], fast: int) -> list[object]:
-    """Return parameters for a test. `make test` runs the first `fast` seeds, and `make test-slow` the rest."""
+def cases(every: Iterable[object], fast: int) -> list[object]:
+    """Return parameters for a test. `make test` runs the first `fast` cases, and `make test-slow` the rest."""
     return [
-        pytest.param(seed, marks=[pytest.mark.more_seeds] if position >= fast else [])
-        for position, seed in enumerate(every)
+        pytest.param(
+            *(case if isinstance(case, tuple) else [case]),
+            marks=[pytest.mark.more_cases] if position >= fast else [],
+        )
+        for position, case in enumerate(every)
     ]

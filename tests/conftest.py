@@ -1,5 +1,6 @@
 """Fixtures and settings for all tests."""
 
+import functools
 import gc
 import os
 import shutil
@@ -35,12 +36,18 @@ class _UnmarkedTest:
     name = ""
 
 
-def _reject_unmarked_process(event: str, arguments: tuple[object, ...]) -> None:
-    if event == "subprocess.Popen" and _UnmarkedTest.name:
+_start_process = nursery.REAL_POPEN.__init__
+
+
+@functools.wraps(_start_process)
+def _start_process_if_marked(*arguments, **options) -> None:
+    if _UnmarkedTest.name:
         pytest.fail(f"{_UnmarkedTest.name} starts a process, so it needs the mark `processes`")
+    _start_process(*arguments, **options)
 
 
-sys.addaudithook(_reject_unmarked_process)
+# An audit hook would do the same, but slows down every test.
+nursery.REAL_POPEN.__init__ = _start_process_if_marked
 
 
 @pytest.hookimpl(wrapper=True)

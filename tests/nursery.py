@@ -57,7 +57,6 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
     def _execute_child(self, *given: Any) -> None:
         original = REAL_POPEN._execute_child  # type: ignore[attr-defined]
         popen_arguments = inspect.signature(original).bind(self, *given).arguments
-        sys.audit("subprocess.Popen", None, popen_arguments["args"], None, None)
         environment = os.environ if popen_arguments["env"] is None else popen_arguments["env"]
         _start_nursery(OWN_PATH)  # It also cleans up after programs that it has not started.
         line = _line(environment.get("PYTHONPATH")) if _is_ours(popen_arguments) else None

@@ -38,7 +38,7 @@ def test_only_ci_fails_a_test_that_lacks_a_tool(tmp_path, ci, summary):
 
 def test_a_test_without_the_mark_cannot_start_a_process():
     with pytest.raises(pytest.fail.Exception, match="needs the mark `processes`"):
-        sys.audit("subprocess.Popen", None, ["true"], None, None)
+        subprocess.run(["true"])
 
 
 def test_the_workflow_has_the_history_and_root():

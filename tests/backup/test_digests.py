@@ -35,8 +35,8 @@ from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.storage.memory import MemoryEngine, MemoryView
 from shardkv.wire.calls import Dialer, Unreachable
 from tests.backup.in_memory import InMemory
+from tests.cases import cases
 from tests.dialling import Scripted
-from tests.seeds import seeds
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world
@@ -222,7 +222,7 @@ def backup_of(world: World, store: Store, seed: int) -> Backup:
     return Backup(world.controller, world._dialer, store, Random(seed))
 
 
-@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
+@pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_replica_whose_scans_end_early_is_replaced_by_a_sound_one(seed: int) -> None:
     begun_anew: list[str] = []
 

@@ -19,8 +19,8 @@ from shardkv.backup.encryption import BackupKey, EncryptedStore
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
+from tests.cases import cases
 from tests.power import Killed, Power
-from tests.seeds import seeds
 from tests.sim.world import World, in_world
 
 
@@ -66,7 +66,7 @@ def test_a_backup_that_is_done_survives_a_loss_of_power(
     scenario()
 
 
-@pytest.mark.parametrize("seed", seeds(range(8), fast=2))
+@pytest.mark.parametrize("seed", cases(range(8), fast=2))
 def test_an_interruption_at_any_point_leaves_only_complete_backups(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

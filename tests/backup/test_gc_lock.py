@@ -20,7 +20,7 @@ from shardkv.backup.open import open_store
 from shardkv.backup.store import ObjectInfo, Store
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 
@@ -82,7 +82,7 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio, "to_thread", inline)
 
 
-@pytest.mark.parametrize("seed", seeds(range(12), fast=3))
+@pytest.mark.parametrize("seed", cases(range(12), fast=1))
 def test_no_backup_loses_a_chunk_to_a_concurrent_deletion(seed: int) -> None:
     """The deleted backup has the chunks on which the new one relies."""
 

@@ -17,6 +17,7 @@ from shardkv.state import commands
 from shardkv.state.ownership import State
 from tests.backup.archived_logs import CLUSTER, HOUR, ONE, TWO, Log, made, restored
 from tests.backup.in_memory import InMemory
+from tests.cases import cases
 
 MOVED = Change(2, moves=(Move(2, b"m", b"", TWO, ONE),))
 LEFT = Change(3, left=(2,))
@@ -117,7 +118,7 @@ def test_a_time_outside_the_archive_is_rejected(scenario: TwoGroups) -> None:
 
 
 @pytest.mark.parametrize("wrong_ms", [2 * HOUR, -2 * HOUR])
-@pytest.mark.parametrize("at", [0, 3, 8])
+@pytest.mark.parametrize("at", cases([3, 0, 8], fast=1))
 def test_one_write_stamped_two_hours_off_hides_no_other_one(
     scenario: TwoGroups, wrong_ms: int, at: int
 ) -> None:
@@ -129,7 +130,7 @@ def test_one_write_stamped_two_hours_off_hides_no_other_one(
 
 
 @pytest.mark.parametrize("wrong_ms", [900_000, -900_000])
-@pytest.mark.parametrize("term", [2, 3, 4])
+@pytest.mark.parametrize("term", cases([3, 2, 4], fast=1))
 def test_a_leader_whose_clock_is_off_for_its_whole_term_hides_nothing(
     scenario: TwoGroups, wrong_ms: int, term: int
 ) -> None:

@@ -30,8 +30,8 @@ from tests.backup.restoring import (
     interrupted_restore,
     restore,
 )
+from tests.cases import cases
 from tests.dialling import Scripted
-from tests.seeds import seeds
 from tests.sim.world import World, in_world
 
 
@@ -50,7 +50,7 @@ async def neighbours(world: World) -> list[Shard]:
 # ---- One restore at a time
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 @pytest.mark.parametrize("other", [NAME, OTHER])
 def test_one_of_two_concurrent_restores_wins_and_the_other_is_rejected(seed: int, other: str) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
@@ -67,7 +67,7 @@ def test_one_of_two_concurrent_restores_wins_and_the_other_is_rejected(seed: int
     scenario()
 
 
-@pytest.mark.parametrize("seed", seeds(range(12), fast=3))
+@pytest.mark.parametrize("seed", cases(range(12), fast=3))
 def test_an_interrupted_restore_is_replaced_and_leaves_nothing_behind(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:
@@ -102,7 +102,7 @@ class Suspending(Scripted):
             await self.go.wait()
 
 
-@pytest.mark.parametrize("calls", [0, 1, 3, 5, 8, 13, 21, 30, 34, 37, 40, 43, 46])
+@pytest.mark.parametrize("calls", cases([3, 21, 37, 43, 0, 1, 5, 8, 13, 30, 34, 40, 46], fast=4))
 def test_a_paused_run_changes_nothing_after_it_was_replaced(calls: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=calls)
     async def scenario(world: World) -> None:
@@ -128,7 +128,7 @@ def test_a_paused_run_changes_nothing_after_it_was_replaced(calls: int) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("calls", [*range(20, 32)])
+@pytest.mark.parametrize("calls", cases(sorted(range(20, 32), key=lambda calls: calls % 3), fast=4))
 def test_a_run_that_is_killed_at_any_call_is_replaced_or_ended(calls: int) -> None:
     """The numbers cover all last steps of the run, which seals and opens the shards one by one."""
 
@@ -222,7 +222,7 @@ async def test_clients_are_rejected_until_the_restore_has_ended(world: World) ->
     assert await clerk.cas(b"k", None, b"v"), "no rejected write is applied later"
 
 
-@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
+@pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_moves_splits_and_merges_wait_for_the_restore(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:
@@ -295,7 +295,7 @@ async def test_a_restore_ends_although_only_a_departed_group_can_name_the_holder
     assert await everything(world) == {}
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_a_restore_survives_leader_crashes(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:

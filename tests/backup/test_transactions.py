@@ -29,7 +29,7 @@ from shardkv.wire.kv.transactions import (
 )
 from tests.backup.archived_logs import START, Log, made, restored
 from tests.backup.in_memory import InMemory
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.world import World, in_world
 
 KEYS = (b"a", b"n")  # One key is in group 1, and the other in group 2.
@@ -67,7 +67,7 @@ class Groups:
             asyncio.run(log.archive(self.store, time_ms=LATER + 60_000))
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_a_restore_shows_each_transaction_completely_or_not_at_all(tmp_path: Path, seed: int) -> None:
     """Each of the clerk's transactions writes both keys, and acknowledges that the previous one is decided
     everywhere.

@@ -34,6 +34,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_renew, pack_ttl
+from tests.cases import cases
 from tests.sim.disk import SimDisk
 from tests.sim.world import in_world
 from tests.state.expiring_group import Group
@@ -88,7 +89,7 @@ def like_version_03():
     return mock.patch.object(reader, "_read_one", old)
 
 
-@pytest.mark.parametrize("servers", [contextlib.nullcontext, like_version_03])
+@pytest.mark.parametrize("servers", cases([contextlib.nullcontext, like_version_03], fast=1))
 def test_a_value_is_never_read_with_the_ttl_of_another_write(servers):
     @in_world(groups=(1,), shards=1, controllers=1)
     async def scenario(world):

@@ -12,16 +12,16 @@ from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, co
 from shardkv.client.operations import Session
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON
+from tests.cases import cases
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import DONE, LATE, LOST, MUTE, OneGroup, operations
-from tests.seeds import seeds
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 
 # ---- The order of one clerk's writes
 
 
-@pytest.mark.parametrize("seed", seeds(range(40), fast=10))
+@pytest.mark.parametrize("seed", cases(range(40), fast=10))
 def test_writes_of_one_clerk_to_a_key_end_in_order(seed: int) -> None:
     """Frames have all sizes, and may be lost, rejected or duplicated late."""
 

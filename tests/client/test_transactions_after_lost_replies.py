@@ -18,10 +18,10 @@ from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PREPARE, Status
 from shardkv.wire.kv.transactions import Body
+from tests.cases import cases
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup, operations
 from tests.dialling import Scripted
-from tests.seeds import seeds
 from tests.sim.loop import run
 
 LOW, HIGH = b"\x01", b"\xf0"
@@ -65,7 +65,7 @@ def test_keys_that_end_up_in_two_groups_after_a_lost_reply(first: Fate) -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("seed", seeds(range(10), fast=4))
+@pytest.mark.parametrize("seed", cases(range(10), fast=4))
 @pytest.mark.parametrize("is_apart", [False, True])
 def test_a_transaction_is_applied_at_most_once_whatever_happens_to_its_frames(
     seed: int, is_apart: bool

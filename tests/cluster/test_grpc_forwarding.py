@@ -15,6 +15,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.service import KVService
 from shardkv.shardctrler.client import AdminRefused
+from tests.cases import cases
 from tests.cluster.grpc_world import (
     HERE,
     THERE,
@@ -26,7 +27,6 @@ from tests.cluster.grpc_world import (
     servers,
     service_at,
 )
-from tests.seeds import seeds
 from tests.sim.network import NetworkFaults
 from tests.sim.world import World, in_world
 
@@ -228,7 +228,7 @@ async def disturb(world: World, rng: Random) -> None:
                 await (world.split(shard.id, key) if fault == 2 else world.merge(shard.id))
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_repeated_calls_are_applied_once_through_leader_changes_moves_and_splits(seed: int) -> None:
     @in_world(seed=seed, controllers=1, network_faults=NetworkFaults(loss=0.01, long_delay=0.05))
     async def scenario(world: World) -> None:

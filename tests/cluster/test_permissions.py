@@ -55,6 +55,7 @@ from shardkv.wire.calls import GRPC_PERMISSIONS, Permission, ok_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
+from tests.cases import cases
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.cluster.grpc_world import FrontEnd, RpcFailure
@@ -536,7 +537,9 @@ async def open_api(site, user, api):
 
 # After a prefix that ends in \xff, only ranges need special care.
 @pytest.mark.smoke
-@pytest.mark.parametrize(("prefix", "above"), [(b"app/", b"app0"), (b"a\xff", b"b"), (b"\xff", b"")])
+@pytest.mark.parametrize(
+    ("prefix", "above"), cases([(b"app/", b"app0"), (b"a\xff", b"b"), (b"\xff", b"")], fast=1)
+)
 @pytest.mark.parametrize("api", ["async clerk", "clerk", "gRPC", "command", "Redis"])
 def test_users_may_use_their_keys_and_no_others(api, prefix, above, monkeypatch):
     site = Site(prefix)

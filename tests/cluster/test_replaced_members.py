@@ -18,6 +18,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
+from tests.cases import cases
 from tests.sim import stalling
 from tests.sim.console import Console
 from tests.sim.loop import run, world_time
@@ -32,7 +33,7 @@ async def replace_controllers(world: World) -> None:
         world.kill(old)
 
 
-@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("size", cases([3, 1], fast=1))
 def test_everyone_is_replaced_one_by_one(size: int) -> None:
     @in_world(controllers=size, replicas=size, users=True)
     async def scenario(world: World) -> None:

@@ -13,6 +13,7 @@ from shardkv.client.errors import DeadlineExceeded, KeyTooLarge, OutcomeUnknown,
 from shardkv.state import layout
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, reject
 from shardkv.wire.kv import frames
+from tests.cases import cases
 from tests.sim.network import NetworkFaults, SimDialer
 from tests.sim.processes import Process
 from tests.sim.workload import Workload
@@ -55,7 +56,7 @@ def _scenario_with_clients(clients: int, replicas: int, seed: int) -> Callable[[
     return scenario
 
 
-@pytest.mark.parametrize(("clients", "replicas"), [(1, 5), (5, 5), (15, 5), (5, 7)])
+@pytest.mark.parametrize(("clients", "replicas"), cases([(5, 5), (1, 5), (15, 5), (5, 7)], fast=1))
 def test_histories_are_linearizable(clients: int, replicas: int) -> None:
     _scenario_with_clients(clients, replicas, seed=clients * 10 + replicas)()
 

@@ -12,8 +12,8 @@ from shardkv.client.errors import DeadlineExceeded
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import layout
 from shardkv.state.ownership import State
+from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
-from tests.seeds import seeds
 from tests.sim.network import NetworkFaults
 from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
@@ -135,7 +135,7 @@ async def _any_change(world: World, rng: Random) -> None:
             await world.move(shard.id, rng.choice(sorted(config.groups)))
 
 
-@pytest.mark.parametrize("seed", seeds([1, 0, 2, 3], fast=1))
+@pytest.mark.parametrize("seed", cases([1, 0, 2, 3], fast=1))
 def test_concurrent_clients_through_every_change(seed: int) -> None:
     network_faults = NetworkFaults(loss=0.05, repeat=0.05, long_delay=0.1) if seed % 2 else NetworkFaults()
 
@@ -256,7 +256,7 @@ async def test_a_retry_of_a_write_done_just_before_the_migration(world: World) -
 STATES = ("PULLING", "LENDING", "FROZEN")
 
 
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("state", cases(reversed(STATES), fast=1))
 @pytest.mark.parametrize("side", ["giver", "taker"])
 def test_leaders_change_at_every_step_of_a_migration(state: str, side: str) -> None:
     @in_world(seed=hash_of(state, side))

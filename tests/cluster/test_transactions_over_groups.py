@@ -24,7 +24,7 @@ from shardkv.server import transaction_recovery
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import APPEND, FORBIDDEN, SETTLE, Status, overwrite_kinds
 from shardkv.wire.kv.transactions import Body, ResolveAction
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import dead_groups
 from tests.sim.world import World, in_world
 
@@ -201,7 +201,7 @@ def test_a_dead_group_locks_nothing_elsewhere(is_known: bool) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_only_transactions_that_waited_for_a_dead_group_keep_their_keys(seed: int) -> None:
     assert dead_groups.run_seed(seed) > 50
 

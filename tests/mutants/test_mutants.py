@@ -557,14 +557,16 @@ def seeds_until_found(mutant: Patch) -> int | None:
 
 
 # A mutant that whole clusters have to find, or an order that is rare, takes minutes: `make mutants` plants
-# these.
+# these. The others check the tests and not the product, so `make test` plants only one in ten.
 CASES = [
     pytest.param(
         mutant,
         id=mutant.__name__,
-        marks=[pytest.mark.soak] if finder.scenario in SLOW or mutant in RARE else [],
+        marks=[pytest.mark.soak]
+        if finder.scenario in SLOW or mutant in RARE
+        else [pytest.mark.more_cases] * bool(number % 10),
     )
-    for mutant, finder in MUTANTS.items()
+    for number, (mutant, finder) in enumerate(MUTANTS.items())
 ]
 
 

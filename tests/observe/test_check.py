@@ -28,8 +28,8 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.state import layout
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import Code, parse_reply, reject
+from tests.cases import cases
 from tests.dialling import Scripted
-from tests.seeds import seeds
 from tests.sim.loop import run
 from tests.sim.network import NetworkFaults
 from tests.sim.workload import Workload
@@ -38,7 +38,7 @@ from tests.sim.world import World, in_world
 # ---- In simulation
 
 
-@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
+@pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_replicas_agree_while_shards_move_leaders_change_and_processes_die(seed: int) -> None:
     @in_world(
         seed=seed,

@@ -26,8 +26,8 @@ from shardkv.raft.reconfigure import MAX_LEARNER_LAG_ENTRIES, reconfigure
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from shardkv.raft.wal import open_wal
+from tests.cases import cases
 from tests.raft.bare import Core
-from tests.seeds import seeds
 from tests.sim import operators
 from tests.sim.disk import SimDirectory, SimDisk
 from tests.sim.loop import Host, run
@@ -242,7 +242,7 @@ async def test_a_concurrently_changed_address_is_kept(world: RaftWorld) -> None:
     assert leader.core.membership.addresses[2] == "there"
 
 
-@pytest.mark.parametrize("seed", seeds(range(10), fast=3))
+@pytest.mark.parametrize("seed", cases(range(10), fast=3))
 def test_two_operators_never_undo_each_others_changes(seed: int) -> None:
     operators.run_seed(seed)
 

@@ -9,13 +9,13 @@ import asyncio
 import pytest
 
 from shardkv.raft.reconfigure import reconfigure
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.raft_world import RaftWorld, in_world
 
 THREE = (1, 2, 3)
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=2))
+@pytest.mark.parametrize("seed", cases(range(6), fast=2))
 @pytest.mark.parametrize("boot", ["on empty disks", "on their old disks", "before the survivor"])
 def test_lost_machines_that_boot_do_not_depose_the_survivor(seed: int, boot: str) -> None:
     @in_world(3, seed=seed)

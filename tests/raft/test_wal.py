@@ -24,7 +24,7 @@ from shardkv.raft.wal import (
     _header_checksum,
     open_wal,
 )
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import loop
 from tests.sim.disk import SimDisk, last_batch
 from tests.sim.durability import recover
@@ -324,7 +324,7 @@ class Written:
         )
 
 
-@pytest.mark.parametrize("seed", seeds(range(40), fast=10))
+@pytest.mark.parametrize("seed", cases(range(40), fast=10))
 def test_a_log_holds_what_was_written_across_many_restarts(tmp_path: Path, seed: int) -> None:
     """Appends, conflicts, compactions and installed snapshots in small segments: nothing is lost, and nothing
     comes back.

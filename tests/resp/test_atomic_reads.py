@@ -11,6 +11,7 @@ from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.server.reads.reader import Reader, _Budget
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
+from tests.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
@@ -27,7 +28,7 @@ async def test_keys_of_one_group_are_read_in_one_frame(world):
     assert read.call_count == 2
 
 
-@pytest.mark.parametrize("keys", ["ab", "ah", "az"])
+@pytest.mark.parametrize("keys", cases(["az", "ab", "ah"], fast=1))
 def test_reads_never_see_half_of_a_write(keys):
     @in_world(shards=1, controllers=1)
     async def scenario(world):

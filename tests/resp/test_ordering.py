@@ -9,6 +9,7 @@ import pytest
 
 from shardkv.resp import clerk, connection, pipeline
 from shardkv.resp.commands import expiration
+from tests.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import SimulatedProxy
@@ -17,7 +18,7 @@ from tests.sim.world import in_world
 KEYS = ["a", "z", "h", "b", "y", "i"]  # They alternate between three shards.
 
 
-@pytest.mark.parametrize(("write", "read"), [("SET", "GET"), ("INCR", "EXISTS")])
+@pytest.mark.parametrize(("write", "read"), cases([("SET", "GET"), ("INCR", "EXISTS")], fast=1))
 def test_pipelines_take_effect_in_order(write, read):
     """A writer advances the keys in order. So a reader that goes backwards never finds a key that lags
     behind.

@@ -18,6 +18,7 @@ from shardkv.state import commands
 from shardkv.state.codec import items_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
+from tests.cases import cases
 from tests.sim.loop import CURRENT, world_time
 from tests.sim.world import World, in_world
 
@@ -193,7 +194,7 @@ def test_a_light_load_leaves_a_leave_and_a_join_several_times_the_minimum_rate()
     scenario()
 
 
-@pytest.mark.parametrize("shards", [2, 40])
+@pytest.mark.parametrize("shards", cases([2, 40], fast=1))
 def test_the_operators_limit_applies_to_all_copies_together_and_to_running_ones(shards: int) -> None:
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=shards)
     async def scenario(world: World) -> None:

@@ -19,7 +19,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, GET, INCR, PUT, WITH_TTL, Limits, SectionStatus, Status
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.crowd import Crowd
 from tests.sim.faults import Faults
 from tests.sim.loop import world_time
@@ -276,7 +276,7 @@ async def test_clerks_with_one_caller_each_share_entries_and_barriers(world: Wor
     assert commits.frames > 5 * commits.entries and gets.frames > 2 * gets.barriers
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_clerks_with_one_caller_each_get_exact_results_under_faults_and_moves(seed: int) -> None:
     @in_world(seed=seed, controllers=1)
     async def scenario(world: World) -> None:

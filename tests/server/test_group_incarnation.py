@@ -18,8 +18,8 @@ from shardkv.shardctrler.machine import Claims
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership, State
+from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
-from tests.seeds import seeds
 from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
 
@@ -103,7 +103,7 @@ async def test_a_replica_that_only_missed_the_claim_is_not_mistaken_for_another_
 # ---- A reused gid
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_a_reused_gid_leaves_nothing_stuck(seed: int) -> None:
     """Shards were moved before. The group leaves properly, its disks are wiped, and it joins again, all under
     load.

@@ -22,6 +22,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.state import commands
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Unreachable
+from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
 from tests.server.migrations import freeze, partition, state_at, wait_for
 from tests.sim import take_back
@@ -327,7 +328,7 @@ async def wait_until_caught_up(world: World, gid: int) -> None:
 
 
 @pytest.mark.parametrize("side", ["giver", "taker"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_leaders_change_while_a_migration_is_rolled_back(side: str, seed: int) -> None:
     @in_world(seed=seed)
     async def scenario(world: World) -> None:

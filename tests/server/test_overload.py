@@ -27,6 +27,7 @@ from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import Section, count_operations
+from tests.cases import cases
 from tests.sim.loop import Host, world_time
 from tests.sim.network import SimDialer
 from tests.sim.processes import Process
@@ -122,7 +123,7 @@ def slow_down(world: World, address: str) -> None:
 
 @pytest.mark.parametrize(
     ("times", "number_of_clerks", "frame_bytes"),
-    [(2, 10, 1 << 20), (5, 10, 1 << 20), (10, 10, 1 << 20), (10, 1, 40)],
+    cases([(5, 10, 1 << 20), (10, 1, 40), (2, 10, 1 << 20), (10, 10, 1 << 20)], fast=2),
 )
 def test_an_overloaded_cluster_keeps_its_goodput(
     monkeypatch: pytest.MonkeyPatch, times: int, number_of_clerks: int, frame_bytes: int

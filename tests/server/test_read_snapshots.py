@@ -23,6 +23,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
 from shardkv.wire.kv.snapshots import IDLE_SECONDS, Action, Outcome, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
+from tests.cases import cases
 from tests.cluster.grpc_world import Context, follower, identity, service_at
 from tests.server.barriers import KEYS, before_release, fill
 from tests.sim.loop import world_time
@@ -193,7 +194,7 @@ async def test_a_shard_that_migrates_between_the_probes_and_the_barriers_is_not_
 
 
 @pytest.mark.parametrize("has_identity", [False, True])
-@pytest.mark.parametrize("frozen_group", [1, 2])
+@pytest.mark.parametrize("frozen_group", cases([1, 2], fast=1))
 def test_grpc_writes_outlast_a_barrier_and_are_applied_once(has_identity, frozen_group):
     """A transaction with an identity prepares its first part alone, so it matters which group votes no."""
 

@@ -57,6 +57,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
+from tests.cases import cases
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup
 from tests.server.four_shards import A, B, C, D, against_one_group
 from tests.sim.loop import run
@@ -161,7 +162,7 @@ def test_a_frame_of_transactions_does_a_bounded_amount_of_work(monkeypatch: pyte
     assert len(group.value(b"k") or b"") == 1200
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", cases(range(20), fast=5))
 def test_transactions_of_a_frame_do_the_same_together_as_one_by_one(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import Body, pack
+from tests.cases import cases
 from tests.cluster.grpc_world import Context, identity, leader, service_at
 from tests.resp.simulated import SimulatedProxy
 from tests.sim import contention, loop
@@ -42,21 +43,24 @@ async def crowd(call, workers=WORKERS, commits=4 * WORKERS):
     return done / (world_time() - began), max_overtakes
 
 
-@pytest.mark.parametrize("seed", range(7))
+@pytest.mark.parametrize("seed", cases(range(7), fast=2))
 def test_turns_are_fair_and_serializable_with_each_fault(seed):
     assert contention.run_seed(seed)["commits"] >= 18
 
 
 @pytest.mark.parametrize(
     ("keys", "kind", "clerks"),
-    [
-        (ONE_GROUP, "get", WORKERS),
-        (TWO_GROUPS, "get", WORKERS),
-        (TWO_GROUPS, "get", 1),
-        (TWO_GROUPS, "multi_get", WORKERS),
-        (TWO_GROUPS, "scan", WORKERS),
-        (TWO_GROUPS, "execute", WORKERS),
-    ],
+    cases(
+        [
+            (ONE_GROUP, "get", WORKERS),
+            (TWO_GROUPS, "get", WORKERS),
+            (TWO_GROUPS, "get", 1),
+            (TWO_GROUPS, "multi_get", WORKERS),
+            (TWO_GROUPS, "scan", WORKERS),
+            (TWO_GROUPS, "execute", WORKERS),
+        ],
+        fast=2,
+    ),
 )
 def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
     async def scenario():
@@ -169,7 +173,7 @@ async def test_redis_transactions_take_turns_across_proxies(world):
     assert overtakes <= MAX_OVERTAKES * WORKERS and rate >= 0.7 * alone
 
 
-@pytest.mark.parametrize("has_identity", [False, True])
+@pytest.mark.parametrize("has_identity", cases([True, False], fast=1))
 @pytest.mark.parametrize(
     ("keys", "has_reads"), [(ONE_GROUP[::3], True), (TWO_GROUPS[::3], True), (TWO_GROUPS[::3], False)]
 )
@@ -194,7 +198,7 @@ def test_grpc_transactions_take_turns_across_gateways(keys, has_reads, has_ident
     scenario()
 
 
-@pytest.mark.parametrize("keys", [ONE_GROUP, TWO_GROUPS])
+@pytest.mark.parametrize("keys", cases([[*TWO_GROUPS], [*ONE_GROUP]], fast=1))
 def test_neither_transactions_nor_plain_calls_starve_each_other(keys):
     async def scenario():
         world = await started_world(2, replicas=1)
@@ -256,7 +260,7 @@ async def test_a_waiter_for_a_dead_group_holds_up_nobody_elsewhere(world):
         await waiting
 
 
-@pytest.mark.parametrize("pause", [0.0, 0.06, 0.12, 0.18])
+@pytest.mark.parametrize("pause", cases([0.06, 0.0, 0.12, 0.18], fast=1))
 def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
     """The pauses vary the time from the freeze to the next scan for abandoned transactions."""
 

@@ -12,6 +12,7 @@ from shardkv.server.writes import reservations
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limits, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, pack, pack_prepare
+from tests.cases import cases
 from tests.cluster.grpc_world import Context, leader, service_at
 from tests.sim.loop import run
 from tests.sim.starving import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
@@ -93,7 +94,7 @@ async def test_a_blocked_read_does_not_delay_its_frame(world: World) -> None:
         await blocked
 
 
-@pytest.mark.parametrize("delay", [0.0, 0.075])
+@pytest.mark.parametrize("delay", cases([0.0, 0.075], fast=1))
 def test_busy_readers_do_not_starve_the_transactions(delay: float) -> None:
     @in_world()
     async def scenario(world: World) -> None:

@@ -29,8 +29,8 @@ from shardkv.wire.kv.watches import (
     unpack_token,
     unpack_updates,
 )
+from tests.cases import cases
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.seeds import seeds
 from tests.sim import loop, watching
 from tests.sim.world import World, in_world
 from tests.state.one_machine import write
@@ -61,7 +61,7 @@ async def test_a_watch_reports_the_current_pairs_and_then_each_change(world: Wor
     assert await next_pairs(changes, 2) == [(b"a/2", b"two"), (b"a/1", None)]
 
 
-@pytest.mark.parametrize("seed", seeds(range(2), fast=1))
+@pytest.mark.parametrize("seed", cases(range(2), fast=1))
 def test_watchers_receive_each_count_once_while_shards_move(seed: int) -> None:
     loop.run(watching.scenario(seed), 5000)
 

@@ -23,6 +23,7 @@ from shardkv.shardctrler.shard_map import Group, Shard
 from shardkv.state import shard_load as measured
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import NO_SESSION, SCAN_OP, Section
+from tests.cases import cases
 from tests.shardctrler.load_reports import HOUR, MB
 from tests.sim.balance_model import START_MS, BalanceModel, Load
 
@@ -164,8 +165,9 @@ def test_shards_that_were_hot_recently_are_not_merged() -> None:
     a_pause_merges_nothing()
 
 
-def test_a_hot_range_walks_through_the_key_space_for_30_hours() -> None:
-    a_hot_range_walks()
+@pytest.mark.parametrize("hours", cases([6, 30], fast=1))
+def test_a_hot_range_walks_through_the_key_space_for_hours(hours: int) -> None:
+    a_hot_range_walks(hours, rounds=hours / 30)
 
 
 # ---- Mutants, each of which one of the scenarios finds
@@ -240,7 +242,7 @@ def test_scans_are_sampled_up_to_the_last_key_read() -> None:
     scans_of_all_keys_can_be_cut()
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+@pytest.mark.parametrize("mutant", cases(MUTANTS, fast=1), ids=lambda mutant: mutant.__name__)
 def test_a_mutant_is_found(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard, successor_key
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.shardctrler.load_reports import (
     MB,
     UNEVEN,
@@ -37,9 +37,9 @@ from tests.sim.balance_model import START_MS, BalanceModel, Load
 from tests.sim.balance_walk import walk
 
 
-@pytest.mark.parametrize("seed", seeds(range(2), fast=1))
-def test_a_hot_range_walks_for_ten_hours_amid_all_faults(seed: int) -> None:
-    walk(seed, hours=10)
+@pytest.mark.parametrize(("seed", "hours"), cases([(0, 3), (0, 10), (1, 10)], fast=1))
+def test_a_hot_range_walks_for_hours_amid_all_faults(seed: int, hours: int) -> None:
+    walk(seed, hours)
 
 
 # ---- Reports
@@ -249,7 +249,8 @@ def test_moved_work_counts_twice_at_a_slow_group() -> None:
     assert act is None or act.shard != 1, act
 
 
-def test_a_group_that_is_slow_under_load_is_not_filled_again_and_again() -> None:
+@pytest.mark.parametrize("hours", cases([2, 6], fast=1))
+def test_a_group_that_is_slow_under_load_is_not_filled_again_and_again(hours: int) -> None:
     """It is fast once it has shed shards, and so could receive others. The shards' cooldown ends that cycle."""
 
     class Weak(BalanceModel):
@@ -257,8 +258,8 @@ def test_a_group_that_is_slow_under_load_is_not_filled_again_and_again() -> None
             return 0.03 if gid == 1 and work > 2300 else 0.002
 
     model = Weak(4, 32, seconds=10, sampled=96)
-    model.run(Load(lambda rng: rng.random()), 6 * 3600)
-    assert len(model.acts) <= 6 * 4, len(model.acts)
+    model.run(Load(lambda rng: rng.random()), hours * 3600)
+    assert len(model.acts) <= hours * 4, len(model.acts)
 
 
 def test_merges_per_hour_are_bounded() -> None:

@@ -15,7 +15,7 @@ from shardkv.shardctrler import feature_levels, server
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, MOVE_RATE_LEVEL
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
@@ -124,7 +124,7 @@ def test_only_a_valid_limit_on_moves_raises_the_level_and_only_if_all_controller
         scenario()
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_controllers_agree_while_the_level_rises_amid_crashes_and_new_members(seed: int) -> None:
     known, status = [0], server.ControllerServer.status
 

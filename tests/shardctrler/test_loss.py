@@ -14,13 +14,14 @@ from shardkv.observe.replica_problems import ProblemKind
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
+from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.server.migrations import freeze, state_at, wait_for
 from tests.sim.lost_groups import give_up
 from tests.sim.world import World, in_world
 
 
-@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize("has_left", cases([False, True], fast=1))
 @pytest.mark.parametrize("starts_again", [False, True])
 def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bool, starts_again: bool) -> None:
     @in_world(groups=(1, 2, 3))

@@ -15,15 +15,15 @@ from shardkv.shardctrler.machine import ControllerMachine, Join
 from shardkv.shardctrler.recovery.rebuild import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.secrets import Verifier
+from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
-from tests.seeds import seeds
 from tests.sim.disk import SimDisk
 from tests.sim.lost_groups import rebuild_map
 from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=1))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_the_map_is_rebuilt_from_the_groups(seed: int) -> None:
     """Moves, splits and merges were made before, and some are in progress."""
 
@@ -100,7 +100,7 @@ async def test_groups_find_new_controllers_on_the_machines_that_were_given_up(wo
     await all_there(world, values)
 
 
-@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
+@pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_group_that_was_down_learns_the_moves_that_it_missed(seed: int) -> None:
     """The other groups have these moves, because they are migrating shards to or from the group."""
 
@@ -185,7 +185,7 @@ async def test_the_old_controllers_are_rejected_if_they_come_back(world: World) 
         assert not returned.is_history_of(group.claim(), 0)
 
 
-@pytest.mark.parametrize("seed", seeds(range(4), fast=1))
+@pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_recovered_controller_that_lacks_the_last_changes_gets_them_from_the_groups(seed: int) -> None:
     @in_world(seed=seed)
     async def scenario(world: World) -> None:

@@ -8,12 +8,12 @@ import pytest
 
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import ON
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_a_new_controller_leader_detects_a_group_that_has_just_returned(seed: int) -> None:
     """The leader did not observe the outage, but must not give a shard to a group that has only just returned.
 

@@ -17,6 +17,7 @@ from time import process_time
 
 import pytest
 
+from tests.cases import cases
 from tests.check.linearizability import (
     NO_NUMBER,
     READS,
@@ -27,7 +28,6 @@ from tests.check.linearizability import (
     key_is_linearizable,
     step,
 )
-from tests.seeds import seeds
 
 KEY = b"k"
 
@@ -212,14 +212,14 @@ def generate(
     return history
 
 
-@pytest.mark.parametrize("seed", seeds(range(5), fast=1))
+@pytest.mark.parametrize("seed", cases(range(5), fast=1))
 def test_a_history_of_a_real_register_passes_however_long_it_is(seed: int) -> None:
     for count, clients, lost in ((30, 3, 0.2), (200, 6, 0.05), (3000, 4, 0.01)):
         assert check(generate(Random(seed), count, clients, lost)) == count
 
 
 @pytest.mark.parametrize("kinds", [KINDS, OF_COUNTERS])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_many_callers_with_lost_replies_are_checked_quickly(seed: int, kinds: Sequence[str]) -> None:
     """The search must not try all orders of writes that no read observed."""
     history = generate(Random(seed), 600, 12, 0.02, kinds)

@@ -17,7 +17,7 @@ from shardkv.state.locks import Locks
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.kv.frames import RELEASE, RENEW
 from shardkv.wire.kv.ttl import pack_release
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import coord_model
 from tests.sim.coord_model import Violation
 
@@ -133,12 +133,14 @@ def is_found(bug: Patch | str, seed: int) -> str:
     return ""
 
 
-@pytest.mark.parametrize("first", seeds(range(0, 4 * WALKS, WALKS), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 4 * WALKS, WALKS), fast=1))
 def test_random_walks_find_no_fault(first: int) -> None:
     assert sum(coord_model.run_seed(first + seed)[0] for seed in range(WALKS)) > 50 * WALKS
 
 
-@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug if isinstance(bug, str) else bug.__name__)
+@pytest.mark.parametrize(
+    "bug", cases(BUGS, fast=3), ids=lambda bug: bug if isinstance(bug, str) else bug.__name__
+)
 def test_a_random_walk_finds_the_bug(bug: Patch | str) -> None:
     assert is_found(bug, BUGS[bug]), f"seed {BUGS[bug]} does not show it any more"
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import lock_order
 
 
-@pytest.mark.parametrize("seed", seeds(range(8), fast=2))
+@pytest.mark.parametrize("seed", cases(range(8), fast=2))
 def test_waiters_are_served_in_order_and_alone(seed: int) -> None:
     assert lock_order.run_seed(seed)["waiters served in order"] >= 4

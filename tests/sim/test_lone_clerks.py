@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.faults import Faults
 from tests.sim.lone_clerks import start_lone_clerks
 from tests.sim.pipelines import Pipelines
@@ -43,7 +43,7 @@ def run_lone_clerks(seed: int) -> Counter[str]:
     return counts
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_lone_clerks_keep_their_promises(seed: int) -> None:
     counts = run_lone_clerks(seed)
     assert counts["results on the direct path"] and counts["signals on the direct path"]

@@ -25,8 +25,8 @@ from shardkv.shardctrler.nodes.reports import fetch_report
 from shardkv.shardctrler.nodes.state import changed
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
+from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
-from tests.seeds import seeds
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.lost_groups import give_up
@@ -38,7 +38,7 @@ from tests.sim.world import CLUSTER, in_world
 State = pb.Assignment
 
 
-@pytest.mark.parametrize("seed", seeds(range(3), fast=1))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_random_histories_keep_the_safety_rules_and_all_writes(seed):
     assert run_seed(seed)["operations checked"] > 20
 
@@ -601,16 +601,19 @@ async def found_another_cluster(world):
 
 @pytest.mark.parametrize(
     ("rule", "plant", "provoke"),
-    [
-        (1, remove_before_adding, add_and_decommission),
-        (2, ignore_the_other_voters, add_and_decommission),
-        (3, delete_what_a_list_omits, lose_the_controllers),
-        (4, wait_for_the_controllers, lose_the_controllers),
-        (4, resume_without_an_operator, lose_the_controllers),
-        (5, replace_at_once, add_and_crash),
-        (6, create_missing_directories, lose_a_directory),
-        (7, obey_any_controller, found_another_cluster),
-    ],
+    cases(
+        [
+            (1, remove_before_adding, add_and_decommission),
+            (2, ignore_the_other_voters, add_and_decommission),
+            (3, delete_what_a_list_omits, lose_the_controllers),
+            (4, wait_for_the_controllers, lose_the_controllers),
+            (4, resume_without_an_operator, lose_the_controllers),
+            (5, replace_at_once, add_and_crash),
+            (6, create_missing_directories, lose_a_directory),
+            (7, obey_any_controller, found_another_cluster),
+        ],
+        fast=1,
+    ),
 )
 def test_a_planted_violation_is_caught(rule, plant, provoke):
     @with_nodes()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import snapshotting
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), fast=2))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_snapshots_are_strictly_serializable_amid_faults(seed: int) -> None:
     assert snapshotting.run_seed(seed)["snapshots read"] > 1

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import loop, raft_soak, raft_walk, soak
 
 pytestmark = pytest.mark.timeout(300)
@@ -31,13 +31,13 @@ def test_whole_clusters_with_every_fault() -> None:
     loop.run(soak.scenario(0), limit=soak.LIMIT_SECONDS)
 
 
-@pytest.mark.parametrize("first", seeds(range(0, 50, 10), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 50, 10), fast=1))
 def test_groups_without_shards_survive_all_faults(first: int) -> None:
     for seed in range(first, first + 10):
         raft_soak.run_seed(seed)
 
 
-@pytest.mark.parametrize("first", seeds(range(0, 100, 25), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 100, 25), fast=1))
 def test_random_walks_over_bare_cores(first: int) -> None:
     for seed in range(first, first + 25):
         raft_walk.run_seed(seed)

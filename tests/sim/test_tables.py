@@ -32,7 +32,7 @@ with_tables = in_world(controllers=1, shards=1, migration=SMALL_TABLES)
     ("crash", "replicas"),
     [
         ("all replicas", 1),
-        *(pytest.param(crash, 3, marks=pytest.mark.more_seeds) for crash in table_moves.CRASHES),
+        *(pytest.param(crash, 3, marks=pytest.mark.more_cases) for crash in table_moves.CRASHES),
     ],
 )
 def test_a_move_survives_a_crash_between_every_two_steps(crash: str, replicas: int) -> None:

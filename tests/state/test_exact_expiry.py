@@ -47,6 +47,7 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_ttl, pack_with_ttl
 from tests.backup.restoring import KEYS, restore
+from tests.cases import cases
 from tests.sim import lateness, loop
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
@@ -137,7 +138,7 @@ def test_back_to_back_transactions_do_not_keep_a_key_alive(body: Body) -> None:
     assert votes_yes(group, 5, INCREMENT)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", cases(range(8), fast=2))
 def test_replicas_agree_on_parked_keys_however_they_batch_and_restart(seed: int) -> None:
     group, rng, attempt = TimedGroup(), Random(seed), 0
     group.do(learn(LOST))
@@ -311,7 +312,7 @@ def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up
 # ---- The leader
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_keys_expire_on_time(seed: int) -> None:
     assert loop.run(lateness.scenario(seed))
 

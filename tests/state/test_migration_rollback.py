@@ -13,12 +13,13 @@ import pytest
 
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state.ownership import Ownership, State
+from tests.cases import cases
 from tests.sim import chains
 
 ONE, TWO = Group(1, ("a:1",), 1), Group(2, ("b:1",), 1)
 
 
-@pytest.mark.parametrize(("groups", "seeds"), [(2, 100), (3, 200)])
+@pytest.mark.parametrize(("groups", "seeds"), cases([(3, 200), (2, 100)], fast=1))
 def test_one_group_serves_the_newest_data_whichever_migrations_are_rolled_back(groups: int, seeds: int) -> None:
     totals = sum((chains.walk(seed, groups) for seed in range(seeds)), Counter[str]())
     kinds = ["closed", "installed", "released", "kept", "given up", "ended", "thawed", "taken back"]
@@ -131,17 +132,20 @@ def _never_reports_a_rollback(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     "mutant",
-    [
-        _keeps_what_the_target_splits,
-        _keeps_what_the_target_passes_on,
-        _never_reports_a_rollback,
-        _always_thaws,
-        _abandons_after_it_installed,
-        _installs_any_attempt,
-        _rolls_back_without_querying,
-        _keeps_what_it_closed,
-        _gives_up_what_goes_on,
-    ],
+    cases(
+        [
+            _keeps_what_the_target_splits,
+            _keeps_what_the_target_passes_on,
+            _never_reports_a_rollback,
+            _always_thaws,
+            _abandons_after_it_installed,
+            _installs_any_attempt,
+            _rolls_back_without_querying,
+            _keeps_what_it_closed,
+            _gives_up_what_goes_on,
+        ],
+        fast=1,
+    ),
 )
 def test_the_random_walk_finds_unsafe_rollbacks(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

@@ -26,7 +26,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.disk import SimDisk
 from tests.state.histories import SEEDS, Operation, digest, history
 from tests.state.one_machine import CREATED, entry, learn, member
@@ -41,7 +41,7 @@ PUT_A = Body(writes=((PUT, b"a", b"1"),))
 AFTER_RANGE = Body(ranges=((b"b", b"c", fingerprint_of_pairs([])),), writes=((PUT, b"a", b"2"),))
 
 
-@pytest.mark.parametrize("seed", seeds([*SEEDS[::2], *SEEDS[1::2]], fast=3))
+@pytest.mark.parametrize("seed", cases([*SEEDS[::2], *SEEDS[1::2]], fast=2))
 def test_the_fast_path_votes_and_commits_like_the_general_rules(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

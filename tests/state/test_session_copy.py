@@ -15,7 +15,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SectionStatus, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, fingerprint, pack, pack_prepare
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member
@@ -114,7 +114,7 @@ def random_history(rng: Random) -> list[bytes]:
     return history
 
 
-@pytest.mark.parametrize("seed", seeds(range(60), fast=15))
+@pytest.mark.parametrize("seed", cases(range(60), fast=8))
 def test_each_write_is_applied_once_on_all_replicas_at_any_stage_of_the_session_copy(seed: int) -> None:
     rng = Random(seed)
     history = random_history(rng)

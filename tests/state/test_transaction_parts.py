@@ -17,7 +17,7 @@ from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.txn.participant import Participant, ParticipantState, ShardParticipants
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
-from tests.seeds import seeds
+from tests.cases import cases
 from tests.sim import tx_model, tx_walk
 
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -267,7 +267,7 @@ def test_a_clerk_decides_by_the_participant_statuses_that_it_has(
     assert attempt.decision is decision
 
 
-@pytest.mark.parametrize("first", seeds(range(0, 3 * WALKS, WALKS), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 3 * WALKS, WALKS), fast=1))
 def test_random_walks_find_no_fault(first: int) -> None:
     assert sum(map(tx_walk.run_seed, range(first, first + WALKS))) > 15 * WALKS
 

@@ -168,7 +168,8 @@ def test_the_end_of_a_table_is_compared_before_it_is_opened(tmp_path: Path) -> N
     checksums.check_before_open()
 
 
-def test_a_table_that_is_created_between_scrub_rounds_is_hashed_soon(tmp_path: Path) -> None:
+def test_a_table_that_is_created_between_scrub_rounds_is_hashed_soon(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.storage.checksums.POLL_SECONDS", 0.05)
     engine = filled(tmp_path)
     scrub = Scrub(engine, 1 << 30, interval_seconds=60.0)
     wait_until(lambda: scrub.progress["rounds"])

@@ -13,6 +13,7 @@ from shardkv.storage import rocks, tables, tombstones
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tombstones import EmptyRanges, TooManyTombstones
+from tests.cases import cases
 from tests.sim.world import World, in_world
 from tests.storage.rocks_files import META, filled, stream_into
 
@@ -31,7 +32,7 @@ def in_pieces(read, *ends):
             pauses += 1
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", cases(range(20), fast=5))
 def test_cached_empty_ranges_never_hide_a_key(seed):
     rng, gaps, empty = random.Random(seed), EmptyRanges(), set()
     for _ in range(300):
@@ -50,7 +51,7 @@ def test_cached_empty_ranges_never_hide_a_key(seed):
                 assert after > key
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", cases(range(6), fast=2))
 def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeypatch):
     """With tiny limits, every read meets runs, cached empty ranges and yields. A dictionary is the
     reference.

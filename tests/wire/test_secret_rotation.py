@@ -20,6 +20,7 @@ from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation, Step, secrets_after
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
+from tests.cases import cases
 from tests.wire.streams import B, Server, eventually, run_scenario
 
 
@@ -74,7 +75,7 @@ def test_all_processes_accept_each_other_throughout_and_the_old_secret_is_useles
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("calls", range(7))
+@pytest.mark.parametrize("calls", cases([2, 5, 0, 1, 3, 4, 6], fast=2))
 def test_a_process_that_dies_during_a_renewal_is_named_and_none_is_locked_out(
     calls: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
