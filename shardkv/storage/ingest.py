@@ -100,9 +100,16 @@ class Ingester:
         """Merge one run at a time, and queue up behind the flushes for the next, which keeps the log short."""
 
         def merge_first() -> None:
-            if runs[0].size < self._usable_bytes():
+            start, end, size = runs[0]
+            small = [  # Other compactions may have merged a part of the run.
+                (table["start_key"], table["end_key"])
+                for table in self._database.live_files()
+                if table["level"] == LAST_LEVEL and table["size"] < MARKER_BYTES
+                if start <= table["start_key"] and table["end_key"] < end
+            ]
+            if len(small) > 1 and size < self._usable_bytes():
                 with small_steps(self._database):
-                    rewrite(self._database, (runs[0].start, runs[0].end))
+                    rewrite(self._database, (min(small)[0], max(small)[1]))
             with suppress(RuntimeError):  # The engine is being closed.
                 self._merge_later(runs[1:])
 

@@ -23,7 +23,7 @@ from typing import Any
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from shardkv.storage.engine import Range
-from shardkv.storage.tables import check_ended, read_to_end
+from shardkv.storage.tables import check_ended, live_tables, read_to_end, tables_in
 from shardkv.wire.util.bounded_json import parse_json
 
 # While a step runs, RocksDB sizes new tables so that pushing one down a level rewrites at most this much.
@@ -170,6 +170,21 @@ def rewrite(database: Rdict, span: Range) -> None:
     database.compact_range(*span, options)
 
 
+def compact_dropped(database: Rdict, ranges: Sequence[Range]) -> None:
+    """Compact deleted ranges. Raises RocksDB's errors.
+
+    Each table is rewritten at most once, even if it overlaps several ranges. A range's tombstone shares a table
+    with recent writes to all other shards, and pushing that table down would rewrite those shards too. So it is
+    first divided about as finely as the last level is. That includes the compaction that the flush may trigger.
+    """
+    with small_steps(database, STEP_BYTES // 8):
+        database.flush()
+        old = live_tables(database)
+        for span in ranges:
+            if old & tables_in(database, *span):
+                rewrite(database, span)
+
+
 def _beside_others() -> CompactOptions:
     """With an exclusive compaction, new data would pile up until writes stall."""
     options = CompactOptions()
@@ -178,9 +193,9 @@ def _beside_others() -> CompactOptions:
 
 
 @contextmanager
-def small_steps(database: Rdict) -> Iterator[None]:
-    """Apply `STEP_BYTES` to the compactions in a `with` block."""
-    database.set_options({"max_compaction_bytes": str(STEP_BYTES)})
+def small_steps(database: Rdict, step_bytes: int = 0) -> Iterator[None]:
+    """Apply `step_bytes`, or else `STEP_BYTES`, to the compactions in a `with` block."""
+    database.set_options({"max_compaction_bytes": str(step_bytes or STEP_BYTES)})
     yield
     database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
 

@@ -20,6 +20,7 @@ from shardkv.storage import ingest
 from shardkv.storage.checksums import hash_file
 from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
+from shardkv.storage.reclaim import rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
@@ -214,3 +215,27 @@ def test_opening_a_gap_does_not_rewrite_all_tables_below_a_sparse_one(engine, mo
     has_marker.set()
     wait_for_background(engine)
     assert 20 < len(before & live_tables(database)) < 30
+
+
+def test_dropping_a_shard_does_not_rewrite_the_shards_around_it(engine, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.storage.reclaim.STEP_BYTES", 800_000)
+    database = engine._db
+    for n in range(30):
+        receive(engine, pairs_of(b"dk%02d" % n, 1000))
+    database.set_options({"max_bytes_for_level_base": "1000000"})
+    before, dropped = live_tables(database), (b"dk14", b"dk17")
+    engine.write([dropped], {b"dk%02d" % n: b"" for n in range(30) if not 14 <= n < 17}, SnapshotMeta(1, 1))
+    engine.reclaim(*dropped)
+    wait_for_background(engine)
+    assert 24 <= len(before & live_tables(database)) <= 27
+    assert len(list(engine.keys(START, END))) == 27 * 1001
+
+
+def test_a_run_is_not_merged_again_after_another_compaction(engine) -> None:
+    for n in range(3):
+        receive(engine, pairs_of(b"dk%d" % n))
+    rewrite(engine._db, (START, END))
+    merged = live_tables(engine._db)
+    engine._clean_up_after_tables()
+    wait_for_background(engine)
+    assert live_tables(engine._db) == merged and len(merged) == 1
