@@ -13,6 +13,7 @@ import pytest
 
 from shardkv.backup.archive import Archiver
 from shardkv.backup.create import Backup
+from shardkv.observe.migrations import describe_migrations
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
 from tests.backup.archived_logs import restored
@@ -206,6 +207,9 @@ def test_shards_send_their_tables_one_after_the_other(monkeypatch: pytest.Monkey
     @in_world(controllers=1, replicas=1, shards=1, migration=SMALL_TABLES)
     async def scenario(world: World) -> None:
         await begin_two_moves(world)
+        await wait_for(lambda: ranges)
+        lines = describe_migrations(await world.overview())
+        assert sum("waiting for its turn" in line for line in lines) == 1, lines
         await world.settle()
         await check_replicas(world)
 
