@@ -239,3 +239,26 @@ def test_a_run_is_not_merged_again_after_another_compaction(engine) -> None:
     engine._clean_up_after_tables()
     wait_for_background(engine)
     assert live_tables(engine._db) == merged and len(merged) == 1
+
+
+def test_a_merge_skips_a_large_table_at_the_start_of_its_run(engine) -> None:
+    receive(engine, pairs_of(b"dk0", 4000))
+    large = live_tables(engine._db)
+    for prefix in b"dk1", b"dk2":
+        receive(engine, pairs_of(prefix))
+    engine._clean_up_after_tables()
+    wait_for_background(engine)
+    assert large < live_tables(engine._db) and len(live_tables(engine._db)) == 2
+
+
+def test_opening_a_gap_restores_the_compaction_options(engine, tmp_path) -> None:
+    def sizes() -> list[str]:
+        newest = max(tmp_path.rglob("OPTIONS-*"))
+        names = "max_compaction_bytes=", "target_file_size_base="
+        return [line for line in newest.read_text().split() if line.startswith(names)]
+
+    add_neighbours(engine)
+    before = sizes()
+    engine.prepare_ingest(START, END)
+    wait_for_background(engine)
+    assert sizes() == before and len(before) == 2
