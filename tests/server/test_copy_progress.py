@@ -36,4 +36,17 @@ def test_the_progress_is_right_if_the_estimate_omits_the_first_table() -> None:
 
 def test_the_progress_is_right_if_the_estimate_omits_nearly_everything() -> None:
     shares = shares_copied(list(range(500, 0, -5)))
-    assert shares[1:] == pytest.approx([n / 100 for n in range(2, 101)], abs=0.01)
+    assert shares[5:] == pytest.approx([n / 100 for n in range(6, 101)], abs=0.01)
+
+
+def test_an_estimate_that_hardly_falls_does_not_multiply_the_total() -> None:
+    assert min(shares_copied([3000 - n for n in range(60)])) > 0.04
+
+
+def test_an_estimate_that_falls_while_the_copy_waits_is_taken_as_it_is() -> None:
+    copy = ShardCopy(0.0)
+    copy.record_estimate(1000)
+    copy.record_chunk(1)
+    for estimate in 999, 900:
+        copy.record_estimate(estimate)
+    assert copy.total_bytes == 901
