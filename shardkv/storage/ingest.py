@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rocksdict import Rdict
+from rocksdict import DbClosedError, Rdict
 
 from shardkv.storage.engine import Table
 from shardkv.storage.reclaim import STEP_BYTES, compact, rewrite, small_steps
@@ -100,21 +100,24 @@ class Ingester:
         """Merge one run at a time, and queue up behind the flushes for the next, which keeps the log short."""
 
         def merge_first() -> None:
-            start, end, size = runs[0]
-            small = [  # Other compactions may have merged a part of the run.
-                (table["start_key"], table["end_key"])
-                for table in self._database.live_files()
-                if table["level"] == LAST_LEVEL and table["size"] < MARKER_BYTES
-                if start <= table["start_key"] and table["end_key"] < end
-            ]
-            if len(small) > 1 and size < self._usable_bytes():
-                with small_steps(self._database):
-                    rewrite(self._database, (min(small)[0], max(small)[1]))
-            with suppress(RuntimeError):  # The engine is being closed.
+            # The engine may be closing, or a snapshot may have replaced this database.
+            with suppress(RuntimeError, DbClosedError):
+                self._merge_run(runs[0])
                 self._merge_later(runs[1:])
 
         if runs:
             self._submit(merge_first)
+
+    def _merge_run(self, run: _Run) -> None:
+        small = [  # Other compactions may have merged a part of the run.
+            (table["start_key"], table["end_key"])
+            for table in self._database.live_files()
+            if table["level"] == LAST_LEVEL and table["size"] < MARKER_BYTES
+            if run.start <= table["start_key"] and table["end_key"] < run.end
+        ]
+        if len(small) > 1 and run.size < self._usable_bytes():
+            with small_steps(self._database):
+                rewrite(self._database, (min(small)[0], max(small)[1]))
 
     def _tables_in(self, level: int) -> int:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)

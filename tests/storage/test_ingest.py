@@ -11,6 +11,7 @@ from random import Random
 
 import google_crc32c
 import pytest
+from rocksdict import Rdict
 
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
@@ -262,3 +263,16 @@ def test_opening_a_gap_restores_the_compaction_options(engine, tmp_path) -> None
     engine.prepare_ingest(START, END)
     wait_for_background(engine)
     assert sizes() == before and len(before) == 2
+
+
+def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
+    jobs, path = [], tmp_path / "table.sst"
+    database = Rdict(str(tmp_path / "db"), rocks_options(RocksOptions(), None))
+    ingester = ingest.Ingester(database, tmp_path, jobs.append)
+    for prefix, end in (b"da", b"db"), (b"dk", END):
+        path.write_bytes((table := table_of(pairs_of(prefix))).data)
+        ingester.ingest(path, table, end)
+    ingester.merge()
+    database.close()  # A snapshot has replaced it.
+    jobs.pop()()
+    assert not jobs
