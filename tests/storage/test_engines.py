@@ -168,17 +168,17 @@ def test_a_table_is_rewritten_once_after_several_ranges_in_it_were_deleted(tmp_p
     engine.write([], {b"d%05d" % n: Random(n).randbytes(1000) for n in range(5000)}, SnapshotMeta(1, 1))
     asyncio.run(engine.flush())
     ranges = [(b"d011", b"d012"), (b"d025", b"d026"), (b"d038", b"d039")]
-    before = _newest_table(tmp_path)
+    before = _created_tables(tmp_path)
     engine.write(ranges, {}, SnapshotMeta(2, 1))
     engine._compact(ranges)
-    assert _newest_table(tmp_path) == before + 2, (
+    assert _created_tables(tmp_path) == before + 2, (
         "one table has the range tombstones, and one has the remaining keys"
     )
     engine.close()
 
 
-def _newest_table(path: Path) -> int:
-    return max(int(file.stem) for file in path.rglob("*.sst"))
+def _created_tables(path: Path) -> int:
+    return next(path.rglob("LOG")).read_text().count('"table_file_creation"')
 
 
 def _tables(path: Path) -> int:
