@@ -8,6 +8,7 @@ that divides a table at a key, but a compaction ends a table once it is large en
 large marker is put into the range and compacted down to the last level, where it ends the lower part of the
 spanning table. A second compaction drops the marker. The marker is deleted at once, and only RocksDB snapshots
 keep it alive, so no read sees it. If ordinary compactions join the two parts again, the gap is reopened.
+Tables that arrive meanwhile are written key by key.
 
 **Many small tables.** An entry of the Raft log holds only a few megabytes, but RocksDB keeps few files open,
 and listing them takes time. So runs of ingested tables are merged later.
@@ -23,11 +24,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rocksdict import DbClosedError, Rdict
+from rocksdict import DbClosedError, Rdict, WriteBatch
 
 from shardkv.storage.engine import Table
-from shardkv.storage.reclaim import STEP_BYTES, compact, rewrite, small_steps
-from shardkv.storage.sst import ingest_file
+from shardkv.storage.reclaim import (
+    DEFAULT_COMPACTION_BYTES,
+    STEP_BYTES,
+    compact,
+    limit_compactions,
+    rewrite,
+    small_steps,
+)
+from shardkv.storage.sst import ingest_file, read_pairs
 from shardkv.storage.tables import WITHOUT_WAL
 
 LAST_LEVEL = 6
@@ -35,7 +43,7 @@ TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
 MARKER_BYTES = 8 << 20  # While a gap is opened, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
 MAX_SMALL_TABLES = 256  # Ingested tables are merged once there are this many.
-# Copies wait while level 0 has this many tables. RocksDB slows down writes at 20.
+# Nothing is ingested while level 0 has this many tables. RocksDB slows down writes at 20.
 CROWDED_TABLES = 8
 POLL_SECONDS = 0.02
 
@@ -62,10 +70,16 @@ class Ingester:
         self._runs: dict[bytes, _Run] = {}  # The run to which each range's next table is added.
         self._full_runs: list[_Run] = []
         self._small_count = 0
+        self._is_receiving = False
 
     def prepare(self, start: bytes, end: bytes) -> None:
         """Open a gap in the table that spans an empty range, if there is one."""
-        self._open_gap_if_spanned(start, end)
+        spanning = [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
+        # Much data in the upper levels would soon be compacted into a spanning table.
+        above = sum(table["size"] for table in spanning)
+        above += self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+        if above >= MARKER_BYTES or any(table["level"] == LAST_LEVEL for table in spanning):
+            self._open_gap(start, end)
 
     async def wait_until_ready(self, seconds: float) -> None:
         """Wait at most so long until no gap is being opened, and level 0 has room."""
@@ -76,12 +90,20 @@ class Ingester:
 
     def ingest(self, path: Path, table: Table, end: bytes) -> None:
         """Move the file of a table into the database. The range from its last key to `end` is empty."""
+        if end in self._opening or self._tables_in(0) >= CROWDED_TABLES:
+            # Only the leader waits for its engine. Here, more tables in level 0 would stall all writes.
+            path.unlink()
+            self._write_pairs(table)
+            return
+        if not self._is_receiving:
+            self._is_receiving = True
+            self._submit(self._limit_compactions)
         before, following = self._tables_in(LAST_LEVEL), table.last + b"\0"
         ingest_file(self._database, path)
         self._bytes_since_gap += len(table.data)
         if self._tables_in(LAST_LEVEL) <= before:
             if self._bytes_since_gap >= TABLE_BYTES:  # An attempt may fail, and costs at least this much.
-                self._open_gap_if_spanned(following, end)
+                self._open_gap(following, end)
             return
         first, _, size = self._runs.get(end, (table.first, following, 0))
         self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
@@ -89,9 +111,24 @@ class Ingester:
             self._full_runs.append(self._runs.pop(end))
         self._small_count += 1
         if self._small_count >= MAX_SMALL_TABLES:
-            self.merge()
+            self._merge()
 
-    def merge(self) -> None:
+    def _write_pairs(self, table: Table) -> None:
+        batch = WriteBatch(raw_mode=True)
+        for key, value in read_pairs(table):
+            batch.put(key, value)
+        self._database.write(batch, WITHOUT_WAL)
+
+    def finish(self) -> None:
+        """Merge the remaining tables, because no more are arriving."""
+        self._is_receiving = False
+        self._merge()
+
+    def _limit_compactions(self) -> None:
+        """Keep all compactions small while tables arrive, because a merge pushes down the tables above it."""
+        limit_compactions(self._database, STEP_BYTES if self._is_receiving else DEFAULT_COMPACTION_BYTES)
+
+    def _merge(self) -> None:
         """Merge the ingested tables in the background."""
         self._merge_later([*self._full_runs, *self._runs.values()])
         self._runs, self._full_runs, self._small_count = {}, [], 0
@@ -102,11 +139,13 @@ class Ingester:
         def merge_first() -> None:
             # The engine may be closing, or a snapshot may have replaced this database.
             with suppress(RuntimeError, DbClosedError):
-                self._merge_run(runs[0])
-                self._merge_later(runs[1:])
+                if runs:
+                    self._merge_run(runs[0])
+                    self._merge_later(runs[1:])
+                else:
+                    self._limit_compactions()
 
-        if runs:
-            self._submit(merge_first)
+        self._submit(merge_first)
 
     def _merge_run(self, run: _Run) -> None:
         small = [  # Other compactions may have merged a part of the run.
@@ -116,8 +155,8 @@ class Ingester:
             if run.start <= table["start_key"] and table["end_key"] < run.end
         ]
         if len(small) > 1 and run.size < self._usable_bytes():
-            with small_steps(self._database):
-                rewrite(self._database, (min(small)[0], max(small)[1]))
+            limit_compactions(self._database, STEP_BYTES)
+            rewrite(self._database, (min(small)[0], max(small)[1]))
 
     def _tables_in(self, level: int) -> int:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
@@ -125,17 +164,11 @@ class Ingester:
     def _usable_bytes(self) -> int:
         return shutil.disk_usage(self._directory).free // 2
 
-    def _open_gap_if_spanned(self, start: bytes, end: bytes) -> None:
+    def _open_gap(self, start: bytes, end: bytes) -> None:
         # The marker lies above all likely keys, because tables keep arriving. Its random end makes it unique.
         stem = end.rstrip(b"\0")
         marker = stem[:-1] + bytes([stem[-1] - 1]) + b"\xff" * 8 + os.urandom(16)
         if marker < start or end in self._opening:
-            return
-        spanning = [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
-        # Much data in the upper levels would soon be compacted into a spanning table.
-        above = sum(table["size"] for table in spanning)
-        above += self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
-        if above < MARKER_BYTES and all(table["level"] < LAST_LEVEL for table in spanning):
             return
         # A table ends one entry after the one that fills it, and an older version of a key follows a newer one.
         snapshots = []
@@ -160,6 +193,7 @@ class Ingester:
                 database.set_options({"target_file_size_base": str(TABLE_BYTES)})
             if has_fitted:
                 rewrite(database, (marker, marker + b"\0"))
+            self._limit_compactions()
             self._opening.discard(end)
 
         self._opening.add(end)

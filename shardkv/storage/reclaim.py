@@ -192,12 +192,17 @@ def _beside_others() -> CompactOptions:
     return options
 
 
+def limit_compactions(database: Rdict, step_bytes: int) -> None:
+    """Size new tables so that pushing one down a level rewrites about this much. Raises RocksDB's errors."""
+    database.set_options({"max_compaction_bytes": str(step_bytes)})
+
+
 @contextmanager
 def small_steps(database: Rdict, step_bytes: int = 0) -> Iterator[None]:
     """Apply `step_bytes`, or else `STEP_BYTES`, to the compactions in a `with` block."""
-    database.set_options({"max_compaction_bytes": str(step_bytes or STEP_BYTES)})
+    limit_compactions(database, step_bytes or STEP_BYTES)
     yield
-    database.set_options({"max_compaction_bytes": str(DEFAULT_COMPACTION_BYTES)})
+    limit_compactions(database, DEFAULT_COMPACTION_BYTES)
 
 
 def _compactions(tables: Sequence[Table], step: Range) -> Iterable[tuple[int, Range]]:

@@ -83,7 +83,7 @@ def _opened(table: Table) -> Iterator[Rdict]:
 
 
 def read_pairs(table: Table) -> Iterator[tuple[bytes, bytes]]:
-    """The pairs of a table, for a replica that keeps its data in memory. Raises CorruptState, OSError."""
+    """The pairs of a table, for a replica that cannot ingest it. Raises CorruptState, OSError."""
     with _opened(table) as database:
         iterator = database.iter()
         iterator.seek_to_first()

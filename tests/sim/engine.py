@@ -111,7 +111,7 @@ class SimEngine(MemoryEngine):
         return None
 
     def prepare_ingest(self, start: bytes, end: bytes) -> None:
-        """The background flush comes too late, in time, or just when a split has put its marker."""
+        """The background flush comes too late, in time, or just after the marker for a gap."""
         outcome, marker = self._rng.choice(["late", "late", "in time", "marker"]), start + b"\0marker"
         if outcome != "late":
             self._image = self.applied, self.dump()
@@ -126,7 +126,8 @@ class SimEngine(MemoryEngine):
         assert not (strays := list(self.keys(table.first, end))), f"the range is not empty: {strays}"
         if self._image[0].index < durable_index:
             self._image = self.applied, self.dump()
-        self._store_image(pairs)
+        if self._rng.random() < 0.8:  # A busy engine writes the pairs instead, so a crash loses them.
+            self._store_image(pairs)
         self._pairs.update(pairs)
         self._counts["ingested tables"] += 1
 

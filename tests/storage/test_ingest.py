@@ -252,7 +252,7 @@ def test_a_merge_skips_a_large_table_at_the_start_of_its_run(engine) -> None:
     assert large < live_tables(engine._db) and len(live_tables(engine._db)) == 2
 
 
-def test_opening_a_gap_restores_the_compaction_options(engine, tmp_path) -> None:
+def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_table(engine, tmp_path) -> None:
     def sizes() -> list[str]:
         newest = max(tmp_path.rglob("OPTIONS-*"))
         names = "max_compaction_bytes=", "target_file_size_base="
@@ -263,6 +263,13 @@ def test_opening_a_gap_restores_the_compaction_options(engine, tmp_path) -> None
     engine.prepare_ingest(START, END)
     wait_for_background(engine)
     assert sizes() == before and len(before) == 2
+    receive(engine, pairs_of(b"dk"))
+    wait_for_background(engine)
+    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
+    engine._clean_up_after_tables()
+    for _ in range(2):  # The merge queues the last job.
+        wait_for_background(engine)
+    assert sizes() == before
 
 
 def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
@@ -272,7 +279,62 @@ def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
     for prefix, end in (b"da", b"db"), (b"dk", END):
         path.write_bytes((table := table_of(pairs_of(prefix))).data)
         ingester.ingest(path, table, end)
-    ingester.merge()
+    jobs.clear()
+    ingester.finish()
     database.close()  # A snapshot has replaced it.
     jobs.pop()()
     assert not jobs
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_a_follower_whose_compactions_lag_does_not_stall_its_writes(engine, tmp_path, is_prepared) -> None:
+    """The leader keeps sending tables. With 20 of them in level 0, RocksDB would block the event loop."""
+    expected, may_continue = add_neighbours(engine), threading.Event()
+    engine._db.set_options({"disable_auto_compactions": "true"})
+    engine._submit(may_continue.wait)
+    try:
+        if is_prepared:
+            engine.prepare_ingest(START, END)
+        for n in range(25):
+            engine.ingest(table_of(pairs := pairs_of(b"dk%02d" % n)), END, 0)
+            expected |= pairs
+        assert len(levels_within(engine)) == (0 if is_prepared else ingest.CROWDED_TABLES)
+        assert dict(engine.scan(*EVERYTHING)) == expected and not list(tmp_path.glob("rocks/tables/*"))
+    finally:
+        may_continue.set()
+    wait_for_background(engine)
+    if is_prepared:
+        receive(engine, pairs := pairs_of(b"dk50"))
+        expected |= pairs
+        assert set(levels_within(engine)) == {ingest.LAST_LEVEL}
+    asyncio.run(engine.flush())
+    assert dict(engine.scan(*EVERYTHING)) == expected
+
+
+def test_a_gap_is_reopened_after_the_first_table_that_misses_the_last_level(engine, monkeypatch) -> None:
+    monkeypatch.setattr(ingest, "TABLE_BYTES", 5000)
+    expected = add_neighbours(engine)
+    for prefix in b"dk1", b"dk2":
+        receive(engine, pairs := pairs_of(prefix))
+        expected |= pairs
+        wait_for_background(engine)
+    assert levels_within(engine)[-1:] == [ingest.LAST_LEVEL] and engine._ingester._small_count == 1
+    assert dict(engine.scan(*EVERYTHING)) == expected
+
+
+def test_a_crash_loses_no_applied_pairs_that_were_written_instead_of_ingested(engine, tmp_path) -> None:
+    engine._ingester._opening.add(END)
+    receive(engine, pairs_of(b"dk1"))
+    engine._ingester._opening.clear()
+    engine.write([], {}, SnapshotMeta(1, 1))
+    receive(engine, pairs_of(b"dk2"))
+    for name, expected in ("unflushed", {}), ("flushed", pairs_of(b"dk1")):
+        wait_for_background(engine)
+        shutil.copytree(tmp_path / "rocks", tmp_path / name)
+        with closing(RocksEngine(tmp_path / name)) as crashed:
+            cursor = Cursor(DATA, b"dk2" if crashed.applied.index else START)
+            IncomingTables(crashed).recover(
+                [ShardDescriptor(1, State.PULLING, start=b"k", end=b"l", cursor=cursor)]
+            )
+            assert dict(crashed.scan(*EVERYTHING)) == expected
+        asyncio.run(engine.flush())
