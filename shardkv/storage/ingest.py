@@ -22,7 +22,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rocksdict import DbClosedError, Rdict, WriteBatch
 
@@ -67,6 +67,7 @@ class Ingester:
         # A range is identified by its end, because its start advances.
         self._opening: set[bytes] = set()
         self._bytes_since_gap = 0
+        self._missed_bytes = 0  # The size of the latest tables, as long as they all missed the last level.
         self._runs: dict[bytes, _Run] = {}  # The run to which each range's next table is added.
         self._full_runs: list[_Run] = []
         self._small_count = 0
@@ -74,7 +75,7 @@ class Ingester:
 
     def prepare(self, start: bytes, end: bytes) -> None:
         """Open a gap in the table that spans an empty range, if there is one."""
-        spanning = [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
+        spanning = self._spanning(start, end)
         # Much data in the upper levels would soon be compacted into a spanning table.
         above = sum(table["size"] for table in spanning)
         above += self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
@@ -102,9 +103,9 @@ class Ingester:
         ingest_file(self._database, path)
         self._bytes_since_gap += len(table.data)
         if self._tables_in(LAST_LEVEL) <= before:
-            if self._bytes_since_gap >= TABLE_BYTES:  # An attempt may fail, and costs at least this much.
-                self._open_gap(following, end)
+            self._on_miss(len(table.data), following, end)
             return
+        self._missed_bytes = 0
         first, _, size = self._runs.get(end, (table.first, following, 0))
         self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
         if run.size >= STEP_BYTES:
@@ -112,6 +113,21 @@ class Ingester:
         self._small_count += 1
         if self._small_count >= MAX_SMALL_TABLES:
             self._merge()
+
+    def _on_miss(self, size: int, start: bytes, end: bytes) -> None:
+        """Reopen the gap after a table has missed the last level, unless that is likely to pass.
+
+        Tables also miss it while any compaction covers their range.
+        """
+        self._missed_bytes += size
+        if self._bytes_since_gap >= TABLE_BYTES and (  # An attempt may fail, and costs at least this much.
+            self._missed_bytes >= TABLE_BYTES
+            or any(table["level"] == LAST_LEVEL for table in self._spanning(start, end))
+        ):
+            self._open_gap(start, end)
+
+    def _spanning(self, start: bytes, end: bytes) -> list[dict[str, Any]]:
+        return [t for t in self._database.live_files() if t["start_key"] < end and t["end_key"] >= start]
 
     def _write_pairs(self, table: Table) -> None:
         batch = WriteBatch(raw_mode=True)

@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import closing
 from random import Random
+from unittest.mock import Mock
 
 import google_crc32c
 import pytest
@@ -320,6 +321,18 @@ def test_a_gap_is_reopened_after_the_first_table_that_misses_the_last_level(engi
         wait_for_background(engine)
     assert levels_within(engine)[-1:] == [ingest.LAST_LEVEL] and engine._ingester._small_count == 1
     assert dict(engine.scan(*EVERYTHING)) == expected
+
+
+def test_a_few_misses_without_a_spanning_table_open_no_gap(engine, monkeypatch) -> None:
+    monkeypatch.setattr(ingest, "TABLE_BYTES", 25_000)
+    engine._db.set_options({"disable_auto_compactions": "true"})
+    monkeypatch.setattr(engine._ingester, "_open_gap", open_gap := Mock())
+    for prefix in b"dk1", b"dk2", b"dk3":
+        receive(engine, pairs_of(prefix))
+    engine.write([(b"dk4", END)], {}, SnapshotMeta(1, 1))  # No table can pass this tombstone.
+    for prefix, calls in (b"dk4", 0), (b"dk5", 0), (b"dk6", 1):
+        receive(engine, pairs_of(prefix))
+        assert open_gap.call_count == calls
 
 
 def test_a_crash_loses_no_applied_pairs_that_were_written_instead_of_ingested(engine, tmp_path) -> None:
