@@ -351,3 +351,23 @@ def test_a_crash_loses_no_applied_pairs_that_were_written_instead_of_ingested(en
             )
             assert dict(crashed.scan(*EVERYTHING)) == expected
         asyncio.run(engine.flush())
+
+
+def test_misses_do_not_add_up_across_a_table_that_reaches_the_last_level(engine, monkeypatch) -> None:
+    monkeypatch.setattr(ingest, "TABLE_BYTES", 15_000)
+    engine._db.set_options({"disable_auto_compactions": "true"})
+    monkeypatch.setattr(engine._ingester, "_on_miss", on_miss := Mock(wraps=engine._ingester._on_miss))
+    monkeypatch.setattr(engine._ingester, "_open_gap", open_gap := Mock())
+    for prefix in b"dk1", b"dk2", b"dk3":
+        if prefix != b"dk2":  # The table cannot pass this tombstone.
+            engine._db.delete_range(prefix, prefix + b"1")
+        receive(engine, pairs_of(prefix))
+    assert on_miss.call_count == 2 and not open_gap.called
+
+
+def test_compactions_stay_small_after_a_gap_is_opened_while_tables_arrive(engine, tmp_path) -> None:
+    add_neighbours(engine)
+    receive(engine, pairs_of(b"dk1"))
+    engine.prepare_ingest(b"dk2", END)
+    wait_for_background(engine)
+    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in max(tmp_path.rglob("OPTIONS-*")).read_text().split()
