@@ -110,6 +110,7 @@ class Ingester:
         self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
         if run.size >= STEP_BYTES:
             self._full_runs.append(self._runs.pop(end))
+            self._submit(self._limit_compactions)  # Other manual compactions reset the limit.
         self._small_count += 1
         if self._small_count >= MAX_SMALL_TABLES:
             self._merge()

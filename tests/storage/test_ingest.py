@@ -253,7 +253,11 @@ def test_a_merge_skips_a_large_table_at_the_start_of_its_run(engine) -> None:
     assert large < live_tables(engine._db) and len(live_tables(engine._db)) == 2
 
 
-def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_table(engine, tmp_path) -> None:
+def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_table(
+    engine, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(ingest, "STEP_BYTES", 30_000)
+
     def sizes() -> list[str]:
         newest = max(tmp_path.rglob("OPTIONS-*"))
         names = "max_compaction_bytes=", "target_file_size_base="
@@ -265,6 +269,11 @@ def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_tabl
     wait_for_background(engine)
     assert sizes() == before and len(before) == 2
     receive(engine, pairs_of(b"dk"))
+    wait_for_background(engine)
+    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
+    engine.reclaim(b"da", b"db")
+    for n in range(3):
+        receive(engine, pairs_of(b"dk%d1" % n + b"\xff"))
     wait_for_background(engine)
     assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
     engine._clean_up_after_tables()
