@@ -127,5 +127,5 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
                     clerk.put(bytes([first]), "1", ttl=1000)
             with clerk.snapshot() as snapshot:
                 assert snapshot.count() == clerk.count()
-            assert levels(cluster) == {AUTOMATIC_LEVEL}
+            assert levels(cluster) == {max(AUTOMATIC_LEVEL, *before)}
         cluster.run("admin", "check")
