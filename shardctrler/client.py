@@ -199,24 +199,22 @@ class ControllerClient:
     async def _admin(
         self, request: pb.AdminRequest, timeout: float, attempt: float = ATTEMPT_SECONDS
     ) -> pb.AdminReply:
-        deadline = asyncio.get_running_loop().time() + timeout
+        began = asyncio.get_running_loop().time()
         self._seq += 1
         request.session, request.seq, request.acked_below = self._session, self._seq, self._seq
         while True:
             request.issued_ms = self.clock_ms
-            left = deadline - asyncio.get_running_loop().time()
-            body, is_outcome_unknown = await self._call_with_retries("ctl.admin", request, left, attempt)
+            spent = asyncio.get_running_loop().time() - began
+            body, is_outcome_unknown = await self._call_with_retries(
+                "ctl.admin", request, timeout, attempt, spent
+            )
             reply = pb.AdminReply.FromString(body)
             self._clock.observe(reply.clock_ms)
             # An expired request had no issue time, because the controllers' time was unknown, or had one that
             # is too old. The reply has supplied the time, so the request can be sent again. Without an issue
             # time, nothing was done. With one, an earlier unanswered attempt may have been done, and then a
             # retry is unsafe.
-            if (
-                reply.refusal != RejectionCode.SESSION_EXPIRED
-                or (is_outcome_unknown and request.issued_ms)
-                or left <= 0
-            ):
+            if reply.refusal != RejectionCode.SESSION_EXPIRED or (is_outcome_unknown and request.issued_ms):
                 break
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
@@ -466,13 +464,15 @@ class ControllerClient:
         request: Message,
         timeout: float,
         attempt: float = ATTEMPT_SECONDS,
+        spent: float = 0.0,
     ) -> tuple[bytes, bool]:
         """Call with retries. Returns the reply, and whether an earlier attempt may have been applied too.
 
-        `attempt` is the time for which one controller is awaited before the next one is tried.
+        `attempt` is the time for which one controller is awaited before the next one is tried. `spent` is the
+        part of the timeout that earlier calls have used.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = loop.time() + (timeout - spent)
         hedged = _HedgedRequest(self._send, method, request.SerializeToString(), deadline)
         backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
         while True:

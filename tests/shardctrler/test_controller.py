@@ -24,9 +24,10 @@ from shardkv.shardctrler.planner import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.calls import Dialer, Unreachable, ok_reply
 from tests.dialling import Scripted, gone
 from tests.sim.disk import SimDisk
+from tests.sim.loop import run
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
@@ -371,6 +372,22 @@ def test_an_error_names_each_controller_once() -> None:
         assert str(error.value) == expected
 
     asyncio.run(main())
+
+
+def test_an_error_names_the_whole_timeout_of_an_admin_request_that_was_sent_twice() -> None:
+    """The first reply only supplies the controllers' time, and arrives when the timeout has nearly passed."""
+
+    async def call(address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        await asyncio.sleep(9.8)
+        return ok_reply(pb.AdminReply(refusal="SessionExpired", clock_ms=1 << 40).SerializeToString())
+
+    async def main() -> None:
+        client = ControllerClient(["10.0.0.1:1"], cast(Dialer, SimpleNamespace(call=call)), Random(1))
+        with pytest.raises(ControllerUnavailable, match="no controller replied within 10 s"):
+            await client.change(pb.AdminRequest(rebalance=pb.Rebalance()), 10)
+        assert asyncio.get_running_loop().time() == pytest.approx(10)
+
+    run(main())
 
 
 def test_an_error_reports_the_rejection_even_if_the_last_attempt_timed_out() -> None:
