@@ -13,7 +13,8 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, pytestmark  # noqa: F401 (the same conditions)
 
 SERVERS, ADMIN = (0, 1, 2), 3
-# These are replacements for what a real machine has and a test lacks. `systemctl` runs the units' commands.
+# Replacements for what a real machine has and a test lacks. `systemctl` runs the units' commands, and returns
+# once they listen. The page's next command must not pay for their startup, which is slow on a busy machine.
 MACHINE = r"""
 set -eu
 shardkv() { @shardkv "$@"; }
@@ -27,8 +28,15 @@ start_unit() {
   line=$(sed -n 's/^ExecStart=//p' "$file" | sed "s/%i/$instance/g; s, /etc, @root/etc,")
   eval "set -- $line"
   shift
+  : > /var/lib/shardkv/$unit.log
   setsid @shardkv "$@" >> /var/lib/shardkv/$unit.log 2>&1 < /dev/null &
   echo $! > /var/lib/shardkv/$unit.pid
+}
+await_unit() {
+  until grep -q "listening on" /var/lib/shardkv/$1.log; do
+    kill -0 $(cat /var/lib/shardkv/$1.pid) || { cat /var/lib/shardkv/$1.log; return 1; }
+    sleep 0.1
+  done
 }
 stop_unit() {
   pid=$(cat /var/lib/shardkv/$1.pid)
@@ -38,8 +46,8 @@ stop_unit() {
 }
 systemctl() {
   case $1 in
-    enable) shift 2; for each in "$@"; do start_unit $each; done;;
-    start) start_unit $2;;
+    enable) shift 2; for each in "$@"; do start_unit $each; done; for each in "$@"; do await_unit $each; done;;
+    start) start_unit $2; await_unit $2;;
     stop) stop_unit $2;;
   esac
 }
