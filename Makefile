@@ -48,7 +48,7 @@ test: venv
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
 # It also runs the further cases of costly tests.
-# It uses more workers than a small machine has cores, because these tests spend much of their time waiting.
+# It uses more workers than a small machine has cores, because some of these tests wait for timers.
 test-slow: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases) and not soak"
 
@@ -93,7 +93,7 @@ sim-soak: venv
 	$(BIN)/python -m tests.sim.soak --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
-# within its bound of seeds. It takes about three minutes.
+# within its bound of seeds. It takes about five minutes.
 mutants: venv
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants/test_mutants.py
 

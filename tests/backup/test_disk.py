@@ -66,7 +66,7 @@ def test_a_backup_that_is_done_survives_a_loss_of_power(
     scenario()
 
 
-@pytest.mark.parametrize("seed", cases(range(8), fast=2))
+@pytest.mark.parametrize("seed", cases(range(8), fast=1))
 def test_an_interruption_at_any_point_leaves_only_complete_backups(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
 from tests.backup.archived_logs import Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
+from tests.cases import cases
 
 
 class Racing(InMemory):
@@ -48,7 +49,7 @@ async def backup_named(store, id, *logs):
 
 
 @pytest.mark.parametrize("reader", ["window", "restore", "archiver"])
-@pytest.mark.parametrize("writer", ["archiver", "pruning"])
+@pytest.mark.parametrize("writer", cases(["archiver", "pruning"], fast=1))
 def test_a_reader_succeeds_wherever_a_writer_interrupts_it(reader, writer, tmp_path) -> None:
     async def is_interrupted(number: int) -> bool:
         store, cluster, departed = Racing(), Cluster(single_group_log()), Log(2, learns=False)

@@ -102,7 +102,7 @@ class Suspending(Scripted):
             await self.go.wait()
 
 
-@pytest.mark.parametrize("calls", cases([3, 21, 37, 43, 0, 1, 5, 8, 13, 30, 34, 40, 46], fast=4))
+@pytest.mark.parametrize("calls", cases([3, 21, 37, 43, 0, 1, 5, 8, 13, 30, 34, 40, 46], fast=2))
 def test_a_paused_run_changes_nothing_after_it_was_replaced(calls: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=calls)
     async def scenario(world: World) -> None:
@@ -128,7 +128,7 @@ def test_a_paused_run_changes_nothing_after_it_was_replaced(calls: int) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("calls", cases(sorted(range(20, 32), key=lambda calls: calls % 3), fast=4))
+@pytest.mark.parametrize("calls", cases(sorted(range(20, 32), key=lambda calls: calls % 3), fast=2))
 def test_a_run_that_is_killed_at_any_call_is_replaced_or_ended(calls: int) -> None:
     """The numbers cover all last steps of the run, which seals and opens the shards one by one."""
 

@@ -31,12 +31,13 @@ from shardkv.__main__ import main as begin
 from shardkv.__main__ import open_standard_files
 from shardkv.admin.session import Session
 from shardkv.cli import output
-from shardkv.cli.main import main
+from shardkv.cli.main import SHARED_OPTIONS, main
 from shardkv.observe.status import ReplicaStatus
 from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.local_cluster import Cluster
 from shardkv.shardctrler.shard_map import Change
 from shardkv.testing import SHARDKV
+from tests.cases import cases
 from tests.cli.commands import CLOSED_ADDRESS, COMMANDS, forget
 from tests.observe.statuses import parsed
 
@@ -189,8 +190,14 @@ def invalid_values_for(parameter: click.Parameter, tmp_path: Path) -> list[str]:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("path", [each for each in names if each.values[0] not in SERVERS | FOREGROUND | SLOW])
-def test_a_wrong_value_of_any_parameter_is_reported(path: tuple[str, ...], tmp_path: Path) -> None:
+@pytest.mark.parametrize("shared", cases([False, True], fast=1), ids=["own", "shared"])
+def test_a_wrong_value_of_any_parameter_is_reported(
+    path: tuple[str, ...], shared: bool, tmp_path: Path
+) -> None:
+    """The options that nearly all commands share count as the own options of `get`."""
     for parameter in COMMANDS[path].params:
+        if shared != (path != ("get",) and not SHARED_OPTIONS.isdisjoint(parameter.opts)):
+            continue
         for value in invalid_values_for(parameter, tmp_path):
             line = line_for(path, tmp_path, (str(parameter.name), value))
             check(run(*line), line)

@@ -122,7 +122,9 @@ def test_a_server_of_02_has_only_permanent_keys():
     assert not reads.next_requests() and reads.found == {b"k": WireEntry(b"v", None)}
 
 
-@pytest.mark.parametrize("written", [None, LOW, HIGH], ids=["read-only", "one group", "two groups"])
+@pytest.mark.parametrize(
+    "written", cases([HIGH, None, LOW], fast=1), ids=["two groups", "read-only", "one group"]
+)
 @pytest.mark.parametrize(("before", "after"), [(100, 200), (100, None), (None, 100), (100, "unchanged")])
 def test_a_commit_fails_if_and_only_if_the_deadline_has_changed(written, before, after):
     @in_world(shards=2, controllers=1)

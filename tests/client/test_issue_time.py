@@ -7,6 +7,7 @@ import pytest
 
 from shardkv.client.errors import Claim
 from shardkv.wire.calls import Code, Unreachable
+from tests.cases import cases
 from tests.sim.world import START_MS, in_world
 
 LOW, HIGH = b"\x01", b"\xfe"  # With two shards, these keys lie in different groups.
@@ -38,7 +39,7 @@ async def add_in_a_transaction(clerk):
     assert await clerk.atomic().add(LOW).add(HIGH).commit()
 
 
-@pytest.mark.parametrize("lost", [{0}, {1}, {0, 1}, {0, 2}], ids=str)
+@pytest.mark.parametrize("lost", cases([{0, 1}, {0}, {1}, {0, 2}], fast=1), ids=str)
 @pytest.mark.parametrize("add", [add_once, add_in_a_transaction])
 @pytest.mark.parametrize("controllers_ms", [0, START_MS - DAY_MS], ids=["no time", "yesterday"])
 def test_a_first_write_is_done_once_after_the_controllers_have_restarted(controllers_ms, add, lost):

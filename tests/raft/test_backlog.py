@@ -18,6 +18,7 @@ from shardkv.raft.replica import (
     monitor_disk_space,
     status,
 )
+from tests.cases import cases
 from tests.sim import raft_soak
 from tests.sim.network import NetworkFaults
 from tests.sim.raft_world import RaftWorld, in_world
@@ -78,7 +79,9 @@ class Scene:
         await self.world.until(lambda: not status(self.leader)["catching_up"])
 
 
-@pytest.mark.parametrize("faults", [None, NetworkFaults(loss=0.05, repeat=0.05)], ids=["reliable", "lossy"])
+@pytest.mark.parametrize(
+    "faults", cases([None, NetworkFaults(loss=0.05, repeat=0.05)], fast=1), ids=["reliable", "lossy"]
+)
 def test_one_snapshot_is_enough_although_clients_write_more_than_memory_holds(faults) -> None:
     @in_world(3, compact_bytes=UNIT, network_faults=faults, core=Options(max_append_bytes=500))
     async def scenario(world: RaftWorld) -> None:

@@ -12,6 +12,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.messages import InstallSnapshot
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.wal import NEWEST_SEGMENT_FILE
+from tests.cases import cases
 from tests.sim import loop
 from tests.sim.network import NetworkFaults
 from tests.sim.raft_world import RaftWorld, in_world
@@ -242,7 +243,7 @@ async def test_a_crash_during_a_snapshot_install_leaves_the_old_or_the_new_state
     assert not left, "no temporary file is left"
 
 
-@pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("error", cases([errno.EIO, errno.ENOSPC], fast=1))
 def test_a_fault_at_every_write_and_sync_stops_the_replica_and_loses_nothing(error: int) -> None:
     """Each write and sync of the log, its segments and the state file fails once."""
 

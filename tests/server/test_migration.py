@@ -227,7 +227,7 @@ async def test_a_target_that_cannot_reach_the_source_lets_it_serve_again(world: 
     await all_there(world, values | {keys[0]: b"served"})
 
 
-@pytest.mark.parametrize("space", [Space.ENOUGH, Space.LOW])
+@pytest.mark.parametrize("space", cases([Space.ENOUGH, Space.LOW], fast=1))
 def test_a_move_back_cancels_an_unfinished_migration(space: Space) -> None:
     @in_world()
     async def scenario(world: World) -> None:

@@ -14,6 +14,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF, ON
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.shard_map import Change
+from tests.cases import cases
 from tests.sim import loop
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.soak import small_bounds
@@ -162,13 +163,16 @@ async def only_the_leader_proposes_operations() -> None:
 
 @pytest.mark.parametrize(
     "scenario",
-    [
-        a_cluster_splits_by_itself,
-        keys_that_only_grow_fill_the_groups_in_turn,
-        a_dry_run_only_reports,
-        a_group_that_is_down_blocks_no_other,
-        only_the_leader_proposes_operations,
-    ],
+    cases(
+        [
+            a_cluster_splits_by_itself,
+            keys_that_only_grow_fill_the_groups_in_turn,
+            a_dry_run_only_reports,
+            only_the_leader_proposes_operations,
+            a_group_that_is_down_blocks_no_other,
+        ],
+        fast=4,
+    ),
 )
 def test_a_whole_cluster_balances_itself(scenario) -> None:  # type: ignore[no-untyped-def]
     with small_bounds():

@@ -16,6 +16,7 @@ from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS, REPLACE_AFTER_SECONDS, SKIPPED_NUMBERS
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed
 from shardkv.shardctrler.shard_map import Config, Group
+from tests.cases import cases
 
 DEAD = REPLACE_AFTER_SECONDS
 
@@ -208,7 +209,7 @@ def test_a_paused_planner_only_registers_nodes():
     assert len(model.table.nodes) == 4 and loads(model) == [1, 1, 1, 0]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", cases(range(20), fast=8))
 def test_random_clusters_settle_safely_within_the_limits_and_without_returning_moves(seed):
     rng = Random(seed)
     zones = rng.choice(([""], [*"ab"], [*"abc"], [*"abcd"]))

@@ -17,6 +17,7 @@ from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.shardctrler.split_merge_gate import SplitMergeGate
 from shardkv.wire.calls import ok_reply
+from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 
@@ -47,7 +48,7 @@ async def two_shards(world: World) -> tuple[int, int, list[bytes]]:
     return left.id, right.gid, [keys[0], keys[-1], right.start + b"!"]
 
 
-@pytest.mark.parametrize("kind", ["split", "merge"])
+@pytest.mark.parametrize("kind", cases(["merge", "split"], fast=1))
 def test_a_shard_is_split_or_merged_when_its_move_has_ended(kind: str) -> None:
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
     async def scenario(world: World) -> None:

@@ -464,7 +464,7 @@ async def test_data_survives_the_loss_of_the_controllers(world):
     await all_there(world, values)
 
 
-@pytest.mark.parametrize("gid", [CONTROLLER, 1])
+@pytest.mark.parametrize("gid", cases([CONTROLLER, 1], fast=1))
 def test_after_recover_only_an_operator_deletes(gid):
     @with_nodes()
     async def scenario(world):

@@ -37,14 +37,14 @@ def test_groups_without_shards_survive_all_faults(first: int) -> None:
         raft_soak.run_seed(seed)
 
 
-@pytest.mark.parametrize("first", cases(range(0, 100, 25), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 100, 10), fast=1))
 def test_random_walks_over_bare_cores(first: int) -> None:
-    for seed in range(first, first + 25):
+    for seed in range(first, first + 10):
         raft_walk.run_seed(seed)
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("seed", [0, 3])  # These seeds are cheap.
+@pytest.mark.parametrize("seed", [0, 3])
 def test_a_seed_repeats_itself_byte_for_byte_in_another_process(seed: int) -> None:
     """The processes have different hash seeds. If one message differs in content or time, so does the trace's
     hash.

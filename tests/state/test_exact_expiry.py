@@ -138,7 +138,7 @@ def test_back_to_back_transactions_do_not_keep_a_key_alive(body: Body) -> None:
     assert votes_yes(group, 5, INCREMENT)
 
 
-@pytest.mark.parametrize("seed", cases(range(8), fast=2))
+@pytest.mark.parametrize("seed", cases(range(8), fast=1))
 def test_replicas_agree_on_parked_keys_however_they_batch_and_restart(seed: int) -> None:
     group, rng, attempt = TimedGroup(), Random(seed), 0
     group.do(learn(LOST))

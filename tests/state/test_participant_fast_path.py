@@ -41,7 +41,7 @@ PUT_A = Body(writes=((PUT, b"a", b"1"),))
 AFTER_RANGE = Body(ranges=((b"b", b"c", fingerprint_of_pairs([])),), writes=((PUT, b"a", b"2"),))
 
 
-@pytest.mark.parametrize("seed", cases([*SEEDS[::2], *SEEDS[1::2]], fast=2))
+@pytest.mark.parametrize("seed", cases([*SEEDS[::2], *SEEDS[1::2]], fast=1))
 def test_the_fast_path_votes_and_commits_like_the_general_rules(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import APPEND, PUT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint
+from tests.cases import cases
 from tests.sim.disk import SimDisk
 from tests.state.moving_group import CLOSE_RIGHT, MERGE, MIGRATE_RIGHT, SPLIT, Group, Number, dump
 from tests.state.one_machine import ONE, TWO, entry, learn, member
@@ -26,7 +27,7 @@ def appending(keys: list[bytes], token: bytes, expected: dict[bytes, bytes | Non
     return Body(tuple(seen.items()), (), tuple((APPEND, key, token) for key in keys))
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", cases(range(25), fast=10))
 def test_each_transaction_has_one_outcome_whatever_becomes_of_its_shards(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,7 +51,7 @@ def test_cached_empty_ranges_never_hide_a_key(seed):
                 assert after > key
 
 
-@pytest.mark.parametrize("seed", cases(range(6), fast=2))
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeypatch):
     """With tiny limits, every read meets runs, cached empty ranges and yields. A dictionary is the
     reference.
