@@ -47,10 +47,10 @@ test: venv
 	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
-# It also runs the further cases of costly tests.
+# It also runs the further cases of costly tests, and the property tests with all of their examples.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
 test-slow: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases) and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
@@ -63,7 +63,7 @@ lint: venv
 	$(BIN)/mypy
 
 unit: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not (processes or more_cases or soak)"
+	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak)"
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files.
 reference: venv

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 import pytest
+from hypothesis import settings
 
 
 def cases(every: Iterable[object], fast: int) -> list[object]:
@@ -14,3 +15,8 @@ def cases(every: Iterable[object], fast: int) -> list[object]:
         )
         for position, case in enumerate(every)
     ]
+
+
+def examples(count: int) -> int:
+    """Scale the `max_examples` of a property test: `make test` tries a fifth, and `make test-slow` all."""
+    return count * settings().max_examples // settings.get_profile("repeatable").max_examples

@@ -21,6 +21,7 @@ settings.register_profile(
     "repeatable", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("repeatable")
+settings.register_profile("quick", settings(), max_examples=settings().max_examples // 5)  # For `make test`.
 
 # No test cuts the power of this machine, so files in memory survive as much as files on a disk, and each sync
 # takes no time.

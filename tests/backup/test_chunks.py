@@ -29,6 +29,7 @@ from shardkv.backup.manifest import (
 from shardkv.backup.open import open_store
 from shardkv.backup.store import chunk_name, compress
 from shardkv.cli.commands.backup import restore
+from tests.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]
 
@@ -41,7 +42,7 @@ def chunks_of(pairs: Pairs, page: int = 100) -> list[bytes]:
     return [*chunks, *chunker.flush()]
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(st.dictionaries(st.binary(max_size=20), st.binary(max_size=300), max_size=200), st.integers(1, 50))
 def test_chunks_hold_every_pair_and_do_not_depend_on_pages(found: dict[bytes, bytes], page: int) -> None:
     pairs = sorted(found.items())

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes
+from tests.cases import examples
 
 START = 1_700_000_000_000
 HOUR = 3_600_000
@@ -124,7 +125,7 @@ def test_a_forward_jump_of_the_group_time_is_not_mistaken_for_a_wrong_clock() ->
     assert_close(moments, truth)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(st.data())
 def test_a_few_wrong_timestamps_do_not_change_those_of_other_entries(data: st.DataObject) -> None:
     count = data.draw(st.integers(3, 200))

@@ -38,6 +38,7 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
 from tests.backup.restoring import interrupted_restore
+from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
 from tests.sim.console import NAMED, Console
 from tests.sim.network import SimDialer
@@ -109,8 +110,12 @@ def scenario_for(kind: ProblemKind, **world: Any) -> Callable[[Scenario], Scenar
     return note
 
 
+COSTLY = [ProblemKind[name] for name in ("OTHER_MAP", "NODE", "STUCK", "UNDECIDED", "CERTIFICATE", "LOST_MAP")]
+CHEAP = [kind for kind in ProblemKind if kind not in COSTLY]
+
+
 @pytest.mark.smoke
-@pytest.mark.parametrize("kind", ProblemKind)
+@pytest.mark.parametrize("kind", cases(CHEAP + COSTLY, fast=len(CHEAP)))
 def test_a_problem_disappears_when_an_operator_follows_its_advice(kind: ProblemKind, tmp_path: Path) -> None:
     assert kind in ADVICE, "a new kind of problem needs a scenario here"
     scenario, settings = ADVICE[kind]

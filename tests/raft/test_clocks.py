@@ -10,6 +10,7 @@ from shardkv.observe.diagnosis import problems
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from tests.cases import examples
 from tests.sim.world import World, in_world
 
 YEAR_MS = 365 * 24 * 3600 * 1000
@@ -43,7 +44,7 @@ def test_a_wrong_wall_clock_barely_moves_the_time(wrong_ms: int) -> None:
     assert abs(last - began - 600_000) <= 600_000 * SLEW + 600
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(
     st.lists(
         st.tuples(st.floats(0, 1000), st.integers(-YEAR_MS, YEAR_MS), st.integers(0, START_MS + 2 * YEAR_MS)),

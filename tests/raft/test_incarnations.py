@@ -26,6 +26,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.reconfigure import reconfigure
+from tests.cases import cases
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
@@ -253,11 +254,12 @@ def test_a_replica_that_joined_later_does_not_become_a_first_member() -> None:
         claimed(disk, replica=4, first={**THREE, 4: "n4"})
 
 
-def test_a_flipped_bit_in_the_identity_is_found() -> None:
+@pytest.mark.parametrize("stride", cases([9, 1], fast=1))
+def test_a_flipped_bit_in_the_identity_is_found(stride: int) -> None:
     disk = SimDisk(Random(1))
     claimed(disk)
     whole = disk.files[IDENTITY]
-    for bit in range(8 * len(whole)):
+    for bit in range(0, 8 * len(whole), stride):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         disk.put(IDENTITY, bytes(damaged))

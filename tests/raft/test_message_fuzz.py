@@ -25,6 +25,7 @@ from shardkv.raft.protocol.messages import (
     TimeoutNow,
 )
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
+from tests.cases import examples
 from tests.raft.bare import Core
 
 SMALL = st.integers(0, 6)
@@ -91,7 +92,7 @@ def process_ready(raft: Raft) -> None:
         raft.on_write_durable(ready.write)
 
 
-@settings(max_examples=400, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(400), deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     leads=st.booleans(),
     mail=st.lists(

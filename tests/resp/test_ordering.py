@@ -136,27 +136,34 @@ async def test_a_write_is_visible_before_the_lock_behind_it_is_released(world):
     assert await clients[0]("GET", "a") == b"30"
 
 
-@in_world(shards=1)
-async def test_del_is_atomic_across_groups(world):
-    await spread(world)
-    writer, reader, seen = SimulatedProxy(world).connect(), SimulatedProxy(world).connect(), set()
-    values = itertools.count()
+@pytest.mark.parametrize("seconds", cases([1, 4], fast=1))
+def test_del_is_atomic_across_groups(seconds: int) -> None:
+    @in_world(shards=1)
+    async def scenario(world):
+        await spread(world)
+        writer, reader, seen = SimulatedProxy(world).connect(), SimulatedProxy(world).connect(), set()
+        values = itertools.count()
 
-    async def write():
-        value = next(values)
-        assert await writer.pipeline([["MSET", "a", value, "z", value], ["DEL", "a", "z", "a"]]) == ["+OK", 2]
+        async def write():
+            value = next(values)
+            assert await writer.pipeline([["MSET", "a", value, "z", value], ["DEL", "a", "z", "a"]]) == [
+                "+OK",
+                2,
+            ]
 
-    async def read():
-        before, other, after = await reader.pipeline([["GET", "a"], ["GET", "z"], ["GET", "a"]])
-        if before is not None and before == after:
-            assert other == before
-        before, other, after = await reader.pipeline([["GET", "z"], ["GET", "a"], ["GET", "z"]])
-        if before is not None and before == after:
-            assert other == before
-        seen.add(before)
+        async def read():
+            before, other, after = await reader.pipeline([["GET", "a"], ["GET", "z"], ["GET", "a"]])
+            if before is not None and before == after:
+                assert other == before
+            before, other, after = await reader.pipeline([["GET", "z"], ["GET", "a"], ["GET", "z"]])
+            if before is not None and before == after:
+                assert other == before
+            seen.add(before)
 
-    await alongside([write, read], asyncio.sleep(4))
-    assert None in seen and len(seen) > 5
+        await alongside([write, read], asyncio.sleep(seconds))
+        assert None in seen and len(seen) > 5
+
+    scenario()
 
 
 @in_world(shards=1)

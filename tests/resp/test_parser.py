@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from shardkv.resp import parser
 from shardkv.resp.commands.keyspace import glob
 from shardkv.resp.parser import TOO_LARGE, Parser, ProtocolError, split_line
+from tests.cases import examples
 
 COMMANDS = st.lists(st.lists(st.binary(max_size=40), min_size=1, max_size=5), max_size=8)
 
@@ -88,7 +89,7 @@ def matches(pattern, key):
     return key[:1] == pattern[:1] and matches(pattern[1:], key[1:])
 
 
-@settings(deadline=None, derandomize=True, max_examples=500)
+@settings(deadline=None, derandomize=True, max_examples=examples(500))
 @given(
     st.lists(st.sampled_from([b"a", b"b", b"*", b"?", b"[ab]", b"[^a]", b"\\*", b"."]), max_size=7),
     st.lists(st.sampled_from([b"a", b"b", b"c", b"*", b"."]), max_size=7),

@@ -34,38 +34,41 @@ from tests.sim.processes import Process
 from tests.sim.workload import offer
 from tests.sim.world import World, in_world
 
-CALLERS = 400
 KEYS = reader.SLICE_PAIRS + 100
 CAPACITY = 100  # The writes per second that a slow leader can do.
 
 
-@in_world(groups=(1,), core=Options(max_uncommitted_bytes=4_000))
-async def test_a_busy_leader_sheds_load_and_clerks_retry_later(world: World) -> None:
-    leader = await world.leader(1)
-    propose, shed = leader.raft.core.propose, 0
+@pytest.mark.parametrize("callers", cases([120, 400], fast=1))
+def test_a_busy_leader_sheds_load_and_clerks_retry_later(callers: int) -> None:
+    @in_world(groups=(1,), core=Options(max_uncommitted_bytes=4_000))
+    async def scenario(world: World) -> None:
+        leader = await world.leader(1)
+        propose, shed = leader.raft.core.propose, 0
 
-    def counted(data: bytes) -> tuple[int, int]:
-        nonlocal shed
-        try:
-            return propose(data)
-        except errors.Busy:
-            shed += 1
-            raise
+        def counted(data: bytes) -> tuple[int, int]:
+            nonlocal shed
+            try:
+                return propose(data)
+            except errors.Busy:
+                shed += 1
+                raise
 
-    leader.raft.core.propose = counted  # type: ignore[method-assign]
-    for process in world.of(1):
-        process.disk.faults.sync_seconds = (0.02, 0.05)  # The disk is slow enough for work to pile up.
-    clerks = [world.clerk(timeout=60.0) for _ in range(40)]
+        leader.raft.core.propose = counted  # type: ignore[method-assign]
+        for process in world.of(1):
+            process.disk.faults.sync_seconds = (0.02, 0.05)  # The disk is slow enough for work to pile up.
+        clerks = [world.clerk(timeout=60.0) for _ in range(40)]
 
-    async def call(number: int) -> None:
-        for turn in range(5):
-            await clerks[number % len(clerks)].append(b"key-%d" % number, b"%d;" % turn)
+        async def call(number: int) -> None:
+            for turn in range(5):
+                await clerks[number % len(clerks)].append(b"key-%d" % number, b"%d;" % turn)
 
-    await asyncio.gather(*(call(number) for number in range(CALLERS)))
-    assert shed > 0
-    values = await clerks[0].multi_get([b"key-%d" % number for number in range(CALLERS)])
-    assert list(values.values()) == [b"0;1;2;3;4;"] * CALLERS, "each append was applied once, in order"
-    world.check_failures()
+        await asyncio.gather(*(call(number) for number in range(callers)))
+        assert shed > 0
+        values = await clerks[0].multi_get([b"key-%d" % number for number in range(callers)])
+        assert list(values.values()) == [b"0;1;2;3;4;"] * callers, "each append was applied once, in order"
+        world.check_failures()
+
+    scenario()
 
 
 @in_world(groups=(1,))

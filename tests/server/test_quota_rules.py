@@ -22,9 +22,10 @@ from shardkv.wire.kv.frames import FIRST_BUSY, HOLD, PUT, RELEASE, RENEW, SETTLE
 from shardkv.wire.rpc.fairness import FairLock, FairSlots
 from shardkv.wire.security.auth import NoAudit
 from shardkv.wire.util.limits import TokenBucket
+from tests.cases import examples
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(
     rate=st.floats(0.5, 1e6),
     steps=st.lists(st.tuples(st.floats(0, 10), st.floats(0.001, 1e5)), min_size=1, max_size=60),
@@ -56,7 +57,7 @@ def _replay(rate: float, taken: list[tuple[float, float]]) -> TokenBucket:
     return bucket
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 5)), max_size=300))
 def test_an_owner_without_a_slot_always_gets_one(steps: list[tuple[bool, int]]) -> None:
     lines, held = FairSlots(20), dict.fromkeys(range(6), 0)

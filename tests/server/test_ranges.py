@@ -39,6 +39,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import DELETE_RANGE, INCR, PUT, Limits, MalformedFrame, Status
 from shardkv.wire.kv.user_sessions import with_user_sessions
+from tests.cases import examples
 from tests.client.one_group import DONE, MUTE, NOW_MS, Fate, OneGroup
 from tests.dialling import Scripted
 from tests.server.four_shards import against_one_group
@@ -336,7 +337,7 @@ def as_operation(kind: int, at: int, argument: int) -> tuple[int, bytes, bytes]:
     return kind, b"k%02d" % at, packed.get(kind, b"")
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.lists(step, min_size=1, max_size=6), max_size=12), st.randoms(use_true_random=False))
 def test_entries_have_the_same_effect_and_replies_however_they_are_batched(
     history: list[list[tuple[int, int, int]]], rng: Random

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from shardkv.load.workload import SHAPES, SPREAD
 from shardkv.shardctrler.balance import rules
+from tests.cases import examples
 from tests.sim.balance_keys import KeyModel
 
 shapes = st.sampled_from([name for name in SHAPES if name != SPREAD])
@@ -36,7 +37,7 @@ def loaded_used_and_swept(shape: str, seed: int, seconds: int) -> None:
 
 
 @given(shapes, st.integers(0, 999), st.integers(5, 16))
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=examples(15), deadline=None)
 def test_keys_of_any_shape_are_spread_and_stay_so(shape: str, seed: int, seconds: int) -> None:
     loaded_used_and_swept(shape, seed, seconds)
 

@@ -25,6 +25,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Dialer, Unreachable, ok_reply
+from tests.cases import examples
 from tests.dialling import Scripted, gone
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
@@ -126,7 +127,7 @@ def test_joins_and_leaves_move_the_fewest_shards() -> None:
     st.dictionaries(st.integers(1, 40), st.integers(0, 8), max_size=40),
     st.sets(st.integers(1, 8), min_size=1),
 )
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_plans_are_even_minimal_and_deterministic(owners: dict[int, int], live: set[int]) -> None:
     moves = plan(owners, live)
     after = owners | moves
@@ -213,7 +214,7 @@ def test_a_rejected_split_reports_the_key_range_of_the_shard() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("jlmsgr"), st.integers(0, 50), st.binary(max_size=3)), max_size=40))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 def test_ranges_cover_all_keys_after_any_history(steps: list[tuple[str, int, bytes]]) -> None:
     config = config_with([1], shards=4)
     changes: list[Change] = []

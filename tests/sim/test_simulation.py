@@ -26,9 +26,10 @@ def _silence() -> Iterator[None]:
         yield
 
 
-def test_whole_clusters_with_every_fault() -> None:
+@pytest.mark.parametrize("steps", cases([soak.STEPS // 3, soak.STEPS], fast=1))
+def test_whole_clusters_with_every_fault(steps: int) -> None:
     """The last test of this file runs another seed, and `.ci/run` many more."""
-    loop.run(soak.scenario(0), limit=soak.LIMIT_SECONDS)
+    loop.run(soak.scenario(0, steps), limit=soak.LIMIT_SECONDS)
 
 
 @pytest.mark.parametrize("first", cases(range(0, 50, 10), fast=1))

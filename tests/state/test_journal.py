@@ -33,6 +33,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
+from tests.cases import examples
 from tests.sim.disk import SimDisk
 from tests.state.moving_group import SMALL_CHUNKS
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
@@ -189,7 +190,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(steps, st.integers(1, 9), st.integers(0, 12), st.integers(0, Feature.PACKED_PAGES.level))
 def test_a_copy_by_the_journal_ends_with_the_items_of_the_source(
     history: list[object], at_once: int, items: int, level: int
@@ -437,7 +438,7 @@ events = st.lists(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(
     st.integers(0, 12),
     events,

@@ -31,6 +31,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PUT, Status
+from tests.cases import examples
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
 
@@ -116,7 +117,7 @@ def histories(draw: st.DrawFn) -> list[tuple[int, bytes]]:
     return history
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(histories(), st.lists(st.integers(1, 6), min_size=1, max_size=8))
 def test_any_partition_of_a_log_into_batches_gives_the_same_bytes_and_replies(
     history: list[tuple[int, bytes]], sizes: list[int]
@@ -273,7 +274,7 @@ def test_no_session_is_lost_when_the_time_jumps() -> None:
     assert scenario.value == b"x"
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.data())
 def test_no_write_is_applied_twice_with_any_clocks_and_delays(data: st.DataObject) -> None:
     """Attempts of a few writes arrive in any order and number. Between them, time passes and jumps."""
@@ -356,7 +357,7 @@ def test_all_expired_session_entries_are_deleted_in_small_steps(
     )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.data())
 def test_the_first_of_a_batch_are_the_first_of_its_scan(data: st.DataObject) -> None:
     keys = st.binary(min_size=1, max_size=2)

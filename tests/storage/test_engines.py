@@ -20,6 +20,7 @@ from shardkv.storage import rocks
 from shardkv.storage.engine import Engine, Range, WriteBatch
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
+from tests.cases import examples
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 
@@ -233,7 +234,7 @@ def test_a_state_file_of_the_old_format_is_rejected_by_name(tmp_path: Path) -> N
         max_size=30,
     )
 )
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 def test_a_batch_reads_what_it_will_write(steps: list[tuple[str, bytes, bytes]]) -> None:
     engine, model = MemoryEngine(SimDisk(Random(1)).open()), dict[bytes, bytes]()
     batch = WriteBatch(engine)

@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 from shardkv.raft.protocol.membership import Membership, VoteResult, majority, quorum_index, tally
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame, Status, forbid, only_touches
+from tests.cases import examples
 
 # ---- Frames
 
 
 @given(st.binary(max_size=300))
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 def test_no_bytes_crash_the_frame_checker(data: bytes) -> None:
     for bytes_ in (data, b"SKF\x01\x01" + data):
         with pytest.raises(MalformedFrame):
@@ -32,7 +33,7 @@ OPERATIONS = st.lists(
 
 
 @given(st.lists(OPERATIONS, min_size=1, max_size=4))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 def test_frames_and_replies_are_unpacked_as_they_were_packed(
     sections: list[list[tuple[int, bytes, bytes]]],
 ) -> None:
@@ -92,7 +93,7 @@ PREFIXED = st.lists(
 
 
 @given(st.lists(PREFIXED, min_size=1, max_size=3), st.sampled_from([frames.WRITE, frames.READ]), st.data())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_the_fast_key_check_allows_nothing_that_the_full_check_forbids(
     sections: list[list[tuple[int, bytes]]], kind: int, data: st.DataObject
 ) -> None:

@@ -36,12 +36,13 @@ from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, GET, PUT, SCAN_OP, Li
 from shardkv.wire.rpc.handshake import Hello, Welcome, anonymous_hello
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
 from shardkv.wire.security.auth import Member
+from tests.cases import examples
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.wire.raw_records import damage
 
 LIMITS = Limits()
-brief = settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
+brief = settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def garbage(sound: list[bytes]) -> st.SearchStrategy[bytes]:

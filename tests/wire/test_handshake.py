@@ -36,6 +36,7 @@ from shardkv.wire.security.auth import (
     node_names_in,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof
+from tests.cases import examples
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, B
 
 
@@ -106,7 +107,7 @@ def cut(data: bytes) -> tuple[int, bytes]:
 
 
 @pytest.mark.parametrize("who", EVERYBODY, ids=lambda who: type(who).__name__)
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=examples(150))
 @given(data=st.data())
 def test_no_handshake_that_was_tampered_with_proves_anything(who: Credentials, data: st.DataObject) -> None:
     """A byte of any of the three messages is changed, added or removed, and neither end accepts the other."""
@@ -156,7 +157,7 @@ def test_a_proof_covers_the_whole_transcript() -> None:
     assert len(transcripts) == 1 + len(hellos) + 2
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=examples(300))
 @given(version=st.integers(0, 255), body=st.binary(max_size=400))
 def test_an_authenticator_replies_to_any_bytes_or_rejects_them_as_malformed(version: int, body: bytes) -> None:
     greeter = Authenticator(A, Secrets([SECRET]), (), USERS.get)

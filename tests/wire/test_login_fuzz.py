@@ -26,6 +26,7 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import CALL, MESSAGE, PING, RECORD, SMALL_PAYLOAD_BYTES, Parser
 from shardkv.wire.security.auth import LOGIN, AllowAll, AuthState, Caller, Credentials, Login
 from shardkv.wire.security.secrets import Secrets
+from tests.cases import examples
 from tests.sim.loop import logging_disabled, run
 from tests.wire.raw_records import damage
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, Memory, node
@@ -109,7 +110,7 @@ class FuzzedStream:
 STEPS = st.sampled_from(["hello", "proof", "old proof", "call", "post", "ask", "large", "noise"])
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=examples(200))
 @given(steps=st.lists(st.tuples(STEPS, st.sampled_from([False, False, False, True])), max_size=6), seed=SEEDS)
 def test_no_call_gets_through_before_a_proof(steps: list[tuple[str, bool]], seed: int) -> None:
     async def main() -> None:
@@ -146,7 +147,7 @@ def test_no_call_gets_through_before_a_proof(steps: list[tuple[str, bool]], seed
         run(main())
 
 
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=examples(150))
 @given(
     who=st.sampled_from(EVERYBODY),
     seed=SEEDS,
