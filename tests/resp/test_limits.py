@@ -102,8 +102,9 @@ def test_replies_wait_for_a_client_that_reads_late(proxy, two_groups):
 
 
 def test_a_client_that_never_reads_gets_errors_instead_of_a_deadlock(proxy):
+    """The commands must not fit into the buffers: 64 MiB in the proxy, and up to 36 MiB in Linux's sockets."""
     proxy("SET", "a", bytes(MIB))
-    commands = [*[["GET", "a"]] * 100, *[["SET", "z", bytes(MIB)]] * 100]
+    commands = [*[["GET", "a"]] * 120, *[["SET", "z", bytes(MIB)]] * 150]
     replies = proxy.pipeline(commands)
     errors = {reply for reply in replies if reply not in (bytes(MIB), "+OK")}
     assert errors == {"-ERR nothing was done: 64 MB of replies wait to be read"}
