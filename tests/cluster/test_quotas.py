@@ -53,6 +53,7 @@ def quota(live: LiveCluster, *arguments: str) -> None:
 
 def until_refused(clerk: ShardClerk, key: str) -> Busy:
     """Write until this server has the quota, and it is used up."""
+    clerk.get(key, timeout=PATIENT)  # The first call also fetches the map, which takes longer than a put.
     deadline = time.monotonic() + 20
     while time.monotonic() < deadline:
         try:
@@ -133,6 +134,7 @@ def test_a_prefix_quota_does_not_affect_other_keys_and_keeps_the_order(live: Liv
     async def main() -> None:
         clerk = AsyncShardClerk(live.controllers, login=Login("polite", TOKENS["polite"]), timeout=PATIENT)
         async with clerk:
+            await clerk.get("cold")  # The first call also fetches the map, for which 0.02 s may be too short.
             async with asyncio.timeout(20):
                 with pytest.raises(Busy) as busy:
                     await asyncio.gather(*(heat(clerk) for _ in range(2)))
@@ -184,6 +186,7 @@ def test_a_greedy_user_gets_what_the_quota_allows_and_others_do_not_wait(live: L
         logins = [Login(name, TOKENS[name]) for name in ("greedy", "polite")]
         one, other = (AsyncShardClerk(live.controllers, login=login, timeout=PATIENT) for login in logins)
         async with one, other:
+            await one.get("lone")  # The first call also fetches the map, for which `SHORT` may be too short.
             callers = [asyncio.create_task(greedy(one, number, done, ends)) for number in range(50)]
             # The server does not have the quota yet, or it is not used up.
             while refusals("greedy") == refused:
