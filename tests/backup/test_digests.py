@@ -267,6 +267,7 @@ async def test_a_lost_reply_costs_one_page_and_not_the_whole_backup(world: World
     assert sum(found.pairs for found in manifest.groups[1].ranges) == 30
 
 
+@pytest.mark.more_cases
 @in_world(groups=(1,), controllers=1)
 async def test_a_backup_names_the_full_disks_that_keep_it_from_beginning(world: World) -> None:
     await filled(world)

@@ -253,7 +253,9 @@ async def test_an_interrupted_restore_is_replaced_although_the_map_has_changed(w
     assert await everything(world) == dict(NEW)
 
 
-@pytest.mark.parametrize("ends_by", [restore, lambda world: abort(world.controller, world._dialer)])
+@pytest.mark.parametrize(
+    "ends_by", cases([restore, lambda world: abort(world.controller, world._dialer)], fast=1)
+)
 def test_an_interrupted_restore_ends_although_a_group_has_left(
     ends_by: Callable[[World], Awaitable[object]],
 ) -> None:

@@ -197,7 +197,7 @@ def test_a_follower_that_lags_but_advances_is_not_stalled() -> None:
     assert detector.is_stalled
 
 
-@pytest.mark.parametrize("fault", stalling.FAULTS)
+@pytest.mark.parametrize("fault", cases(stalling.FAULTS, fast=2))
 def test_clients_leave_a_stalled_follower(fault: str) -> None:
     @in_world(groups=(1,), controllers=1)
     async def scenario(world: World) -> None:

@@ -257,7 +257,7 @@ STATES = ("PULLING", "LENDING", "FROZEN")
 
 
 @pytest.mark.parametrize("state", cases(reversed(STATES), fast=1))
-@pytest.mark.parametrize("side", ["giver", "taker"])
+@pytest.mark.parametrize("side", cases(["giver", "taker"], fast=1))
 def test_leaders_change_at_every_step_of_a_migration(state: str, side: str) -> None:
     @in_world(seed=hash_of(state, side))
     async def scenario(world: World) -> None:

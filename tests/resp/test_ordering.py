@@ -197,7 +197,8 @@ async def test_getset_is_not_starved_by_the_writers_of_its_proxy(world):
 
 
 @pytest.mark.parametrize(
-    "command", [["SET", "a", "x", "XX", "KEEPTTL"], ["SETRANGE", "a", 0, 7], ["INCRBYFLOAT", "a", 0.5]]
+    "command",
+    cases([["SET", "a", "x", "XX", "KEEPTTL"], ["SETRANGE", "a", 0, 7], ["INCRBYFLOAT", "a", 0.5]], fast=1),
 )
 def test_rewriting_a_value_does_not_move_its_deadline(command):
     @in_world(groups=[1], shards=1)

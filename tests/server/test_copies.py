@@ -37,7 +37,7 @@ async def keep_writing(clerk: AsyncShardClerk, waits: list[float]) -> None:
         waits.append(world_time() - began)
 
 
-@pytest.mark.parametrize(("is_busy", "max_seconds"), [(False, 2.7), (True, 4.5)])
+@pytest.mark.parametrize(("is_busy", "max_seconds"), cases([(False, 2.7), (True, 4.5)], fast=1))
 def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) -> None:
     """Chunks are pipelined. If each waited for the log, the copy would slow down as the groups get busier."""
 
@@ -98,6 +98,7 @@ def test_chunks_start_less_often_with_more_load_and_slower_commits_down_to_a_min
     scenario()
 
 
+@pytest.mark.more_cases
 def test_a_leaving_group_at_most_doubles_the_latencies_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """If both targets copied their first chunks at full speed, all other clients would wait for 50 ms."""
     pull, install = source.pull, ShardMachine._install_chunk
@@ -175,6 +176,7 @@ async def set_move_rate(world: World, bytes_per_second: int) -> None:
     await world.controller.admin(ctl.AdminRequest(set_move_rate=limit), 60.0)
 
 
+@pytest.mark.more_cases
 def test_a_light_load_leaves_a_leave_and_a_join_several_times_the_minimum_rate() -> None:
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=4)
     async def scenario(world: World) -> None:

@@ -14,6 +14,7 @@ from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
 from shardkv.server.migration.target import ShardCopy
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
+from tests.cases import cases
 from tests.sim.world import World, in_world
 
 
@@ -153,13 +154,16 @@ def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: py
 
 @pytest.mark.parametrize(
     ("reply", "reason", "phrase"),
-    [
-        (pb.PullReply(), "not_learned", "has not learned of this move yet"),
-        (pb.PullReply(other_group=True, incarnation=7), "other_group", "is another group now"),
-        (pb.PullReply(ended=True), "taken_back", "has taken the shard back"),
-        (pb.PullReply(needs_level=255), "needs_upgrade", "upgrade all servers first"),
-        (pb.PullReply(restoring=True), "restoring", "until a restore ends"),
-    ],
+    cases(
+        [
+            (pb.PullReply(), "not_learned", "has not learned of this move yet"),
+            (pb.PullReply(other_group=True, incarnation=7), "other_group", "is another group now"),
+            (pb.PullReply(ended=True), "taken_back", "has taken the shard back"),
+            (pb.PullReply(needs_level=255), "needs_upgrade", "upgrade all servers first"),
+            (pb.PullReply(restoring=True), "restoring", "until a restore ends"),
+        ],
+        fast=2,
+    ),
 )
 def test_the_status_of_a_stuck_shard_says_why_the_source_sends_no_chunk(
     reply: pb.PullReply, reason: str, phrase: str, monkeypatch: pytest.MonkeyPatch

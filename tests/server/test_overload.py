@@ -126,7 +126,7 @@ def slow_down(world: World, address: str) -> None:
 
 @pytest.mark.parametrize(
     ("times", "number_of_clerks", "frame_bytes"),
-    cases([(5, 10, 1 << 20), (10, 1, 40), (2, 10, 1 << 20), (10, 10, 1 << 20)], fast=2),
+    cases([(5, 10, 1 << 20), (10, 1, 40), (2, 10, 1 << 20), (10, 10, 1 << 20)], fast=1),
 )
 def test_an_overloaded_cluster_keeps_its_goodput(
     monkeypatch: pytest.MonkeyPatch, times: int, number_of_clerks: int, frame_bytes: int
@@ -320,6 +320,7 @@ def test_a_server_predicts_the_duration_of_a_write_from_the_last_one() -> None:
     assert backlog.predicted_latency(1.25, 100) == 0.0, "nothing waits"
 
 
+@pytest.mark.more_cases
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_an_overloaded_leader_takes_no_lock_away(world: World) -> None:
     clerks = [world.clerk(timeout=3.0) for _ in range(20)]

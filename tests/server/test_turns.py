@@ -175,7 +175,8 @@ async def test_redis_transactions_take_turns_across_proxies(world):
 
 @pytest.mark.parametrize("has_identity", cases([True, False], fast=1))
 @pytest.mark.parametrize(
-    ("keys", "has_reads"), [(ONE_GROUP[::3], True), (TWO_GROUPS[::3], True), (TWO_GROUPS[::3], False)]
+    ("keys", "has_reads"),
+    cases([(ONE_GROUP[::3], True), (TWO_GROUPS[::3], True), (TWO_GROUPS[::3], False)], fast=1),
 )
 def test_grpc_transactions_take_turns_across_gateways(keys, has_reads, has_identity):
     @in_small_world

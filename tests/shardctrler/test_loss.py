@@ -22,7 +22,7 @@ from tests.sim.world import World, in_world
 
 
 @pytest.mark.parametrize("has_left", cases([False, True], fast=1))
-@pytest.mark.parametrize("starts_again", [False, True])
+@pytest.mark.parametrize("starts_again", cases([False, True], fast=1))
 def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bool, starts_again: bool) -> None:
     @in_world(groups=(1, 2, 3))
     async def scenario(world: World) -> None:

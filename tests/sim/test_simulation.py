@@ -32,15 +32,15 @@ def test_whole_clusters_with_every_fault(steps: int) -> None:
     loop.run(soak.scenario(0, steps), limit=soak.LIMIT_SECONDS)
 
 
-@pytest.mark.parametrize("first", cases(range(0, 50, 10), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 50, 5), fast=1))
 def test_groups_without_shards_survive_all_faults(first: int) -> None:
-    for seed in range(first, first + 10):
+    for seed in range(first, first + 5):
         raft_soak.run_seed(seed)
 
 
-@pytest.mark.parametrize("first", cases(range(0, 100, 10), fast=1))
+@pytest.mark.parametrize("first", cases(range(0, 100, 5), fast=1))
 def test_random_walks_over_bare_cores(first: int) -> None:
-    for seed in range(first, first + 10):
+    for seed in range(first, first + 5):
         raft_walk.run_seed(seed)
 
 

@@ -18,6 +18,7 @@ from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
+from tests.cases import cases
 from tests.cluster.sharded_data import rows
 from tests.server.migrations import partition, wait_for
 from tests.sim import table_moves
@@ -52,7 +53,9 @@ async def stop_amid_tables(world: World) -> int:
     return target
 
 
-@pytest.mark.parametrize("fault", ["bit", "bit with its CRC", "first key", "key of another shard"])
+@pytest.mark.parametrize(
+    "fault", cases(["bit", "bit with its CRC", "first key", "key of another shard"], fast=2)
+)
 def test_a_corrupt_table_is_pulled_again(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     finish, spoiled = SimTableWriter.finish, []
 

@@ -84,7 +84,7 @@ def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("back", [False, True])
-@pytest.mark.parametrize("name", [b"dlog/%08d", b"dlog\0\0%08d"])
+@pytest.mark.parametrize("name", cases([b"dlog/%08d", b"dlog\0\0%08d"], fast=1))
 def test_a_client_read_skips_many_tombstones_in_short_pieces(tmp_path: Path, monkeypatch, name, back):
     # Prevent the early flush, which would remove the tombstones.
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 1 << 30)
