@@ -41,13 +41,13 @@ $(VENV)/.done: $(VENV)/.run
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@
 
-# Runs the linters, every test without processes, and each command against a real cluster.
+# Runs the linters, the in-process tests except the longest ones, and each command against a real cluster.
 # The linters run beside the tests, because they use only one core.
 test: venv
 	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
-# It also runs the further cases of costly tests, and the property tests with all of their examples.
+# It also runs long simulations, further cases of costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
 test-slow: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"

@@ -46,7 +46,7 @@ change_timeout_option = click.option(
     type=Seconds(),
     default=120.0,
     show_default=True,
-    help="Timeout in seconds. By default, it starts again for as long as a new replica is catching up.",
+    help="Timeout in seconds. By default, the wait continues while a new replica is catching up.",
 )
 force_option = click.option(
     "--force",
