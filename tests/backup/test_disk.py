@@ -48,7 +48,7 @@ async def backup(world: World, store: Store, seed: int = 1) -> Manifest:
     return await Backup(world.controller, world._dialer, store, Random(seed)).create()
 
 
-@pytest.mark.parametrize("key", [None, BackupKey(bytes(32))], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("key", cases([None, BackupKey(bytes(32))], fast=1), ids=["plain", "encrypted"])
 def test_a_backup_that_is_done_survives_a_loss_of_power(
     key: BackupKey | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.backup.restore_run import locked_cluster
+from tests.cases import cases
 from tests.sim.console import Console
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
@@ -26,7 +27,7 @@ async def token_after_a_recovery(world: World, gid: int) -> tuple[bytes, int]:
     return key, await next_token(world, key)
 
 
-@pytest.mark.parametrize("is_map_lost", [False, True])
+@pytest.mark.parametrize("is_map_lost", cases([False, True], fast=1))
 def test_the_shards_of_a_lost_group_continue_above_its_tokens(is_map_lost: bool) -> None:
     @in_world(groups=(1, 2))
     async def scenario(world: World) -> None:

@@ -67,7 +67,7 @@ def test_one_of_two_concurrent_restores_wins_and_the_other_is_rejected(seed: int
     scenario()
 
 
-@pytest.mark.parametrize("seed", cases(range(12), fast=3))
+@pytest.mark.parametrize("seed", cases(range(12), fast=2))
 def test_an_interrupted_restore_is_replaced_and_leaves_nothing_behind(seed: int) -> None:
     @in_world(groups=(1, 2), controllers=1, seed=seed)
     async def scenario(world: World) -> None:

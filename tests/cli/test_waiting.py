@@ -10,6 +10,7 @@ import pytest
 from shardkv.cli.commands import admin
 from shardkv.observe.migrations import MoveProgress
 from shardkv.shardctrler.shard_map import Config
+from tests.cases import cases
 from tests.observe.statuses import overview_of
 from tests.sim.world import in_world
 
@@ -31,7 +32,7 @@ def overview_at(config: Config, copied: int):
 
 @pytest.mark.parametrize(
     ("is_limited", "stalls_at", "is_served", "seconds"),
-    [(False, 1000, True, 200), (True, 1000, False, 60), (False, 90, False, 150)],
+    cases([(False, 1000, True, 200), (True, 1000, False, 60), (False, 90, False, 150)], fast=2),
 )
 def test_only_the_default_timeout_starts_again_with_each_progress(
     is_limited, stalls_at, is_served, seconds

@@ -36,6 +36,7 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import PREPARE, PUT, SETTLE, Status
 from shardkv.wire.kv.transactions import Body, ParticipantStatus, ResolveAction, fingerprint_of_pairs
+from tests.cases import cases
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.sim.loop import run
 
@@ -455,7 +456,7 @@ def test_the_outcome_of_a_transaction_and_the_prepares_of_the_next_one_share_a_f
     assert list(asked.values()) == [shared, shared]
 
 
-@pytest.mark.parametrize(("other", "count"), [("b", 2000), ("z", 700)])
+@pytest.mark.parametrize(("other", "count"), cases([("b", 2000), ("z", 700)], fast=1))
 def test_any_number_of_transactions_may_wait_for_the_same_keys(other: str, count: int) -> None:
     """Each one that ends releases the next ones. Doing that recursively would hit Python's recursion limit."""
 

@@ -13,6 +13,7 @@ from shardkv.client import AsyncShardClerk, ShardClerk, requests
 from shardkv.client._async.keys import AsyncBatch
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.errors import Claim, DeadlineExceeded, ShardKVError
+from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 
@@ -194,7 +195,7 @@ def test_no_server_replies(is_warm: bool) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("rtt", [0.3, 0.45, 0.9])
+@pytest.mark.parametrize("rtt", cases([0.3, 0.45, 0.9], fast=2))
 def test_each_request_is_slow_but_in_time(rtt: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "MAX_OUTSTANDING_PER_CALL", 2)
 

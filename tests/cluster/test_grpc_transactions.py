@@ -12,6 +12,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.wire.kv.features import RELEASE_LEVELS
+from tests.cases import cases
 from tests.cluster.grpc_world import HERE, THERE, Context, failure, follower, identity, leader, service_at
 from tests.sim.world import World, in_world
 
@@ -126,7 +127,7 @@ async def test_a_failed_expectation_is_final_for_its_identity(world: World) -> N
     assert await world.clerk().get(HERE) is None
 
 
-@pytest.mark.parametrize("all_upgraded", [True, False])
+@pytest.mark.parametrize("all_upgraded", cases([True, False], fast=1))
 def test_a_prepare_that_finds_its_keys_locked_is_retried(
     all_upgraded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -540,7 +540,7 @@ async def open_api(site, user, api):
 @pytest.mark.parametrize(
     ("prefix", "above"), cases([(b"app/", b"app0"), (b"a\xff", b"b"), (b"\xff", b"")], fast=1)
 )
-@pytest.mark.parametrize("api", cases(["async clerk", "gRPC", "Redis", "clerk", "command"], fast=3))
+@pytest.mark.parametrize("api", cases(["async clerk", "gRPC", "Redis", "clerk", "command"], fast=2))
 def test_users_may_use_their_keys_and_no_others(api, prefix, above, monkeypatch):
     site = Site(prefix)
     calls = {"gRPC": GRPC, "command": COMMAND, "Redis": REDIS}.get(api, CLERK)

@@ -56,7 +56,7 @@ async def test_a_transaction_does_all_of_its_writes_or_none(world: World) -> Non
     assert await clerk.multi_get(keys) == dict.fromkeys(keys, b"12" + 5 * b"345")
 
 
-@pytest.mark.parametrize("is_left", [False, True])
+@pytest.mark.parametrize("is_left", cases([False, True], fast=1))
 def test_a_transaction_may_have_keys_in_very_many_shards(is_left: bool) -> None:
     """It commits everywhere even if its clerk dies at once, and its shards migrate meanwhile."""
 
@@ -158,7 +158,7 @@ async def test_an_unreachable_group_blocks_only_its_own_transactions(world: Worl
     assert await other.settle(claim, timeout=30) == done
 
 
-@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize("is_known", cases([False, True], fast=1))
 def test_a_dead_group_locks_nothing_elsewhere(is_known: bool) -> None:
     """Applications keep running transactions that need a dead group, whether or not their clerks have used it
     before.

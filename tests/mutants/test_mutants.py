@@ -557,14 +557,14 @@ def seeds_until_found(mutant: Patch) -> int | None:
 
 
 # A mutant that whole clusters have to find, or an order that is rare, takes minutes: `make mutants` plants
-# these. The others check the tests and not the product, so `make test` plants only one in ten.
+# these. The others check the tests and not the product, so `make test` plants only one in twenty.
 CASES = [
     pytest.param(
         mutant,
         id=mutant.__name__,
         marks=[pytest.mark.soak]
         if finder.scenario in SLOW or mutant in RARE
-        else [pytest.mark.more_cases] * bool(number % 10),
+        else [pytest.mark.more_cases] * bool(number % 20),
     )
     for number, (mutant, finder) in enumerate(MUTANTS.items())
 ]

@@ -146,7 +146,10 @@ async def test_a_new_leader_retains_entries_for_a_follower_that_it_has_never_rea
 
 @pytest.mark.parametrize(
     ("state_units", "spare_units", "reason"),
-    [(10, 1000, "clients write faster than it receives"), (1000, 10, "the leader's disk has no space")],
+    cases(
+        [(10, 1000, "clients write faster than it receives"), (1000, 10, "the leader's disk has no space")],
+        fast=1,
+    ),
 )
 def test_the_backlog_is_bounded_and_the_status_says_by_what(state_units, spare_units, reason) -> None:
     @in_world(3, compact_bytes=UNIT)

@@ -10,7 +10,7 @@ from shardkv.observe.diagnosis import problems
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from tests.cases import examples
+from tests.cases import cases, examples
 from tests.sim.world import World, in_world
 
 YEAR_MS = 365 * 24 * 3600 * 1000
@@ -102,7 +102,7 @@ def test_a_session_clock_survives_its_encoding() -> None:
 # ---- Whole clusters with wrong clocks
 
 
-@pytest.mark.parametrize("wrong_ms", [900_000, -660_000, YEAR_MS, -YEAR_MS])
+@pytest.mark.parametrize("wrong_ms", cases([900_000, -660_000, YEAR_MS, -YEAR_MS], fast=2))
 def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(wrong_ms: int) -> None:
     """A controller, leader or follower has a wrong clock, temporarily or permanently. Then the shards
     migrate.
@@ -143,7 +143,7 @@ def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(wrong_ms: int) ->
     scenario()
 
 
-@pytest.mark.parametrize("wrong_ms", [YEAR_MS, -YEAR_MS])
+@pytest.mark.parametrize("wrong_ms", cases([YEAR_MS, -YEAR_MS], fast=1))
 def test_a_group_whose_first_clock_was_wrong_serves_and_migrates_shards(wrong_ms: int) -> None:
     """The group's time stays a year off forever, which disturbs no other group."""
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
+from tests.cases import cases
 from tests.raft.bare import Core
 from tests.sim.network import NetworkFaults
 from tests.sim.raft_world import RaftWorld, in_world
@@ -93,7 +94,7 @@ async def test_split_votes_resolve(world: RaftWorld) -> None:
         await world.start([leader])
 
 
-@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("count", cases([3, 5], fast=1))
 def test_replicas_far_apart_lose_no_election_after_a_leaders_death(count: int) -> None:
     """The others detect the failure at about the same time, and their first messages cross in flight."""
 

@@ -9,6 +9,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.node import NodeOptions
+from tests.cases import cases
 from tests.raft.distant_group import RTT, in_group
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
@@ -24,7 +25,7 @@ async def read_latencies(leader: Process, count: int) -> list[float]:
     return [await asyncio.create_task(read(), context=leader.host.context) for _ in range(count)]
 
 
-@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("replicas", cases([3, 5], fast=1))
 def test_a_round_goes_only_to_the_nearest_quorum(replicas: int) -> None:
     @in_group(replicas)
     async def scenario(world: World) -> None:

@@ -18,6 +18,7 @@ from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.snapshot import SnapshotSource
+from tests.cases import cases
 from tests.raft.repairs import fill, history_of
 from tests.sim import loop
 from tests.sim.disk import SimDirectory, SimDisk
@@ -236,7 +237,7 @@ async def test_a_corrupt_corruption_history_counts_as_corruption(world: RaftWorl
     await world.start([2])
 
 
-@pytest.mark.parametrize("step", range(1, 9))
+@pytest.mark.parametrize("step", cases(range(1, 9), fast=4))
 def test_a_repair_resumes_after_a_crash_at_any_step(step: int) -> None:
     @in_world(3, compact_bytes=100)
     async def scenario(world: RaftWorld) -> None:

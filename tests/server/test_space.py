@@ -17,6 +17,7 @@ from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
 from shardkv.observe.status import ReplicaStatus
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
+from tests.cases import cases
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.timeout(120)
@@ -82,7 +83,7 @@ async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: Wor
     await wait_for(lambda: full.raft.machine.applied.index >= leader.raft.core.commit_index)
 
 
-@pytest.mark.parametrize("third", ["full", "down"])
+@pytest.mark.parametrize("third", cases(["full", "down"], fast=1))
 def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> None:
     @in_world(groups=(1,))
     async def scenario(world: World) -> None:

@@ -21,7 +21,6 @@ from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import DRY_RUN, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.kv.frames import PUT, WRITE
-from tests.cases import cases
 from tests.server.sample_frames import frame as written
 from tests.shardctrler.load_reports import MB, balancer_of
 from tests.sim import loop
@@ -330,9 +329,10 @@ async def with_a_tenth_of_the_cpu(process: Process) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.more_cases
 @pytest.mark.parametrize(
     ("slow_down", "why"),
-    cases([(with_a_slow_disk, "a write takes"), (with_a_tenth_of_the_cpu, "calls wait")], fast=1),
+    [(with_a_slow_disk, "a write takes"), (with_a_tenth_of_the_cpu, "calls wait")],
 )
 def test_a_slow_group_loses_its_shards_one_by_one(slow_down, why) -> None:
     @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=9, auto=ON)

@@ -123,7 +123,7 @@ async def test_copies_of_a_machine_image_are_different_nodes(world):
         await world.controller.call("ctl.heartbeat", heartbeat, 10)
 
 
-@pytest.mark.parametrize("number", [4, 99])
+@pytest.mark.parametrize("number", cases([4, 99], fast=1))
 def test_a_group_of_another_cluster_at_a_reused_address_is_not_mistaken_for_ours(number):
     @with_nodes()
     async def scenario(world):

@@ -71,6 +71,7 @@ from shardkv.wire.kv.ttl import (
     pack_with_ttl,
 )
 from tests.backup.restoring import KEYS, LAST_FENCE, restore
+from tests.cases import cases
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
 from tests.sim import loop
@@ -682,7 +683,7 @@ async def test_a_transaction_over_two_groups_treats_ttls_like_single_writes(worl
     assert [await clerk.ttl(key) == inf for key in keys] == [False, True, False, True]
 
 
-@pytest.mark.parametrize("other", [b"\1b", b"\xf0b"])
+@pytest.mark.parametrize("other", cases([b"\1b", b"\xf0b"], fast=1))
 def test_a_transaction_sets_and_ends_ttls_in_one_group_and_in_two(other: bytes) -> None:
     @in_world(groups=(1, 2), controllers=1, shards=2)
     async def scenario(world: World) -> None:

@@ -114,7 +114,7 @@ def random_history(rng: Random) -> list[bytes]:
     return history
 
 
-@pytest.mark.parametrize("seed", cases(range(60), fast=8))
+@pytest.mark.parametrize("seed", cases(range(60), fast=4))
 def test_each_write_is_applied_once_on_all_replicas_at_any_stage_of_the_session_copy(seed: int) -> None:
     rng = Random(seed)
     history = random_history(rng)

@@ -31,7 +31,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PUT, Status
-from tests.cases import examples
+from tests.cases import cases, examples
 from tests.sim.disk import SimDisk
 from tests.sim.world import World, in_world
 
@@ -228,7 +228,7 @@ def test_a_session_in_use_does_not_expire() -> None:
     assert scenario.value == b"12"
 
 
-@pytest.mark.parametrize("ahead_ms", [1, TTL_MS // 2, TTL_MS, 900_000, YEAR_MS])
+@pytest.mark.parametrize("ahead_ms", cases([1, TTL_MS // 2, TTL_MS, 900_000, YEAR_MS], fast=3))
 def test_a_write_issued_by_a_clock_that_is_ahead_is_applied_once(ahead_ms: int) -> None:
     """The write's session entry lives until its issue time has come, and for one TTL after that."""
     scenario = Scenario()

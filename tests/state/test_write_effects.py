@@ -42,6 +42,7 @@ from shardkv.wire.kv.transactions import (
     without_ttl,
 )
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl
+from tests.cases import cases
 from tests.state import released_writes
 from tests.state.expiring_group import Group, prepared
 
@@ -66,7 +67,7 @@ def random_write(rng, kinds):
     return kind, key, arguments.get(kind, rng.choice(VALUES))
 
 
-@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("is_full", cases([False, True], fast=1))
 def test_a_transaction_is_evaluated_as_in_the_last_release(is_full):
     rng, statuses = Random(1), set()
     oracle = released_writes.evaluate_full_writes if is_full else released_writes.evaluate_basic_writes
