@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from bench.live import LiveCluster
+from tests.live_files import table_bytes
 
 pytestmark = pytest.mark.processes
 
@@ -25,7 +26,7 @@ def test_restored_tables_survive_a_crash_of_all_replicas(tmp_path):
         replicas = [process for process in cluster.processes if process.role == "group"]
         leader = new.leader(1)
         # Pages of this size would still be in the memtable.
-        assert sum(path.stat().st_size for path in Path(leader.data).rglob("db-*/*.sst")) > 10_000_000
+        assert table_bytes(Path(leader.data)) > 10_000_000
         for process in replicas:
             cluster.kill(process)
         for process in replicas:

@@ -36,6 +36,7 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable, ok_reply
 from tests import nursery
+from tests.live_files import contents
 from tests.wire.certificates import certify, flags
 
 
@@ -46,10 +47,6 @@ def existing_cluster(directory: Path, groups: int = 1) -> Cluster:
     cluster.plan(controllers=1, groups=groups, replicas=1, port=7600)
     cluster.save()
     return cluster
-
-
-def files(directory: Path) -> dict[str, bytes]:
-    return {str(path): path.read_bytes() for path in sorted(directory.rglob("*")) if path.is_file()}
 
 
 def up(directory: Path, *more: str) -> Result:
@@ -70,11 +67,11 @@ def test_an_option_that_differs_from_the_cluster_is_rejected_with_both_values(
 ) -> None:
     directory = tmp_path / "data"
     existing_cluster(directory)
-    before = files(directory)
+    before = contents(directory)
     result = up(directory, option, asked)
     assert result.exit_code == 1
     assert f"{option} {asked} (the cluster has {has})" in result.stderr
-    assert files(directory) == before
+    assert contents(directory) == before
 
 
 @pytest.mark.processes
@@ -87,10 +84,10 @@ def test_tls_is_switched_on_in_a_stopped_cluster_with_a_certificate_for_it(tmp_p
         assert refused.returncode == 1 and "runs without TLS: stop it with `shardkv down`" in refused.stderr
         cluster = live.cluster()
         cluster.stop(cluster.processes)
-        before = files(live.directory)[str(live.directory / "cluster.json")]
+        before = (live.directory / "cluster.json").read_bytes()
         refused = attempt(None, *again, *flags(wrong))
         assert refused.returncode == 1 and f"--cluster {cluster.cluster}` creates" in refused.stderr
-        assert files(live.directory)[str(live.directory / "cluster.json")] == before
+        assert (live.directory / "cluster.json").read_bytes() == before
         right = certify(tmp_path / "right", "node", options=["--cluster", cluster.cluster])
         started = attempt(None, *again, *flags(right))
         assert started.returncode == 0

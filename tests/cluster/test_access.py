@@ -25,6 +25,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.wire.security.secrets import key_id
 from tests.cluster.real_processes import eventually
+from tests.live_files import contents
 
 pytestmark = pytest.mark.processes
 
@@ -183,12 +184,10 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
     shown = [
         Path(f"/proc/{each.pid}/{what}") for each in live.cluster().processes for what in ("cmdline", "environ")
     ]
-    files = [
-        path for top in (live.directory, tmp_path / "backups") for path in top.rglob("*") if path.is_file()
-    ]
-    for path in (*shown, *files):
-        content = path.read_bytes() if path.name != "secret" else b""
-        assert not any(text.encode() in content for text in (root.token, app.token, secret)), path
+    files = contents(live.directory) | contents(tmp_path / "backups")
+    for path, content in ({path: path.read_bytes() for path in shown} | files).items():
+        if path.name != "secret":
+            assert not any(text.encode() in content for text in (root.token, app.token, secret)), path
     assert any(path.name == "audit.log" for path in files)
 
 

@@ -18,6 +18,7 @@ from bench.live import LiveCluster, attempt
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
+from tests.live_files import read_each
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -33,12 +34,12 @@ def umask(mask: int) -> Iterator[None]:
 
 def open_to_others(top: Path) -> list[str]:
     """The files that a user other than the owner could use. Sockets and links do not count."""
-    found = []
-    for path in [top, *top.rglob("*")]:
-        mode = path.lstat().st_mode
-        if (stat.S_ISDIR(mode) or stat.S_ISREG(mode)) and mode & 0o077:
-            found.append(f"{path.relative_to(top)} {stat.filemode(mode)}")
-    return found
+    modes = {top: top.lstat().st_mode} | read_each(top, lambda path: path.lstat().st_mode)
+    return [
+        f"{path.relative_to(top)} {stat.filemode(mode)}"
+        for path, mode in modes.items()
+        if (stat.S_ISDIR(mode) or stat.S_ISREG(mode)) and mode & 0o077
+    ]
 
 
 def loosen(top: Path) -> None:

@@ -16,6 +16,7 @@ from shardkv.resp.proxy import RedisProxy
 from shardkv.resp.session import SESSION_COMMANDS
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc import acceptor
+from tests.live_files import contents
 from tests.resp.raw_client import RawClient
 from tests.sim.network import SimDialer
 from tests.sim.world import in_world
@@ -134,8 +135,8 @@ def test_correct_logins_are_not_audited_as_denied():
                 time.sleep(0.05)
 
         def denials():
-            files = [path for path in cluster.directory.rglob("*audit*") if path.is_file()]
-            return [line for path in files for line in path.read_text().splitlines() if '"denied"' in line]
+            logs = contents(cluster.directory, "*audit*").values()
+            return [line for log in logs for line in log.decode().splitlines() if '"denied"' in line]
 
         deadline = time.monotonic() + 20
         while not any("write" in line for line in denials()):

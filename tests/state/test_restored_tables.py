@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from contextlib import closing
 
 import pytest
@@ -19,6 +18,7 @@ from shardkv.storage import sst
 from shardkv.storage.rocks import RocksEngine
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.dialling import Scripted
+from tests.live_files import copy_open_database
 from tests.server.test_group_levels import join_as_old_group
 from tests.sim.world import in_world
 from tests.state.one_machine import CREATED, entry, learn, member
@@ -46,14 +46,12 @@ def test_a_crash_after_any_step_leaves_the_state_of_the_applied_index(tmp_path):
     history += [table(1, b"e", run="b"), step(SEAL, "b", chunks=2), step(END, "b")]
     entries = [entry(n, command) for n, command in enumerate(history, 1)]
     with closing(member(RocksEngine(tmp_path / "live"))) as machine:
-        machine.engine._db.set_options({"disable_auto_compactions": "true"})  # They would delete files too.
         states = [{}]
         for each in entries:
             machine.apply([each])
             states.append(state_of(machine))
-            # The copy lacks the memtable. It runs on the engine's thread, so that no merge deletes a file.
-            copy = tmp_path / str(each.index)
-            machine.engine._background.submit(shutil.copytree, tmp_path / "live", copy).result()
+            machine.engine._background.submit(lambda: None).result()
+            copy_open_database(tmp_path / "live", tmp_path / str(each.index))
         assert dict(machine.engine.scan(b"d", b"e")) == {b"dc": b"b", b"dd": b"b", b"de": b"b"}
     were_ahead = 0
     for crashed in entries[4:]:

@@ -21,6 +21,7 @@ from shardkv.storage.engine import Engine, Range, WriteBatch
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from tests.cases import examples
+from tests.live_files import table_bytes
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 
@@ -135,11 +136,11 @@ def test_the_disk_space_of_a_deleted_range_is_freed(tmp_path: Path) -> None:
     engine = RocksEngine(tmp_path)
     engine.write([], {b"d%05d" % n: Random(n).randbytes(1000) for n in range(5000)}, SnapshotMeta(1, 1))
     asyncio.run(engine.flush())
-    assert _tables(tmp_path) > 4_000_000
+    assert table_bytes(tmp_path) > 4_000_000
     engine.write([(b"d", b"e")], {}, SnapshotMeta(2, 1))
     engine.reclaim(b"d", b"e")
     engine.close()  # This waits for the background work.
-    assert _tables(tmp_path) < 100_000
+    assert table_bytes(tmp_path) < 100_000
 
 
 def test_ranges_that_are_deleted_one_after_the_other_are_compacted_together(
@@ -180,10 +181,6 @@ def test_a_table_is_rewritten_once_after_several_ranges_in_it_were_deleted(tmp_p
 
 def _created_tables(path: Path) -> int:
     return next(path.rglob("LOG")).read_text().count('"table_file_creation"')
-
-
-def _tables(path: Path) -> int:
-    return sum(file.stat().st_size for file in path.rglob("*.sst"))
 
 
 def _state_of_one_pair(path: Path) -> tuple[RealDirectory, bytes]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import threading
 import time
 from contextlib import closing
@@ -26,6 +25,7 @@ from shardkv.storage.reclaim import rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
+from tests.live_files import copy_open_database
 from tests.sim.disk import SimDisk
 from tests.storage.rocks_files import check_all, flip
 
@@ -107,7 +107,7 @@ def test_a_crash_after_an_ingest_recovers_exactly_the_applied_state(engine, tmp_
     engine.write([], pairs_of(b"dk1"), SnapshotMeta(2, 1))  # The copy begins with this entry.
     receive(engine, pairs_of(b"dk2"), durable_index=2)
     engine.write([], {b"mlost": b""}, SnapshotMeta(3, 1))
-    shutil.copytree(tmp_path / "rocks", tmp_path / "crashed")
+    copy_open_database(tmp_path / "rocks", tmp_path / "crashed")
     with closing(RocksEngine(tmp_path / "crashed")) as crashed:
         assert crashed.applied.index == 2 and dict(crashed.scan(b"dk2", END)) == pairs_of(b"dk2")
         descriptor = ShardDescriptor(1, State.PULLING, start=b"k", end=b"l", cursor=Cursor(DATA, b"dk2"))
@@ -352,7 +352,7 @@ def test_a_crash_loses_no_applied_pairs_that_were_written_instead_of_ingested(en
     receive(engine, pairs_of(b"dk2"))
     for name, expected in ("unflushed", {}), ("flushed", pairs_of(b"dk1")):
         wait_for_background(engine)
-        shutil.copytree(tmp_path / "rocks", tmp_path / name)
+        copy_open_database(tmp_path / "rocks", tmp_path / name)
         with closing(RocksEngine(tmp_path / name)) as crashed:
             cursor = Cursor(DATA, b"dk2" if crashed.applied.index else START)
             IncomingTables(crashed).recover(

@@ -14,6 +14,7 @@ from shardkv.storage import rocks
 from shardkv.storage.engine import WriteBatch
 from shardkv.storage.reclaim import DeletedSpans
 from shardkv.storage.rocks import RocksEngine
+from tests.live_files import table_bytes
 from tests.storage.rocks_files import META, check_all
 
 KEYS = [b"d%04d" % n for n in range(400)]
@@ -32,10 +33,6 @@ def reclaim(engine: RocksEngine, free_bytes: int) -> bool:
     return all(asyncio.run(engine.free_space(step, free_bytes)) for step in engine.take_deleted(b"d", b"e"))
 
 
-def size(directory: Path) -> int:
-    return sum(table.stat().st_size for table in directory.glob("db-*/*.sst"))
-
-
 @pytest.mark.parametrize("how", ["range", "keys", "scattered", "before a restart"])
 def test_deleted_keys_free_their_space(tmp_path: Path, how: str) -> None:
     engine = filled(tmp_path)
@@ -48,7 +45,7 @@ def test_deleted_keys_free_their_space(tmp_path: Path, how: str) -> None:
         engine.close()
         engine = RocksEngine(tmp_path)
     assert reclaim(engine, MB), "the input is larger than the free space, but the output is not"
-    assert size(tmp_path) < MB // 2 and not engine.take_deleted(b"d", b"e")
+    assert table_bytes(tmp_path) < MB // 2 and not engine.take_deleted(b"d", b"e")
     check_all(engine)
     engine.close()
     engine = RocksEngine(tmp_path)
@@ -120,7 +117,7 @@ def test_a_quiet_engine_frees_deleted_data_by_itself(tmp_path: Path, short_delay
         engine.close()
         engine = RocksEngine(tmp_path)
     tables_after_sweep(engine, tmp_path, engine._schedule_sweep if how == "before a restart" else delete)
-    assert size(tmp_path) < MB and engine.get(KEYS[39]) and not engine.get(KEYS[40])
+    assert table_bytes(tmp_path) < MB and engine.get(KEYS[39]) and not engine.get(KEYS[40])
     check_all(engine)
     engine.close()
 

@@ -30,6 +30,7 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import RocksOptions, live_tables, no_throttle, rocks_options
 from shardkv.wire.kv import frames
 from shardkv.wire.util.files import replace_durably
+from tests.live_files import copy_open_database
 from tests.power import Power
 from tests.storage.rocks_files import META, filled, flip, reopened_after, stream_into, table_of, wait_until
 
@@ -260,7 +261,7 @@ def test_a_replica_that_dies_after_a_flush_has_what_was_written_during_it(tmp_pa
         flushing = replica._flushing
         may_end.set()
         await asyncio.wait([flushing])
-        shutil.copytree(tmp_path / "alive" / ROCKS, dead / ROCKS)
+        copy_open_database(tmp_path / "alive" / ROCKS, dead / ROCKS)
 
     asyncio.run(scenario())
 
