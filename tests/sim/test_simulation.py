@@ -28,7 +28,7 @@ def _silence() -> Iterator[None]:
 
 @pytest.mark.parametrize("steps", cases([soak.STEPS // 3, soak.STEPS], fast=1))
 def test_whole_clusters_with_every_fault(steps: int) -> None:
-    """The last test of this file runs another seed, and `.ci/run` many more."""
+    """The last test of this file runs another seed, and `make sim-soak` many more."""
     loop.run(soak.scenario(0, steps), limit=soak.LIMIT_SECONDS)
 
 
