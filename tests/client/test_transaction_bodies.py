@@ -424,6 +424,7 @@ async def lambda_that_awaits(tx: AsyncTransaction) -> None: ...
 def test_any_clerk_with_the_error_can_resolve_an_unknown_outcome(
     was_done: bool, clerk: ShardClerk, group: OneGroup
 ) -> None:
+    assert clerk.get(A) is None  # The clerk connects and fetches the map outside the short timeout.
     with pytest.raises(OutcomeUnknown) as raised, clerk.transaction(timeout=0.3) as tx:
         tx[A], tx[B] = "1", "1"
         group.fate = lambda frame: LATE

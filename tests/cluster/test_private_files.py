@@ -18,7 +18,7 @@ from bench.live import LiveCluster, attempt
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
-from tests.live_files import read_each
+from tests.live_files import read_each, sizes
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -58,7 +58,7 @@ def test_only_the_owner_can_read_the_files_of_a_cluster_whatever_the_umask_is(tm
             assert (Path(process.data) / "audit.log").exists()
         assert open_to_others(cluster.directory) == []
         assert open_to_others(place) == []
-        assert list(cluster.directory.rglob("rocks/*/*")), "RocksDB's own files are among them"
+        assert sizes(cluster.directory, "rocks/*/*"), "RocksDB's own files are among them"
 
         # Loosen the modes as an older version left them. A start tightens them, and logs that once per
         # directory.

@@ -45,7 +45,7 @@ def test_deleted_keys_free_their_space(tmp_path: Path, how: str) -> None:
         engine.close()
         engine = RocksEngine(tmp_path)
     assert reclaim(engine, MB), "the input is larger than the free space, but the output is not"
-    assert table_bytes(tmp_path) < MB // 2 and not engine.take_deleted(b"d", b"e")
+    assert 0 < table_bytes(tmp_path) < MB // 2 and not engine.take_deleted(b"d", b"e")
     check_all(engine)
     engine.close()
     engine = RocksEngine(tmp_path)
@@ -117,7 +117,7 @@ def test_a_quiet_engine_frees_deleted_data_by_itself(tmp_path: Path, short_delay
         engine.close()
         engine = RocksEngine(tmp_path)
     tables_after_sweep(engine, tmp_path, engine._schedule_sweep if how == "before a restart" else delete)
-    assert table_bytes(tmp_path) < MB and engine.get(KEYS[39]) and not engine.get(KEYS[40])
+    assert 0 < table_bytes(tmp_path) < MB and engine.get(KEYS[39]) and not engine.get(KEYS[40])
     check_all(engine)
     engine.close()
 

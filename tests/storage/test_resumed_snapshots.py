@@ -14,6 +14,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.server.space import SpaceReclaimer
 from shardkv.storage.rocks import RocksEngine
+from tests.live_files import sizes
 from tests.storage.rocks_files import check_all, flip
 
 TABLE_BYTES = 200_000
@@ -62,7 +63,7 @@ class Pair:
         return sent
 
     def arrived(self) -> list[Path]:
-        return list(self.path.glob("arrived-*/*"))
+        return list(sizes(self.path, "arrived-*/*"))
 
 
 def run(path: Path, scenario) -> Pair:
