@@ -186,7 +186,7 @@ async def test_a_transaction_sees_the_ttls_of_its_own_writes(world):
         assert await tx.get_entries(["a", "b"]) == {"a": Entry(b"2", None), "b": None}
 
 
-@pytest.mark.parametrize("keys", cases([[LOW], [LOW, HIGH]], fast=1), ids=["one group", "two groups"])
+@pytest.mark.parametrize("keys", cases([[LOW, HIGH], [LOW]], fast=1), ids=["two groups", "one group"])
 def test_puts_that_keep_the_ttl_do_not_move_the_deadline(keys):
     @in_world(shards=2, controllers=1)
     async def scenario(world):

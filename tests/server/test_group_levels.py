@@ -51,7 +51,7 @@ async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fa
     assert await settled_levels(world) == {LEVEL}
 
 
-@pytest.mark.parametrize("level", cases([0, 2, 3, 4], fast=2))
+@pytest.mark.parametrize("level", cases([4, 0, 2, 3], fast=2))
 def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
     @in_world(groups=(), controllers=1, shards=1)
     async def scenario(world: World) -> None:

@@ -25,7 +25,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Dialer, Unreachable, ok_reply
-from tests.cases import cases, examples
+from tests.cases import examples
 from tests.dialling import Scripted, gone
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
@@ -162,42 +162,39 @@ def test_more_groups_than_shards() -> None:
     assert sorted(config.counts().values()) == [0, 0, 1, 1, 1]
 
 
-@pytest.mark.parametrize(
-    ("kind", "request_"),
-    cases(
-        [
-            ("DuplicateGroup", join_request(1)),
-            ("DuplicateGroup", join_request(7, 7)),
-            ("BadRequest", pb.AdminRequest(join=pb.Join())),
-            ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9)]))),
-            ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9, addresses=["nonsense"])]))),
-            ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9, addresses=["h1:1"])]))),
-            ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=0, addresses=["h:9"])]))),
-            ("UnknownGroup", pb.AdminRequest(leave=pb.Leave(gids=[9]))),
-            ("BadRequest", pb.AdminRequest(leave=pb.Leave())),
-            ("LastGroup", pb.AdminRequest(leave=pb.Leave(gids=[1, 2]))),
-            ("LastGroup", pb.AdminRequest(leave=pb.Leave(gids=[2, 1, 2]))),
-            ("UnknownGroup", pb.AdminRequest(move=pb.MoveShard(shard=1, gid=9))),
-            ("UnknownShard", pb.AdminRequest(move=pb.MoveShard(shard=99, gid=1))),
-            ("UnknownShard", pb.AdminRequest(split=pb.SplitShard(shard=99, key=b"k"))),
-            ("KeyOutsideShard", pb.AdminRequest(split=pb.SplitShard(shard=1, key=b"\xff"))),
-            ("KeyOutsideShard", pb.AdminRequest(split=pb.SplitShard(shard=1, key=b""))),
-            ("UnknownShard", pb.AdminRequest(merge=pb.MergeShard(shard=99))),
-            ("NoNeighbour", pb.AdminRequest(merge=pb.MergeShard(shard=4))),
-            ("BadRequest", pb.AdminRequest()),
-        ],
-        fast=10,
-    ),
-)
-def test_bad_requests_are_rejected_and_change_nothing(kind: str, request_: pb.AdminRequest) -> None:
+BAD_REQUESTS = [
+    ("DuplicateGroup", join_request(1)),
+    ("DuplicateGroup", join_request(7, 7)),
+    ("BadRequest", pb.AdminRequest(join=pb.Join())),
+    ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9)]))),
+    ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9, addresses=["nonsense"])]))),
+    ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=9, addresses=["h1:1"])]))),
+    ("BadRequest", pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=0, addresses=["h:9"])]))),
+    ("UnknownGroup", pb.AdminRequest(leave=pb.Leave(gids=[9]))),
+    ("BadRequest", pb.AdminRequest(leave=pb.Leave())),
+    ("LastGroup", pb.AdminRequest(leave=pb.Leave(gids=[1, 2]))),
+    ("LastGroup", pb.AdminRequest(leave=pb.Leave(gids=[2, 1, 2]))),
+    ("UnknownGroup", pb.AdminRequest(move=pb.MoveShard(shard=1, gid=9))),
+    ("UnknownShard", pb.AdminRequest(move=pb.MoveShard(shard=99, gid=1))),
+    ("UnknownShard", pb.AdminRequest(split=pb.SplitShard(shard=99, key=b"k"))),
+    ("KeyOutsideShard", pb.AdminRequest(split=pb.SplitShard(shard=1, key=b"\xff"))),
+    ("KeyOutsideShard", pb.AdminRequest(split=pb.SplitShard(shard=1, key=b""))),
+    ("UnknownShard", pb.AdminRequest(merge=pb.MergeShard(shard=99))),
+    ("NoNeighbour", pb.AdminRequest(merge=pb.MergeShard(shard=4))),
+    ("BadRequest", pb.AdminRequest()),
+]
+
+
+def test_bad_requests_are_rejected_and_change_nothing() -> None:
     @in_world(groups=(), shards=4)
     async def scenario(world: World) -> None:
         await world.controller.admin(join_request(1, 2), 60)
         before = await world.config()
-        with pytest.raises(AdminRefused) as refused:
-            await world.controller.admin(request_, 60)
-        assert refused.value.kind == kind
-        assert config_to_pb(await world.config()) == config_to_pb(before)
+        for kind, request in BAD_REQUESTS:
+            with pytest.raises(AdminRefused) as refused:
+                await world.controller.admin(request, 60)
+            assert refused.value.kind == kind, request
+            assert config_to_pb(await world.config()) == config_to_pb(before), request
 
     scenario()
 

@@ -67,7 +67,7 @@ def random_write(rng, kinds):
     return kind, key, arguments.get(kind, rng.choice(VALUES))
 
 
-@pytest.mark.parametrize("is_full", cases([False, True], fast=1))
+@pytest.mark.parametrize("is_full", cases([True, False], fast=1))
 def test_a_transaction_is_evaluated_as_in_the_last_release(is_full):
     rng, statuses = Random(1), set()
     oracle = released_writes.evaluate_full_writes if is_full else released_writes.evaluate_basic_writes
