@@ -163,6 +163,14 @@ def test_an_unreachable_cluster_is_reported_in_text_and_in_json(path: tuple[str,
     json_error(result)
 
 
+@pytest.mark.parametrize(
+    ("path", "kind"), [(("get",), "Unavailable"), (("admin", "query"), "ControllerUnavailable")]
+)
+def test_the_kind_of_error_without_controllers(path: tuple[str, ...], kind: str, tmp_path: Path) -> None:
+    result = run(*path, "-o", "json", *line_for(path, tmp_path)[len(path) :])
+    assert result.exit_code == 3 and json_error(result)["error"]["kind"] == kind
+
+
 @pytest.mark.parametrize("path", names)
 def test_an_unknown_option_is_rejected_in_json(path: tuple[str, ...]) -> None:
     result = run(*path, "--no-such-option", "-o", "json")

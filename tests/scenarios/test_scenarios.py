@@ -1,8 +1,13 @@
 """Runs the scenario scripts, which show step by step how Raft and sharding work.
 
 In a script, a line that begins with `>` is a command, and the indented lines below it are its expected output.
-All other lines are commentary. `raft_script.py` and `sharding_script.py` define the commands. After an intended
-change, record the output again and read the diff:
+All other lines are commentary. `raft_script.py` and `sharding_script.py` define the commands.
+
+In a Raft script, `3@2` is the entry with index 3 and term 2. `step 2` delivers two rounds of messages, and
+`connect 1 2` cuts off all replicas except 1 and 2. A sharding script prints each change of a shard's state.
+
+`python -m pytest tests/scenarios` runs the scripts. After an intended change, record the output again and read
+the diff:
 
     REWRITE=1 python -m pytest tests/scenarios
 """
