@@ -48,9 +48,9 @@ test: venv
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
 # It also runs long simulations, further cases of costly tests, and all examples of the property tests.
-# It uses more workers than a small machine has cores, because many of these tests wait for timers.
+# It uses more workers than a small machine has cores, because some of these tests wait for timers.
 test-slow: venv
-	$(BIN)/python -m pytest -n 4 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
