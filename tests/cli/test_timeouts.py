@@ -125,6 +125,13 @@ def test_the_name_server_never_replies(name: str, monkeypatch: pytest.MonkeyPatc
         is_over.set()
 
 
+def test_init_limits_each_request_to_its_timeout() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        result = CliRunner().invoke(main, ["init", "--controllers", address, "--timeout", TIMEOUT])
+    assert result.exit_code == 3 and address in result.stderr and f"within {TIMEOUT} s" in result.stderr
+
+
 @pytest.fixture(scope="module")
 def frozen_group() -> Iterator[LiveCluster]:
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as live:

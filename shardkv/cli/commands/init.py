@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from random import Random, SystemRandom
 
@@ -24,12 +25,26 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
-from shardkv.wire.calls import HandshakeFailed
+from shardkv.wire.calls import Dialer, HandshakeFailed
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import NodeLogin, Operator
 from shardkv.wire.util.address import split_address
 
 POLL_SECONDS = 0.5
+
+
+@dataclass(frozen=True)
+class _LimitedDialer:
+    """Limits each call to `--timeout`. Cancelling a whole attempt would not name the node that is silent."""
+
+    dialer: Dialer
+    max_seconds: float
+
+    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        return await self.dialer.call(address, method, payload, min(timeout, self.max_seconds))
+
+    async def close(self) -> None:
+        await self.dialer.close()
 
 
 @click.command()
@@ -96,13 +111,12 @@ def init(
 
     async def run(session: Session) -> None:
         deadline = asyncio.get_running_loop().time() + timeout
+        dialer = _LimitedDialer(session.dialer, timeout)
         founding, is_new = await _retry(
             lambda: (
-                recover_cluster(session.dialer, addresses)
+                recover_cluster(dialer, addresses)
                 if recover
-                else found_cluster(
-                    session.dialer, addresses, cluster, rng, admin or "", make_verifier, replace_after
-                )
+                else found_cluster(dialer, addresses, cluster, rng, admin or "", make_verifier, replace_after)
             ),
             deadline,
         )
