@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from bench.live import LiveCluster
 from shardkv.cli.main import main
+from shardkv.load import workers
 from tests.cli.commands import COMMANDS, forget
 
 TIMEOUT = "0.05"
@@ -147,4 +149,6 @@ def frozen_group() -> Iterator[LiveCluster]:
 @pytest.mark.parametrize("name", TIMED)
 def test_the_group_never_replies(name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHARDKV_SECRET_FILE", str(frozen_group.secret_file))
+    # The worker of `bench` runs in this process, because a busy machine takes seconds to start an interpreter.
+    monkeypatch.setattr("shardkv.cli.commands.bench.run", lambda job, *_: workers._with_tasks(job, 0, Mock()))
     check_ends_in_time(name, frozen_group.cluster().processes[0].address, must_fail=False)
