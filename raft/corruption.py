@@ -27,7 +27,7 @@ FORMAT_VERSION = 1
 MAX_EVENTS = 16  # This many events are kept.
 SUSPECT_DISK_EVENTS = 3  # After this many events within `SUSPECT_DISK_WINDOW_MS`, the disk itself is suspect.
 SUSPECT_DISK_WINDOW_MS = 60 * 60 * 1000
-BACKOFF_SECONDS = (10.0, 300.0)  # These are the first and the longest delay before a restart on a suspect disk.
+BACKOFF_SECONDS = (10.0, 300.0)  # The first and the longest delay before a restart on a suspect disk.
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class CorruptionEvent:
     found_ms: int
     set_aside: bool = False  # The corrupt files are quarantined, so the current state is a fresh one.
     repaired_ms: int = 0
-    # This is the leader that sent the snapshot, or 0 for our own log or an unknown source.
+    # The leader that sent the snapshot, or 0 for our own log or an unknown source.
     repaired_from: NodeId = 0
 
 

@@ -48,7 +48,7 @@ class Volume(NamedTuple):
     """The file system of a data directory."""
 
     id: int  # Replicas that share a file system have the same ID.
-    total_bytes: int  # This is the sum of the used and the available space.
+    total_bytes: int  # The sum of the used and the available space.
 
 
 class RealFile:
@@ -64,7 +64,7 @@ class RealFile:
     ) -> None:
         self._descriptor, self._thread, self._on_append = descriptor, thread, on_append
         self._size = self._allocated = size
-        # This is a moving average of the append latency. A new file must first prove to be fast.
+        # A moving average of the append latency. A new file must first prove to be fast.
         self._average_seconds = MAX_BLOCKING_SECONDS
 
     async def append(self, data: bytes) -> None:

@@ -81,12 +81,12 @@ class IncarnationTracker:
         # These incarnations were seen since the start, from members for which the log has none.
         self._seen: dict[NodeId, int] = {}
         self.has_updates = False  # A new incarnation was seen since the last call of `pending_update`.
-        # This is the newest membership that is known to need no update.
+        # The newest membership that is known to need no update.
         self._complete: Membership | None = None
         self.waited_ticks = 0  # The driver counts the ticks since there has been something to record.
         # Peers report this other incarnation under our ID. It is 0 unless we are excluded.
         self.reported_incarnation = 0
-        self._excluded_in_term: Term = 0  # This is the newest term that we had seen when we were last excluded.
+        self._excluded_in_term: Term = 0  # The newest term that we had seen when we were last excluded.
         # This maps each sender whose last message was dropped to that message's incarnation.
         self.rejected: dict[NodeId, int] = {}
         self.rejected_messages = 0

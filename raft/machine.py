@@ -31,8 +31,8 @@ STAMP = struct.Struct("<QQ")
 class Stamp(NamedTuple):
     """The timestamps that precede each command in the log."""
 
-    clock_ms: int  # This is the group's replicated time (`clock.py`), by which sessions expire.
-    wall_ms: int  # This is the leader's wall time, which may be wrong. Point-in-time restore uses it.
+    clock_ms: int  # The group's replicated time (`clock.py`), by which sessions expire.
+    wall_ms: int  # The leader's wall time, which may be wrong. Point-in-time restore uses it.
 
 
 class StateMachine(Protocol):
@@ -112,7 +112,7 @@ class InMemoryMachine(ABC):
         self._directory = directory
         self._applied = SnapshotMeta(0, 0)
         self._durable: Index = 0
-        self.size_bytes = 0  # This is the size of the state file.
+        self.size_bytes = 0  # The size of the state file.
         self._writing = asyncio.Lock()
         # Before a received snapshot is stored, this is called with a copy of the machine that has loaded it.
         self.on_checked: Callable[[InMemoryMachine], None] = lambda received: None

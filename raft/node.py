@@ -99,7 +99,7 @@ class Ticker:
         self._core, self._seconds, self._tick = core, seconds, tick
         self._loop = asyncio.get_running_loop()
         self._delivered_until = 0.0
-        self.undelivered = 0  # These are the skippable ticks of this sleep that have not been delivered yet.
+        self.undelivered = 0  # The number of skippable ticks of this sleep that have not been delivered yet.
         self._has_final_tick = False  # If this is set, one more tick follows them at the end of the sleep.
         self._timer: asyncio.TimerHandle | None = None
 
@@ -167,32 +167,32 @@ class Node:
         self._senders: dict[NodeId, SnapshotSender] = {}
         self._opening: set[NodeId] = set()  # A snapshot is being opened for these peers.
         self.receiver = SnapshotReceiver(core.needs_snapshot, host.open_sink, self._install, self._lacks_space)
-        # This is clear after a snapshot is installed, until the WAL has the new base.
+        # Installing a snapshot clears this event until the WAL has the new base.
         self._base_is_durable = asyncio.Event()
         self._base_is_durable.set()
-        self._installed: Index = 0  # This is the index of the newest installed snapshot.
+        self._installed: Index = 0  # The index of the newest installed snapshot.
         self._tasks: set[asyncio.Task[None]] = set()
         self._pump_scheduled = False
-        self._role_seen = core.role  # This is the role at the last `_pump`, which the host has seen.
+        self._role_seen = core.role  # The role at the last `_pump`, which the host has seen.
         self.is_awaited = False  # A caller waits for the next `Ready`, even an empty one.
         self._deferred: deque[Ready] = deque()  # This holds at most the work of one loop iteration.
-        # This is the membership that was last passed to the transport.
+        # The membership that was last passed to the transport.
         self._transport_membership: Membership | None = None
         self.stopped = False
-        self.fault: BaseException | None = None  # This is the error that stopped the replica permanently.
+        self.fault: BaseException | None = None  # The error that stopped the replica permanently.
         self._on_fault: Callable[[BaseException], None] = lambda error: None
         # This hook may raise OSError.
         self.before_append: Callable[[Sequence[Entry]], None] = lambda entries: None
         self.ready_count = 0  # This counts the `Ready` batches that `_pump` has processed.
-        self.receiving_from: NodeId = 0  # This is the sender of the newest snapshot chunk.
+        self.receiving_from: NodeId = 0  # The sender of the newest snapshot chunk.
         self.space = Space.ENOUGH
-        self.free_bytes = 0  # This is the free disk space, or 0 if it is not monitored.
-        # This is `free_bytes` minus the reserve, or None if it is not monitored.
+        self.free_bytes = 0  # The free disk space, or 0 if it is not monitored.
+        # The free disk space minus the reserve, or None if it is not monitored.
         self.spare_bytes: int | None = None
         self.leader_changes = 0
         self.rejections = RejectionCounter()
         self._ticker = Ticker(core, options.tick_seconds, self._tick)
-        self._disk_was_stalled = False  # This is the disk's state as it was last logged.
+        self._disk_was_stalled = False  # The disk's state as it was last logged.
         self._last_leader: NodeId = 0
         # This hook returns whether a caller waits for entries to be applied here. If not, a follower may pause.
         self.is_apply_awaited: Callable[[], bool] = lambda: True

@@ -126,17 +126,17 @@ class Replica:
         self.on_repaired: Callable[[NodeId], Coroutine[Any, Any, None]] | None = None
         # This holds the membership change in progress, once for each caller of `reconfigure`.
         self.membership_changes: list[object] = []
-        # These are called whenever leadership or state may have changed.
+        # These callbacks run whenever leadership or state may have changed.
         self.on_ready: list[Callable[[], None]] = []
         self.encoder: CommandEncoder | None = None
-        # This is called regularly while the disk is LOW or FULL.
+        # This callback runs regularly while the disk is LOW or FULL.
         self.on_low_space: Callable[[], None] = lambda: None
         self._clock = ReplicatedClock(clock_ms, asyncio.get_running_loop().time)
         self._compact_bytes, self._rng = compact_bytes, rng
         self._due_bytes = self._random_flush_bytes()
         # These proposals wait to be applied.
         self._pending: dict[Index, tuple[Term, asyncio.Future[bytes]]] = {}
-        # This is the newest read barrier, which later reads share until the node processes its next `Ready`.
+        # The newest read barrier, which later reads share until the node processes its next `Ready`.
         self._barrier: asyncio.Future[None] | None = None
         self._barrier_ready_count = 0
         # These read barriers wait for their read index.
@@ -145,7 +145,7 @@ class Replica:
         # These read barriers have their read index, and wait until it is applied.
         self._unapplied: list[tuple[Index, asyncio.Future[None]]] = []
         self._flushing: asyncio.Task[None] | None = None
-        # These are the time of the last compaction, and the size of the log after it.
+        # The time of the last compaction, and the size of the log after it.
         self._flushed_at, self._held_bytes = 0.0, 0
         self._next_ready: asyncio.Future[None] | None = None
         self._loop = asyncio.get_running_loop()  # Each lookup costs a system call.

@@ -28,10 +28,10 @@ from shardkv.wire.util.bounded_json import parse_json
 
 MAX_MEMBERS_BYTES = 1 << 20  # This limits the size of a membership change request.
 QUERY_INCARNATION = "ask"  # In place of an incarnation, this value makes the leader query the replica for it.
-# This is the timeout of a status request to a new member.
+# The timeout of a status request to a new member.
 STATUS_TIMEOUT_SECONDS = 2.0
 MEMBER_KEYS = ("voters", "learners")
-CHANGE_TIMEOUT_SECONDS = 30.0  # This is the timeout of one attempt to change the membership.
+CHANGE_TIMEOUT_SECONDS = 30.0  # The timeout of one attempt to change the membership.
 
 
 def reply_for_error(error: RaftError, replica: Replica) -> bytes:

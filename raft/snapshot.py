@@ -73,7 +73,7 @@ class SnapshotSink(Protocol):
 class StreamOptions:
     """The tuning values of snapshot streams."""
 
-    chunk_bytes: int = 1 << 20  # This is the maximum size of a chunk.
+    chunk_bytes: int = 1 << 20  # The maximum size of a chunk.
     reply_timeout_seconds: float = 1.0  # An unanswered chunk is retransmitted after this time.
     # After this many attempts for one chunk the stream fails. A new one starts if it is still needed.
     attempts: int = 10
@@ -84,8 +84,8 @@ class StreamOptions:
 Send = Callable[[NodeId, InstallSnapshot], None]
 # The chunk size adapts to the link (`next_chunk_size`). These are its initial value and its minimum.
 FIRST_CHUNK_BYTES, MIN_CHUNK_BYTES = 64 << 10, 4 << 10
-# These are thresholds for a chunk's delay beyond the minimum RTT. Below the first, chunks grow. Above the
-# second, they shrink.
+# Thresholds for a chunk's delay beyond the minimum RTT. Chunks grow below the first, and shrink above the
+# second.
 GROW_BELOW_SECONDS, SHRINK_ABOVE_SECONDS = 0.15, 0.4
 VERIFY_REPLY_SECONDS = 0.3  # The receiver replies after this time, even if it is still verifying the snapshot.
 # After this time without a chunk, the receiver aborts its sink. A sender retransmits for only ten seconds.
@@ -116,7 +116,7 @@ class SnapshotSender:
         self._stream = stream
         self._replies: asyncio.Queue[InstallSnapshotReply] = asyncio.Queue(16)
         self._aborted = False
-        self.progress = 0, source.size  # These are the acknowledged and the total bytes.
+        self.progress = 0, source.size  # The acknowledged bytes and the total bytes.
         self._waiting: asyncio.Timeout | None = None
 
     def on_reply(self, reply: InstallSnapshotReply) -> None:
@@ -253,7 +253,7 @@ class SnapshotReceiver:
         self._stream = 0
         self._replaced: deque[int] = deque(maxlen=MAX_REPLACED_STREAMS)
         self._incoming: _IncomingSnapshot | None = None
-        # This is the reason why the last snapshot was rejected. It is cleared when one is installed.
+        # The reason why the last snapshot was rejected. It is cleared when one is installed.
         self.rejection_reason = ""
 
     @property

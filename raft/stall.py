@@ -12,7 +12,7 @@ from math import inf
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.protocol.state import Follower, RaftState
 
-# This is longer than an RTT between continents plus a slow fsync, and much shorter than a client's timeout.
+# The threshold exceeds an RTT between continents plus a slow fsync, and is far below a client's timeout.
 STALL_SECONDS = 1.0
 
 
@@ -21,7 +21,7 @@ class StallDetector:
 
     def __init__(self) -> None:
         self.is_stalled = False
-        # These are the awaited entry and read request, if any, and the times since which they are awaited.
+        # The awaited entry and read request, if any, and the time at which each wait began.
         self._entry: Index | None = None
         self._request: int | None = None
         self._entry_since = self._request_since = inf

@@ -31,7 +31,7 @@ from shardkv.wire.util.text import plural
 
 log = logging.getLogger(__name__)
 
-# This is the method name of the one-way RPC that carries a batch.
+# The method name of the one-way RPC that carries a batch.
 RAFT_METHOD = "raft"
 MAX_REPLY_STREAMS = 64  # We keep at most this many inbound streams for replies to peers that we do not dial.
 
@@ -55,8 +55,8 @@ class TcpTransport:
         self._tls = client_context_factory(tls)
         self._login = login
         self._cluster, self._group, self._address = cluster, group, address
-        self._incarnation = incarnation  # This is the incarnation of our own disk.
-        # These are the peers' incarnations, according to the log.
+        self._incarnation = incarnation  # The incarnation of our own disk.
+        # The peers' incarnations, according to the log.
         self._incarnations: Mapping[NodeId, int] = {}
         self.on_unreachable: Callable[[NodeId], None] = lambda node: None
         self.on_messages: Callable[[Sequence[Envelope]], None] = lambda envelopes: None

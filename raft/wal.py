@@ -63,7 +63,7 @@ class RecoveredLog:
     base_index: Index = 0
     base_term: Term = 0
     entries: list[Entry] = field(default_factory=list)
-    torn_bytes: int = 0  # This is the length of a torn write that was truncated.
+    torn_bytes: int = 0  # The length of a torn write that was truncated.
     gap: bool = False  # Earlier entries are missing, and no base record has accounted for them yet.
 
     @property
@@ -102,7 +102,7 @@ class RecoveredLog:
 @dataclass(slots=True)
 class _Segment:
     name: str
-    # This is the segment's highest entry. Once the base is above it, the segment can be removed.
+    # The segment's highest entry. Once the base is above it, the segment can be removed.
     last_index: Index
 
 

@@ -55,7 +55,7 @@ class ReplicatedClock:
         self._read_at = at
         wall_ms = self._wall_ms()
         before_ms = max(self._now_ms, applied_ms)
-        if not before_ms:  # This is the group's first timestamp.
+        if not before_ms:  # The group has no timestamp yet.
             self._now_ms = min(wall_ms, client_ms) if client_ms else wall_ms
             return int(self._now_ms)
         counted_ms = self._now_ms + elapsed_ms if self._now_ms else before_ms

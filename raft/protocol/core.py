@@ -184,7 +184,7 @@ class Raft(RaftState):
             self.outbox.on_term_durable(write.hard_state.term)
         for envelope in write.deferred_messages:
             if envelope.to == self.id:
-                # This is our own vote. Like any other, it counts only once it is durable.
+                # Our own vote, like any other, counts only once it is durable.
                 self._deliver(envelope)
         replication.advance_commit(self)
 

@@ -44,7 +44,7 @@ class Log:
         self._bytes = payload_bytes(entries)
         self.last_index: Index = base_index + len(entries)
         self.durable_index = self.last_index
-        # This is the first entry that has not been issued to the disk.
+        # The first entry that has not been issued to the disk.
         self._first_unwritten = self.last_index + 1
         # This holds the last index of each write in flight, oldest first.
         self._in_flight: deque[Index] = deque()

@@ -32,7 +32,7 @@ MAX_NODE: NodeId = (1 << 32) - 1
 class EntryKind(IntEnum):
     """The type of a log entry."""
 
-    NOOP = 0  # This is a new leader's first entry (§8), which commits the entries before it.
+    NOOP = 0  # A new leader's first entry (§8), which commits the entries before it.
     COMMAND = 1  # The data is an opaque command for the state machine.
     MEMBERSHIP = 2  # The data is the group's membership from this entry on (thesis §4.1).
 
@@ -156,10 +156,10 @@ class InstallSnapshot:
 
     last_index: Index
     last_term: Term
-    total: int  # This is the size of the whole snapshot in bytes.
+    total: int  # The size of the whole snapshot in bytes.
     offset: int
     data: bytes
-    crc: int  # This is the CRC32C of `data`, end to end from the sender's disk to the receiver's.
+    crc: int  # The CRC32C of `data`, end to end from the sender's disk to the receiver's.
     # This identifies the stream, because two senders' snapshots at the same index have different bytes.
     stream: int = 0
 

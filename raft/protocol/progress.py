@@ -47,12 +47,12 @@ class Progress:
     # In PROBE mode, a probe is in flight. Wait for its reply, or until a later heartbeat shows that it was
     # lost.
     probe_sent: bool = False
-    probe_seq: int = 0  # This is the sequence number of the last heartbeat before the probe.
+    probe_seq: int = 0  # The sequence number of the last heartbeat before the probe.
     probe_end: Index = 0  # The follower must acknowledge this index to leave PROBE mode.
     recently_active: bool = True  # The follower has replied since the last CheckQuorum.
     is_disconnected: bool = False  # The connection broke, and the follower has not replied since.
-    read_seq: int = 0  # This is the newest read round that the follower has confirmed.
-    # This is when the leader *sent* the newest round that the follower confirmed with a lease promise.
+    read_seq: int = 0  # The newest read round that the follower has confirmed.
+    # The time at which the leader *sent* the newest round that the follower confirmed with a lease promise.
     confirmed_at: float = 0.0
     low_on_space: bool = False  # The follower reports that its disk is LOW or FULL (`space.py`).
     # The follower reports a corrupt state machine. It can vote and store entries, but not lead.
@@ -71,7 +71,7 @@ class Progress:
     # Since the last heartbeat, the follower has rejected an entry that it had acknowledged.
     rejected_match: bool = False
     rejected_match_heartbeats: int = 0  # This counts the consecutive heartbeats with `rejected_match`.
-    lost_index: Index = 0  # This is an entry that the follower had acknowledged and then lost from its disk.
+    lost_index: Index = 0  # An entry that the follower had acknowledged and then lost from its disk.
     # This holds the last index and the size in bytes of each append in flight.
     in_flight: deque[tuple[Index, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0

@@ -34,9 +34,9 @@ class Options:
     """The tuning values of the Raft core. All replicas of a group should use the same."""
 
     election_ticks: int = 14  # An election timeout is drawn from [election_ticks, 2 * election_ticks).
-    # This is the normal heartbeat interval.
+    # The heartbeat interval while the group is not quiescent.
     heartbeat_ticks: int = 3
-    quiescent_heartbeat_ticks: int = 10  # This is the heartbeat interval while the group is quiescent.
+    quiescent_heartbeat_ticks: int = 10  # The heartbeat interval while the group is quiescent.
     # This limits the payload of one AppendEntries. A larger entry is sent alone.
     max_append_bytes: int = 1 << 20
     window_messages: int = 64  # These two limit the appends in flight to one follower (flow control).
@@ -79,7 +79,7 @@ class Ready:
     reads: tuple[tuple[int, Index], ...] = ()
     failed_reads: tuple[int, ...] = ()  # These reads failed because leadership was lost, or no leader is known.
     snapshots_needed: tuple[NodeId, ...] = ()  # The driver should stream a snapshot to these followers.
-    # These are received snapshot chunks and chunk replies that have passed the term rule.
+    # The received snapshot chunks and chunk replies that have passed the term rule.
     snapshot_messages: tuple[Envelope, ...] = ()
 
 
@@ -223,7 +223,7 @@ class Outbox:
         if not (self._reads or self._failed_reads or self._snapshots_needed or self._snapshot_messages):
             if not messages and write is None and not committed:
                 return EMPTY_READY
-            return Ready(tuple(messages), write, committed)  # This is the common case in a busy group.
+            return Ready(tuple(messages), write, committed)  # A busy group usually takes this path.
         ready = Ready(
             tuple(messages),
             write,

@@ -39,13 +39,13 @@ class RaftState:
         self.options = options
         self.term: Term = hard_state.term
         self.voted_for: NodeId = hard_state.voted_for
-        self.issued_hard_state = hard_state  # This is the hard state in the newest write that was issued.
-        # This is the first leader seen in this term. It is kept until the term ends.
+        self.issued_hard_state = hard_state  # The hard state in the newest write that was issued.
+        # The first leader seen in this term. It is kept until the term ends.
         self.term_leader: NodeId = NO_NODE
         self.commit_index: Index = applied_index
-        # This is the commit index that a leader last reported. Our log may not reach it yet.
+        # The commit index that a leader last reported. Our log may not reach it yet.
         self.leader_commit: Index = applied_index
-        # This is the last entry that was delivered to the driver in `Ready.committed`.
+        # The last entry that was delivered to the driver in `Ready.committed`.
         self.delivered_index: Index = applied_index
         self.role: Role = Follower()
         self.low_on_space = False  # The driver sets this while our disk is LOW or FULL (`space.py`).
@@ -55,7 +55,7 @@ class RaftState:
         # With a lost state machine, a replica votes and stores entries, but does not apply, serve or lead until
         # `restore`.
         self.state_lost = state_lost
-        self.now = 0.0  # This is a monotonic time in seconds, used only for leases.
+        self.now = 0.0  # The monotonic time in seconds, used only for leases.
         # A leader lease relies on our not voting for a while after our last contact with the leader. A restart
         # loses the time of that contact, so start as if it had just happened.
         self.lease_promise = LeasePromise()
@@ -144,14 +144,14 @@ class ReadRequest:
 class LeaderReads:
     """A leader's pending reads. They fail when its leadership ends."""
 
-    # This is the sequence number of the newest broadcast, which is a heartbeat or a read round.
+    # The sequence number of the newest broadcast, which is a heartbeat or a read round.
     seq: int = 0
     # These reads wait for the next round.
     waiting: list[ReadRequest] = field(default_factory=list)
     # These reads wait for the round in flight, and `in_flight_index` is their read index.
     in_flight: list[ReadRequest] = field(default_factory=list)
     in_flight_index: Index = 0
-    round_seq: int = 0  # This is the sequence number of the round in flight.
+    round_seq: int = 0  # The sequence number of the round in flight.
     # The peers that confirmed the last round, and so are the fastest quorum. Each heartbeat clears this.
     fastest: list[NodeId] = field(default_factory=list)
     skipped: list[NodeId] = field(default_factory=list)  # The round in flight was not sent to these peers.
@@ -237,14 +237,14 @@ class Leader:
     """A leader's volatile state, which lasts for one leadership."""
 
     progress: dict[NodeId, Progress]
-    # This is the index of the leader's first entry. Once that is committed, the commit index is current (§8).
+    # The index of the leader's first entry. Once that is committed, the commit index is current (§8).
     term_start: Index
     reads: LeaderReads = field(default_factory=LeaderReads)
     uncommitted_bytes: int = 0
     transferee: NodeId = NO_NODE
     lease_forfeited: bool = False  # Once a transfer has started, a candidate may win in spite of our lease.
     heartbeat_elapsed: int = 0  # This counts the ticks since the last heartbeat.
-    # These are the last log index and the broadcast number at the previous heartbeat.
+    # The last log index and the broadcast number at the previous heartbeat.
     last_activity: tuple[Index, int] = (0, 0)
     idle_heartbeats: int = 0  # This counts the heartbeats since the last write or read.
     quiescent: bool = False  # A quiescent group sends heartbeats less often (`replication.py`).
@@ -291,7 +291,7 @@ class ElectionTimer:
         # The extra tick lets the second heartbeat arrive before a sleeping follower would wake up to check its
         # timer.
         self._quiescent_extension = options.quiescent_heartbeat_ticks - options.heartbeat_ticks + 1
-        self._extension = 0  # This is `_quiescent_extension` while the group is quiescent.
+        self._extension = 0  # The extra ticks of a timeout: `_quiescent_extension` in a quiescent group, or 0.
 
     def tick(self, count: int) -> None:
         """Advance by `count` ticks."""
