@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
-# This is the smallest quota that the kernel accepts. A small quota gives a short period, so that a throttled
-# process behaves like one on a slow core, and not like one that stops for a long time.
+# The kernel accepts no smaller quota. A small quota gives a short period, so that a throttled process behaves
+# like one on a slow core, and not like one that stops for a long time.
 QUOTA_MICROSECONDS = 1000
 
 
@@ -20,7 +20,7 @@ class CgroupUnavailable(Exception):
 
 def cpu_seconds(pid: int) -> float:
     """Return the CPU time that all threads of a process have used, including time in the kernel."""
-    return time.clock_gettime((~pid << 3) | 2)  # This is the id that clock_getcpuclockid(3) returns.
+    return time.clock_gettime((~pid << 3) | 2)  # The clock id that clock_getcpuclockid(3) returns.
 
 
 def find_cgroup(root: Path = CGROUP_ROOT) -> Path:

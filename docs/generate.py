@@ -244,7 +244,7 @@ def constructor_of(cls: type) -> str:
         return ""
     if constructor := members_of(cls).get("__init__"):
         parameters = constructor.signature.splitlines()
-    else:  # This is a dataclass.
+    else:  # The class is a dataclass.
         parameters = [
             each.name + ("" if each.default is MISSING else f"={each.default}") for each in fields(cls)
         ]

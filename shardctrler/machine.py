@@ -214,7 +214,7 @@ class ControllerMachine(InMemoryMachine):
                     return self._rebuild(request.rebuild, request.user)
                 case "loss":
                     return self._apply_loss(request.loss, request.user)
-                case "claim":  # This is idempotent too.
+                case "claim":  # A claim is idempotent.
                     return self._claim(request.claim)
                 case _:
                     return self._apply_once(request)

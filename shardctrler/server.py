@@ -285,7 +285,7 @@ class ControllerServer:
     async def admin(self, request: pb.AdminRequest) -> bytes:
         """Validate and execute an admin request. Concurrent retries share one attempt. Raises RaftError."""
         operation = request.WhichOneof("op")
-        if request.act.HasField("merge"):  # This is the only balancer operation that an admin may request.
+        if request.act.HasField("merge"):  # An admin may request no other balancer operation.
             request.act.reason = BENCHMARK_ENDED
             operation = "merge"
         if (

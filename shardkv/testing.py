@@ -117,7 +117,7 @@ class ThrowawayCluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if os.getpid() != self._process:
-            return  # This is a forked child, and the cluster belongs to its parent.
+            return  # A forked child leaves the cluster alone, because it belongs to the parent.
         if error is not None:
             for log in sorted(self.directory.glob("*/log")):
                 tail = log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")

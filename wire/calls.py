@@ -275,7 +275,7 @@ TABLE = (
     Call("ctl.status", ServerKind.CONTROLLER, Permission.USER, nodes_too=True),
     Call("ctl.transfer", ServerKind.CONTROLLER, Permission.ADMIN),
     Call("ctl.check", ServerKind.CONTROLLER, Permission.OPERATOR),
-    # This is called from a controller's machine, which may have no users.
+    # A rebuild is requested from a controller's machine, which may have no users.
     Call("ctl.rebuild", ServerKind.CONTROLLER, Permission.OPERATOR, nodes_too=True),
     Call("ctl.export", ServerKind.CONTROLLER, Permission.OPERATOR),  # Backups call it.
     Call("ctl.backed_up", ServerKind.CONTROLLER, Permission.OPERATOR),  # It reports a finished backup.

@@ -56,7 +56,7 @@ def run_shardkv(seconds: float, groups: int) -> Figures:
     }
     loads["any 1000"] = (*loads["get 1000"], "--consistency", "any")
     loads["threads 64"] = (*loads["put 64"], "--blocking")
-    with LiveCluster(groups=groups, shards=groups) as live:  # This is as many shards as `shardkv up` creates.
+    with LiveCluster(groups=groups, shards=groups) as live:  # `shardkv up` also creates one shard per group.
         live.json(*common, "--load", "--ops", "1")
         return {name: live.json(*common, *load, *measured) for name, load in loads.items()}
 

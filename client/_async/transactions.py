@@ -583,7 +583,7 @@ class AsyncTurn:
         """With a `key`, entering the block waits for the turn at that key."""
         self._turns, self._first_key, self._timeout = turns, key, timeout
         self._key: bytes | None = None
-        self._lock: asyncio.Lock | None = None  # This is set while the lock is held.
+        self._lock: asyncio.Lock | None = None  # The lock while it is held, otherwise None.
 
     async def __aenter__(self) -> None:
         if self._first_key is not None:

@@ -285,8 +285,7 @@ class Driver(ClerkBase):
             if not self._relay.chain:  # Otherwise the last caller in the relay wakes the background thread.
                 self._wake()
         elif self._waking and get_ident() in self._waking:
-            # This is a signal handler that has interrupted `_wake`, which cannot finish before the handler
-            # does.
+            # A signal handler has interrupted `_wake`, which cannot finish before the handler does.
             self._wake()
 
     def _begin(  # Hot path: runs per operation.

@@ -580,7 +580,7 @@ class Turn:
         """With a `key`, entering the block waits for the turn at that key."""
         self._turns, self._first_key, self._timeout = turns, key, timeout
         self._key: bytes | None = None
-        self._lock: threading.Lock | None = None  # This is set while the lock is held.
+        self._lock: threading.Lock | None = None  # The lock while it is held, otherwise None.
 
     def __enter__(self) -> None:
         if self._first_key is not None:

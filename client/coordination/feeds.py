@@ -70,7 +70,7 @@ class Feed:
         self._span, self._timeout = request.span, request.timeout
         self._confirm_seconds = min(LONG_POLL_SECONDS, (request.max_age or inf) / CONFIRMATIONS_PER_MAX_AGE)
         self.confirmed_at: float = platform.boot_time() if previous is None else previous.confirmed_at
-        self.buffer: WatchBuffer | None = None  # This is None until the servers' first reply.
+        self.buffer: WatchBuffer | None = None  # There is no buffer until the servers' first reply.
         self.error: ShardKVError | None = None
         self._starting: asyncio.Task[None] | None = None
         self._is_closed = False

@@ -50,7 +50,7 @@ class PairFeed(Feed):
                 keys.remove(event.key)
             elif not existed and event.value is not None:
                 keys.add(event.key)
-        pairs.update(changes)  # This is one atomic step.
+        pairs.update(changes)  # Other threads see all changes in one atomic step.
         for key, value in changes.items():
             if value is None:
                 del pairs[key]
@@ -113,7 +113,7 @@ class Mirror(Mapping[KeyT, ValueT]):
 
     def __init__(self, watch: WatchRequest) -> None:
         self._request = watch
-        self._translator: Translator[KeyT, ValueT] | None = None  # This is set for the mirror of a namespace.
+        self._translator: Translator[KeyT, ValueT] | None = None  # Only a namespace's mirror has a translator.
         self._is_closed = self._was_loaded = False
         self._read_ahead = ReadAhead()
         self._feed = PairFeed(watch, None).start(None, None)

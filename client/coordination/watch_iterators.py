@@ -79,7 +79,7 @@ class WatchBase(Generic[E_co]):
     def __init__(self, request: WatchRequest, resume_point: ResumePoint | None, synced: bool) -> None:
         self._request, self._resume_point, self._synced = request, resume_point, synced
         self._feed: EventFeed | None = None
-        self._translator: Translator[Any, Any] | None = None  # This is set for the watch of a namespace.
+        self._translator: Translator[Any, Any] | None = None  # Only a namespace's watch has a translator.
         self._last: Change | Reset | Synced | None = None  # The last delivered event.
         self._is_closed = False
         self._created_at = platform.boot_time()

@@ -220,7 +220,7 @@ class WatchBuffer:
         self._has_events = asyncio.Event()
         self._error: ShardKVError | None = None
         self._loop = asyncio.get_running_loop()
-        self.on_reply: Callable[[], None] | None = None  # This is called after each reply, and at the end.
+        self.on_reply: Callable[[], None] | None = None  # The callback runs after each reply, and at the end.
         self.confirm_seconds = LONG_POLL_SECONDS  # The longest interval between two confirmations.
 
     @property

@@ -50,7 +50,7 @@ class SnapshotClient:
         """`load_map` waits until the router has a shard map, for at most a timeout."""
         self._calls, self._load_map = GroupCalls(dialer, router, rng, SnapshotOptions()), load_map
         self._refreshed_at: dict[bytes, float] = {}  # By snapshot id, the least recently refreshed first.
-        self._owned: dict[bytes, SnapshotHandle] = {}  # These are closed together with the clerk.
+        self._owned: dict[bytes, SnapshotHandle] = {}  # The snapshots that are closed together with the clerk.
         self._kept_alive: dict[bytes, asyncio.Task[None]] = {}
         # The replica of each group that served the last read after another one had failed.
         self._substitutes: dict[Gid, str] = {}

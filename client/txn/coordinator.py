@@ -165,7 +165,7 @@ class Coordinator:
         self._resolving: set[Attempt] = set()  # Attempts that are decided, but not yet resolved at all shards.
         self._all_resolved: asyncio.Future[None] | None = None
         self._is_closing = False
-        # These are bound once, because each lookup of a method creates a new object.
+        # Bind the callbacks once, because each lookup of a method creates a new object.
         self._vote_callback, self._resolve_callback = self._on_vote_reply, self._on_resolve_reply
 
     def begin(self, transaction: TransactionOperation | IdempotentTransaction | OutcomeQuery) -> None:
@@ -821,7 +821,7 @@ class CommitState:
     def __init__(self, waiter: Waiter, deadline: float) -> None:
         self._waiter, self.deadline = waiter, deadline  # Both belong to the caller.
         self._is_notified = self.is_decided = False
-        self._decided: asyncio.Future[None] | None = None  # This is set while a task waits for the decision.
+        self._decided: asyncio.Future[None] | None = None  # The future exists while a task awaits the decision.
         self.is_open = False  # Whether prepares were sent and the decision is not known yet.
         # The error with which a request for a part was rejected, if any.
         self.rejection: ShardKVError | None = None

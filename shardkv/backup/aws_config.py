@@ -116,7 +116,8 @@ def _section(path: Path, name: str) -> dict[str, str]:
     """One section, without quotes and inline comments. Empty if it is missing. Raises BackupError."""
     parser = configparser.RawConfigParser(default_section="", inline_comment_prefixes=("#", ";"))
     try:
-        if not os.path.exists(path):  # This is also false if a sandbox hides the home directory.
+        # A sandbox that hides the home directory also makes the file look missing.
+        if not os.path.exists(path):
             return {}
         parser.read_string(read_text(path), str(path))
     except (UnreadableText, OSError) as error:

@@ -57,11 +57,11 @@ MAX_ATTEMPTS = 5
 READY_TIMEOUT_SECONDS = 60.0
 # This bounds the memory for chunks that are being compressed and uploaded.
 MAX_CONCURRENT_UPLOADS = 4
-# This is the timeout of calls to the controller.
+# The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
 # If a majority has sent its digests, a backup stops waiting for a replica that is unreachable for this long.
 UNREACHABLE_SECONDS = 2.0
-LOG_CHUNK_BYTES = 4 << 20  # This is the size of the log entries in one chunk.
+LOG_CHUNK_BYTES = 4 << 20  # A chunk of log entries ends once their data reaches this size.
 
 
 class _ConfigChanged(BackupError):
@@ -108,7 +108,7 @@ class BackupProgress:
     """The progress of a backup."""
 
     read: int = 0  # This counts the bytes of pairs.
-    stored: int = 0  # This is the compressed size of the new chunks.
+    stored: int = 0  # The compressed size of the new chunks.
     reused: int = 0  # This counts the chunks that already existed.
     # This counts the new chunks.
     written: int = 0
@@ -141,10 +141,10 @@ class Backup:
         self._reused = set[str]()
         self._on_progress, self._on_note, self._login = on_progress, on_note, login
         self._users_warning = ""  # This explains why the backup has no users.
-        self._has_ttls = False  # This is set if any key has a TTL.
+        self._has_ttls = False  # Whether any key has a TTL.
         # This describes each replica that differs from its group's majority.
         self._diverged: dict[str, str] = {}
-        self.confirmed: dict[int, Confirmation] = {}  # These are keyed by group.
+        self.confirmed: dict[int, Confirmation] = {}  # The confirmation of each group.
         self.progress = BackupProgress()
 
     async def create(self) -> Manifest:

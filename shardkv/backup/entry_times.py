@@ -41,7 +41,7 @@ class _Plateau:
     term: Term
     score: float = 1.0
     entries: int = 0  # This counts the entries in the best chain that ends here.
-    previous: int = -1  # This is the previous plateau in that chain.
+    previous: int = -1  # The index of the previous plateau in the best chain that ends here.
 
 
 class EntryTimes:

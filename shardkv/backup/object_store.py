@@ -27,7 +27,7 @@ from shardkv.backup.store import MAX_OBJECT_BYTES, ObjectInfo, Store, is_backup_
 from shardkv.wire.util.address import without_credentials
 
 T = TypeVar("T")
-# This is the timeout of one request, in obstore's notation.
+# The timeout of one request, in obstore's notation.
 REQUEST_TIMEOUT = "60s"
 # obstore's own retries take about three seconds.
 RETRIES = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
@@ -140,7 +140,7 @@ def cause_of(error: Exception) -> str:
         )
     if messages := re.findall(r'(?:message|error): "([^"]+)"', text):
         return at + messages[-1]
-    if s3_message := re.search(r"<Message>([^<]+)", text):  # This is in S3's XML error document.
+    if s3_message := re.search(r"<Message>([^<]+)", text):  # S3's XML error document has this element.
         return at + s3_message[1]
     if "TimedOut" in text:
         return f"{at}no reply in time"

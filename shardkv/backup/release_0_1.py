@@ -45,7 +45,7 @@ JOINED, LAST = 1, (1 << 63) - 1
 OLD_STAMP = struct.Struct("<Q")  # The timestamp had only the leader's clock.
 OLD_FRAME = struct.Struct("<3sBBHQQ")  # The frame header lacked its last field.
 
-IDENTITY_FORMAT, SEGMENT_VERSION = 2, 1  # These are 0.1's versions of identity.json and of the log.
+IDENTITY_FORMAT, SEGMENT_VERSION = 2, 1  # The versions of identity.json and of the log in 0.1.
 SEGMENT = struct.Struct("<8sI8s")
 ENTRY = struct.Struct("<BQQBI")
 MARKER = b"\xa7BAT"
@@ -263,7 +263,7 @@ def read_log(directory: Path) -> RecoveredLog:
         while offset < end:
             batch = _read_batch(data, offset, salt)
             if batch is None and path == paths[-1] and data.find(MARKER, offset + 1) < 0:
-                break  # This is a torn write, which was never acknowledged.
+                break  # A torn write was never acknowledged, so it is ignored.
             if batch is None or batch[0] != (following or batch[0]):
                 raise Damaged(f"{path} is corrupt at byte {offset}")
             following = batch[0] + 1

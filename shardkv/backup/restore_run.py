@@ -51,7 +51,7 @@ class RestoreOptions:
     heartbeat_seconds: float = 1.0
     # A run without a heartbeat for this long counts as interrupted.
     heartbeat_timeout_seconds: float = 6.0
-    # This is the timeout of calls to the controller.
+    # The timeout of calls to the controller.
     query_timeout_seconds: float = 10.0
     # A run waits this long for a shard that is migrating when the restore begins.
     migration_timeout_seconds: float = 30.0
@@ -75,7 +75,7 @@ class RestoreOptions:
     table_timeout_seconds: float = 30.0
     # A step fails if no leader replies within this time.
     leader_timeout_seconds: float = 60.0
-    # These are the first and the maximum delay between attempts.
+    # The first and the maximum delay between attempts.
     backoff_seconds: tuple[float, float] = (0.02, 0.5)
 
 
@@ -112,7 +112,7 @@ class RestoreRun:
         self._controller, self._dialer = controller, dialer
         self._name, self._run, self._generation = name, secrets.token_hex(8), 1
         self._targets: dict[int, GroupClient] = {}
-        self.shards: list[LockedShard] = []  # These are in key order.
+        self.shards: list[LockedShard] = []  # The locked shards, in key order.
         # This bounds the fencing tokens of the original cluster. It is 0 if its feature level allowed none.
         self.max_fencing_token = 0
 
@@ -198,7 +198,7 @@ class RestoreRun:
             if reply.outcome != Reply.OTHER_RUN:
                 return reply
             if reply.fence.run and not self.shards:
-                # This is the first shard, whose lock arbitrates between runs.
+                # Another run holds the first shard's lock, which arbitrates between runs.
                 if watched:
                     raise BackupError(
                         f"another restore{_name_suffix(reply.fence)} is running, or has just ended: "

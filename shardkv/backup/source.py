@@ -18,11 +18,11 @@ from shardkv.wire.kv import frames
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.util.limits import TokenBucket
 
-# This is the timeout of one call.
+# The timeout of one call.
 CALL_TIMEOUT_SECONDS = 10.0
-CLOCK_TIMEOUT_SECONDS = 2.0  # This is the timeout for reading a clock. A later reply would be useless.
+CLOCK_TIMEOUT_SECONDS = 2.0  # The timeout for reading a clock. A later reply would be useless.
 MAX_INDEX = (1 << 63) - 1  # This index is above the end of every log.
-OPEN_TIMEOUT_SECONDS = 30.0  # This is how long the replicas of a group are retried for a view.
+OPEN_TIMEOUT_SECONDS = 30.0  # The replicas of a group are retried for this long to open a view.
 RETRY_SECONDS = 0.1
 # RTTs are compared in steps of this size. They matter because each page takes one round trip.
 RTT_STEP_SECONDS = 0.002

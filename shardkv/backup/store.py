@@ -71,12 +71,12 @@ class ObjectInfo:
 class Store(ABC):
     """The store of one cluster's backups. Get it from `open_store`. Every call may raise BackupError."""
 
-    key_id = ""  # This is the id of the encryption key, or empty without encryption.
+    key_id = ""  # The id of the encryption key, or empty without encryption.
     overhead_bytes = 0  # A stored object is this much larger than its data.
 
     def __init__(self, url: str) -> None:
         self.url = url
-        # This is called with a message when the store is unreachable for a while.
+        # This callback receives a message when the store is unreachable for a while.
         self.on_wait: Callable[[str], None] = lambda message: None
         self.foreign = set[str]()  # `list` has skipped these names of other programs' files.
 

@@ -46,7 +46,7 @@ def _is_in_background() -> bool:
     """Whether this is a background job, as under `timeout`. It would be stopped if it changed the terminal."""
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) != os.getpgrp()
-    except OSError:  # This is not the controlling terminal, so job control does not apply.
+    except OSError:  # Standard input is not the controlling terminal, so job control does not apply.
         return False
 
 

@@ -43,7 +43,7 @@ class SupervisorOptions:
     # When the lock is at risk, SIGTERM is sent this long before SIGKILL. A longer time would end commands
     # during outages that their locks survive.
     grace_fraction: float = 0.1
-    max_grace_seconds: float = 10.0  # This is also the grace period while the lock is safe.
+    max_grace_seconds: float = 10.0  # While the lock is safe, the full maximum applies.
     # Descendants get this long after the command's exit to finish, as the `tee` in `exec > >(tee log)` must.
     linger_seconds: float = 1.0
     follow_seconds: float = 0.2  # The interval at which the lease and the process tree are checked.

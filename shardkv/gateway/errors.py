@@ -191,7 +191,7 @@ async def abort(context: Any, error: CallFailed) -> NoReturn:
     trailers = [("shardkv-error", error.code.value)]
     if error.address:
         trailers.append(("shardkv-address", error.address))
-    if error.retry_after:  # This is the server pushback of gRPC proposal A6, which some clients obey.
+    if error.retry_after:  # Send the server pushback of gRPC proposal A6, which some clients obey.
         trailers.append(("grpc-retry-pushback-ms", str(max(1, round(error.retry_after * 1000)))))
     text = str(error).encode(errors="replace")[:MAX_MESSAGE_BYTES].decode(errors="ignore")
     await context.abort(error.status, text, tuple(trailers))

@@ -114,7 +114,7 @@ class KVService(pb_grpc.KVServicer):
             finished, cursor, count = frames.unpack_tally(
                 (await self._write(context, operation, request)).result
             )
-        except frames.MalformedFrame:  # This is the recorded reply to another write.
+        except frames.MalformedFrame:  # The recorded reply belongs to another write.
             raise CallFailed.from_status(Status.ABANDONED) from None
         return pb.DeleteRangeReply(deleted=count, more=not finished, next=cursor)
 

@@ -360,7 +360,7 @@ class Transaction:
 
     def _failure(self, status: int, key: bytes) -> Verdict:
         keys = self.body.keys
-        if key not in keys:  # This is the recorded reply to a different request.
+        if key not in keys:  # The recorded reply belongs to a different request.
             raise CallFailed.from_status(Status.ABANDONED)
         return Verdict(Step.FAIL, status, keys.index(key))
 
@@ -373,7 +373,7 @@ class Transaction:
         except frames.MalformedFrame:
             if self.identity is None:
                 raise
-            # This is the recorded reply to a different request.
+            # The recorded reply belongs to a different request.
             raise CallFailed.from_status(Status.ABANDONED) from None
         return pb.TxnReply(done=True, results=results)
 

@@ -141,7 +141,7 @@ async def drive(
         while (due := next_due()) is not None:
             kind = draw_kind()
             key = source.new_key() if kind == INSERT else draw_key()
-            # This is a loop, because a busy event loop ends a sleep some milliseconds early.
+            # Sleep repeatedly, because a busy event loop ends a sleep some milliseconds early.
             while open_loop and (early := due - clock()) > 0:
                 await asyncio.sleep(early)
             try:

@@ -13,7 +13,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address
 
-# These are the offsets from a node's own port. The replicas' ports are followed by as many for their metrics.
+# The offsets from a node's own port. The replicas' ports are followed by as many for their metrics.
 DISCOVERY_OFFSET, WEB_OFFSET, REPLICAS_OFFSET = 1, 2, 3
 SPARE_PORTS = 8  # A node has two ports for each slot, and these for its controller and for overcommitment.
 BYTES_PER_SLOT = 10**9  # The default allows one slot for this much memory.

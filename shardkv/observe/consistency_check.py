@@ -26,12 +26,12 @@ from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import plural
 
-# This is the timeout of one call.
+# The timeout of one call.
 CALL_TIMEOUT_SECONDS = 5.0
-START_TIMEOUT_SECONDS = 15.0  # This is the time allowed for finding a leader that starts the check.
-POLL_INTERVAL_SECONDS = 0.1  # This is the interval between two polls of a replica.
+START_TIMEOUT_SECONDS = 15.0  # The time allowed for finding a leader that starts the check.
+POLL_INTERVAL_SECONDS = 0.1  # The interval between two polls of a replica.
 STALL_TIMEOUT_SECONDS = 30.0  # A replica that makes no progress for this long is not compared.
-CONTROLLERS = 0  # This is the group number of the controller.
+CONTROLLERS = 0  # The group number of the controller.
 
 
 class CheckNotStarted(Exception):
@@ -46,7 +46,7 @@ class StartedCheck:
     index: int
     config_num: int
     ranges: tuple[ShardRange, ...]
-    members: tuple[str, ...]  # These are the members' addresses.
+    members: tuple[str, ...]  # The members' addresses.
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Difference:
     """A key range whose digest differs between the compared replicas."""
 
     key_range: ShardRange | None  # None stands for the state outside the shards' data.
-    digests: dict[str, Digest]  # These are keyed by address.
+    digests: dict[str, Digest]  # The digest of each replica, by address.
     outliers: tuple[str, ...]  # These addresses differ from the majority. Without a majority, this is empty.
 
     @property

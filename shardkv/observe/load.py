@@ -34,10 +34,10 @@ class Load:
     shards: int = 0
     keys: int = 0
     size: int = 0  # The bytes of all keys and values.
-    # These are operations per second.
+    # The rates of reads and writes, in operations per second.
     reads: float | None = None
     writes: float | None = None
-    # These are the 99th percentiles of calls. A call has one or more operations.
+    # The 99th percentiles of call latency. A call has one or more operations.
     read_ms: float | None = None
     write_ms: float | None = None
     partial: bool = False  # Some shards are not fully measured, so `keys` and `size` are lower bounds.

@@ -26,7 +26,7 @@ from shardkv.wire.util.log_throttle import LogThrottle
 # The queue of the writer thread holds at most this many lines.
 MAX_QUEUED_LINES = 10_000
 MAX_MESSAGE_CHARS = 8192  # A longer message is truncated.
-# These are the rate and the burst size of each call site's token bucket.
+# The rate and the burst size of each call site's token bucket.
 LINES_PER_SECOND, BURST_LINES = 10, 100
 # Beyond this many call sites, all token buckets are discarded to bound memory.
 MAX_CALL_SITES = 10_000

@@ -497,7 +497,7 @@ class MetricsServer:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = registry
-        # These are the renderings that have not started yet, by content type.
+        # The renderings that have not started yet, by content type.
         self._pending: dict[str, asyncio.Task[bytes]] = {}
         self._render_lock = asyncio.Lock()
 

@@ -201,8 +201,8 @@ async def fetch_status(
     except (AttributeError, ValueError):
         return None
     if "wall_ms" in status.document:
-        # This is relative to our monotonic clock, which has no epoch. `fetch_overview` subtracts the median
-        # offset.
+        # The offset is relative to our monotonic clock, which has no epoch. `fetch_overview` subtracts the
+        # median offset.
         status.document["wall_ahead_ms"] = status.wall_ms - loop.time() * 1000
     return status
 

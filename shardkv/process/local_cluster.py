@@ -644,7 +644,7 @@ def _group_name(gid: int) -> str:
 # ---- Free loopback ports, for short-lived clusters
 
 
-FIRST_PORT, LAST_PORT = 10_000, 30_000  # This is below the range that Linux uses for outgoing connections.
+FIRST_PORT, LAST_PORT = 10_000, 30_000  # Linux uses higher ports for outgoing connections.
 
 
 def free_port_base(count: int = 40) -> int:

@@ -292,7 +292,7 @@ class Checks:
 async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
     """The entries applied after an index, or none if they have been compacted. Raises RaftError."""
     replica.check_serving()
-    # This is the time of the call, taken before the barrier.
+    # Read the time of the call before the barrier.
     now_ms, clock_ms = replica.wall_ms(), replica.now_ms()
     if request.barrier:
         await replica.read_barrier()

@@ -77,7 +77,7 @@ class RecoveryOptions:
     max_attempts: int = 5
     # The minimum interval between the starts of two tasks for the same participant.
     retry_seconds: float = 1.0
-    # These are the first and the maximum delay between the attempts of a call.
+    # The first and the maximum delay between the attempts of a call.
     backoff_seconds: tuple[float, float] = (0.01, 0.5)
     # A reply lists at most this many participants, the oldest ones.
     max_listed: int = 1000

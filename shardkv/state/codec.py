@@ -34,7 +34,7 @@ def put_items(reply: pb.PullReply, items: Items, level: int) -> list[bytes]:
         for key, value in items.items():
             reply.items.add(key=key, value=value or b"", absent=value is None)
         return list(items)
-    if None not in items.values():  # This is the common case, and needs no Python loop.
+    if None not in items.values():  # The common case needs no Python loop.
         reply.page = pack_page(True, b"", items.items())  # type: ignore[arg-type]
         return list(items)
     present = [(key, value) for key, value in items.items() if value is not None]

@@ -103,7 +103,7 @@ def participant_range(shard: int) -> tuple[bytes, bytes]:
 def all_belong(items: Sequence[bytes], shard: int, start: bytes, end: bytes) -> bool:
     """Whether all of these engine keys migrate with the shard: its data, session entries and participants."""
     low, high = data_range(start, end)
-    if items and low <= min(items) and max(items) < high:  # This is the common case, and needs no Python loop.
+    if items and low <= min(items) and max(items) < high:  # The common case needs no Python loop.
         return True
     others = session_range(shard), participant_range(shard)
     for item in items:

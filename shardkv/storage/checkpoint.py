@@ -66,7 +66,7 @@ from shardkv.wire.util.platform import sync_file
 
 HEAD = struct.Struct("<8sQ")
 MAGIC = b"SKVCHKP1"
-MAX_MANIFEST_BYTES = 16 << 20  # This is enough for about a hundred thousand files, or 6 TB.
+MAX_MANIFEST_BYTES = 16 << 20  # The limit allows about a hundred thousand files, or 6 TB.
 MAX_FILE_BYTES = 1 << 40
 
 
@@ -247,7 +247,7 @@ class CheckpointSink:
         self._available: dict[str, Path] = {}  # The snapshot's tables that this replica has, by hash.
         self._reused: list[tuple[str, FileChecksum]] = []
         self.path, self._meta, self._options, self._open = path, meta, options, open_received
-        self._received: ReceivedDatabase | None = None  # This is set once the snapshot is finished.
+        self._received: ReceivedDatabase | None = None  # The database, once the snapshot is finished.
         self._lock = threading.Lock()  # Guards `_received`, because `abort` may run during `finish`.
         self._head = b""
         # The files according to the manifest, once it has arrived.

@@ -208,7 +208,7 @@ class WriteBatch:
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of several keys, with one read of the engine for those that the batch does not have."""
-        # This is the common case, and needs no Python loop.
+        # The common case needs no Python loop.
         if not self._deleted and self.changes.keys().isdisjoint(keys):
             return self._engine.multi_get(keys)
         unknown = [key for key in keys if key not in self.changes]

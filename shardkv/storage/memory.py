@@ -19,7 +19,7 @@ PAIR_LENGTHS = struct.Struct("<II")
 class MemoryEngine(InMemoryMachine):
     """An `engine.Engine` in memory. `flush` writes it as one state file."""
 
-    # This is never called, because there is no background work.
+    # The engine has no background work, so it never calls `on_fault`.
     on_fault: Callable[[BaseException], None] | None = None
     has_tables = False  # They would save no work.
 

@@ -90,7 +90,7 @@ class Page:
         self._cache: dict[KeyVisibility, bytes] = {}  # This caches the page's JSON for each visibility.
         self._cached_at = -CACHE_SECONDS
         self._fetch_lock = asyncio.Lock()
-        self.inbounds: dict[Any, Inbound] = {}  # These are keyed by aiohttp's protocol object.
+        self.inbounds: dict[Any, Inbound] = {}  # The inbound connections, by aiohttp's protocol object.
         self._html = bundle("page.html")
 
     def application(self) -> Any:

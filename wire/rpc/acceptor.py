@@ -98,7 +98,7 @@ class Inbound:
         self.buffered_bytes = 0
         # This callback runs when its authentication state may have changed.
         self.recheck: Callable[[], object] | None = None
-        # This is called at its deadline for a login. If it returns True, the deadline begins anew.
+        # This callback runs at the connection's login deadline. If it returns True, the deadline begins anew.
         self.extend_deadline: Callable[[], bool] | None = None
         self.raw_socket: socket.socket | None = None  # The raw socket, until the connection has a transport.
         self.awaited_bytes = 0  # The size of its first message, while that is incomplete.

@@ -415,7 +415,7 @@ class ServerStream(Stream):
         try:
             reply = await self._handler(method, payload)
         except Exception:
-            # This is a bug, because handlers reply to bad input themselves. The caller times out.
+            # A handler has a bug, because handlers reply to bad input themselves. The caller times out.
             log.exception("%s failed", method)
             return
         if method in LONG_POLLS:

@@ -72,7 +72,7 @@ class Parser:
     """
 
     def __init__(self, limit_payloads: bool = False) -> None:
-        # This is usually the `bytes` of a single read with whole records, which needs no copy.
+        # The buffer is usually the `bytes` of a single read with whole records, which needs no copy.
         self._buffer: bytes | bytearray = b""
         self.limit_payloads = limit_payloads
         self._to_skip = 0

@@ -425,7 +425,7 @@ def _crl_expiry(tls: Tls) -> float | None:
         return None
     try:
         from cryptography import x509
-    except ImportError:  # This is a client installation, and the standard library cannot read revocation lists.
+    except ImportError:  # Client installations lack `cryptography`, and the standard library cannot read CRLs.
         return None
     try:
         lists = _revocation_lists(tls.crl)

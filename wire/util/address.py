@@ -48,7 +48,7 @@ def check_user_address(address: str) -> None:
         host, _ = split_address(address)
     except ValueError as error:
         raise ValueError(f"{error}{_suggestion(address)}") from None
-    if ":" in host:  # This is an IPv6 address, possibly with a zone.
+    if ":" in host:  # The host is an IPv6 address, possibly with a zone.
         is_valid = ("::" in host or host.count(":") in (6, 7)) and set(
             host.partition("%")[0]
         ) <= IPV6_CHARACTERS

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 ESCAPED_OPTION = "--escaped"
-# These are the sequences of Python's string literals, with which tables and messages show keys.
+# The escape sequences of Python's string literals, with which tables and messages show keys.
 SEQUENCE = re.compile(rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.?)", re.DOTALL)
 SHORT_SEQUENCES = {b"\\": b"\\", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"'": b"'", b'"': b'"'}
 

@@ -163,7 +163,7 @@ def set_tcp_option(sock: socket.socket, name: str, value: int) -> None:
     """Set the TCP option that Linux calls `name`, if this system has an equivalent."""
     option = getattr(socket, name, None)
     if option is None and name == "TCP_KEEPIDLE":
-        option = getattr(socket, "TCP_KEEPALIVE", None)  # This is its name on macOS.
+        option = getattr(socket, "TCP_KEEPALIVE", None)  # macOS uses this name for the option.
     if option is not None:
         with suppress(OSError):  # macOS rejects options once the peer has reset the connection.
             sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -153,7 +153,7 @@ def _change_map(
             except Failed as error:
                 if wait:
                     raise
-                # This is only a warning, because the requested change itself has succeeded.
+                # The requested change itself has succeeded, so only warn.
                 print_line(f"shardkv: {error}", err=True)
         changed = await session.changes_between(before, num, timeout)
         if output != "json":

@@ -85,7 +85,7 @@ def parse_range(start: str, end: str, prefix: str | None) -> tuple[bytes, bytes]
     if prefix is not None and (start or end):
         raise click.UsageError("--prefix cannot be combined with START or END")
     first, last = key_bytes(start), key_bytes(end)
-    if last and first > last:  # This is only a warning, because a script may compute such a range.
+    if last and first > last:  # A script may compute such a range, so only warn.
         print_line("shardkv: no key is in this range, because START is after END", err=True)
     return key_range(first, last, None if prefix is None else key_bytes(prefix))
 

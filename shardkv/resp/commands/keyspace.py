@@ -178,7 +178,7 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], object]]:
 
     `*`, `?`, `[a-z]`, `[^a]` and `\\` mean the same as in Redis.
     """
-    pieces = [b""]  # These are the pieces between the stars. Each matches a fixed number of bytes.
+    pieces = [b""]  # The pieces between the stars. Each matches a fixed number of bytes.
     literal, is_literal = b"", True
     for escaped, negation, members, one, stars, plain in _GLOB_TOKEN.findall(pattern):
         if escaped or plain:

@@ -96,11 +96,11 @@ class GroupCommit:
         self._max_offset_ms = int(machine.clock.ttl_ms * options.max_clock_offset)
         self._loop = asyncio.get_running_loop()
         self._open: _Batch | None = None  # The batch that new frames join.
-        self._hold: asyncio.TimerHandle | None = None  # This is set while the open batch is held.
+        self._hold: asyncio.TimerHandle | None = None  # The timer exists while the open batch is held.
         self._held_until = -inf  # Until then, the newest batch in flight holds back the next one.
         self._in_flight: set[asyncio.Task[None]] = set()
-        # This is called with each frame that may release locks. It returns whether it has woken a waiter, whose
-        # frame should then join the same batch.
+        # This callback receives each frame that may release locks. It returns whether it has woken a waiter,
+        # whose frame should then join the same batch.
         self.prompts_successor: Callable[[bytes], bool] = lambda frame: False
         self.frames = self.entries = 0  # The frames and batches that were committed, for metrics.
 

@@ -53,7 +53,7 @@ from shardkv.wire.kv.transactions import (
 )
 
 MAX_RETRY_SECONDS = 2.0  # An operation that is not retried within this time is forgotten.
-MIN_RESERVATION_SECONDS = 0.1  # This is longer than a clerk's longest backoff.
+MIN_RESERVATION_SECONDS = 0.1  # A reservation outlasts a clerk's longest backoff for a reachable group.
 MAX_WAITERS = 4096  # Beyond this limit or the next, blocked operations only retry.
 MAX_RESERVED_BYTES = 8 << 20
 # The approximate memory cost of a reserved key beyond its bytes.

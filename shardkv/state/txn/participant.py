@@ -480,7 +480,7 @@ class ShardParticipants:
     def acknowledge(self, store: ShardStore, session_entry: SessionEntry, session: bytes, below: int) -> None:
         """Forget committed participants numbered under `below`, which the clerk has resolved at all shards."""
         if below <= session_entry.acked_below:
-            return  # This is the common case, because all participants of a frame carry the same number.
+            return  # Most calls end here, because all participants of a frame carry the same number.
         session_entry.acknowledge(below)
         by_number, forgotten = self._by_session.get(session, {}), list[int]()
         for number in sorted([number for number in by_number if number < below]):
