@@ -28,9 +28,9 @@ from shardkv.client.errors import (
 ACCOUNTS = 1000
 CIRCLES = 100
 CALLERS = 200
-BALANCE = 100  # This is the initial balance of each account.
-PAUSE_SECONDS = 0.5  # This is the maximum pause between two calls of a caller.
-OPEN_SECONDS = 10.0  # This is the interval between two reads of all accounts.
+BALANCE = 100  # The initial balance of each account.
+PAUSE_SECONDS = 0.5  # The maximum pause between two calls of a caller.
+OPEN_SECONDS = 10.0  # The interval between two reads of all accounts.
 REFUSED = (Busy, DeadlineExceeded, Unavailable, OutOfSpace)
 
 

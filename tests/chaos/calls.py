@@ -27,7 +27,7 @@ from tests.sim.grpc_callers import GrpcCallers
 from tests.sim.transacting import Transacting
 from tests.sim.workload import Workload
 
-KEYS = 40  # This is the number of keys, each with its own first letter.
+KEYS = 40  # The number of keys, each with its own first letter.
 CALLERS = 6  # Each clerk has this many callers that make single calls.
 TRANSACTING = 2  # Each clerk has this many callers that run transactions.
 LONE_CLERKS = 12  # This many blocking clerks have one caller each, and so use the direct path.
@@ -40,7 +40,7 @@ KEPT = Path("chaos-history.pickle")
 class History:
     operations: list[Operation]
     transactions: list[Appended]
-    # These are the final values of the lists that transactions appended to.
+    # The final values of the lists that transactions appended to.
     final: Mapping[bytes, bytes | None] = field(default_factory=dict)
 
     def verify(self) -> bool:

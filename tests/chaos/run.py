@@ -27,9 +27,9 @@ from tests.chaos.load import Load
 from tests.chaos.site import Site, ended
 
 START_SECONDS = 120.0
-SETTLE_SECONDS = 120.0  # This is the timeout of each step of the recovery.
-TIMEOUTS = (5.0, 60.0, 60.0)  # These are the timeouts of the clerks.
-PROGRESS_SECONDS = 5.0  # This is the interval between two progress lines.
+SETTLE_SECONDS = 120.0  # The timeout of each step of the recovery.
+TIMEOUTS = (5.0, 60.0, 60.0)  # The timeouts of the clerks.
+PROGRESS_SECONDS = 5.0  # The interval between two progress lines.
 # The next fault waits for this many replies, because on a busy machine faults without traffic prove nothing.
 REPLIES_BETWEEN_FAULTS = 100
 MAX_FAULT_DELAY_SECONDS = 10.0  # It waits at most this long.

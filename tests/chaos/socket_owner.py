@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
-Ports = tuple[int, int]  # These are the port of the end in question, and the port of the other end.
+Ports = tuple[int, int]  # The port of the end in question, and the port of the other end.
 
 SHARE = 0.1  # Scans may take this share of the time.
 SOCK_DIAG = 4  # See sock_diag(7).

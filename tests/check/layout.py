@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from shardkv.wire.calls import METHODS, PAGES
 from tests.check.sources import MOUNTED, PACKAGES, Import, Source, dotted
 
-# These are the layers of `shardkv/`, lowest first, each with the lower ones that it may import.
+# The layers of `shardkv/`, lowest first, each with the lower ones that it may import.
 LAYERS: dict[str, set[str]] = {
     "storage": set(),
     "state": {"storage"},

@@ -55,7 +55,7 @@ class NotLinearizable(AssertionError):
         return f"key {self.key!r}: no order explains the last answer of\n{left_out}" + "\n".join(lines)
 
 
-NO_NUMBER = "no number"  # This is the result of an incr on a value that is not a number.
+NO_NUMBER = "no number"  # The result of an incr on a value that is not a number.
 
 
 def counter(value: Value) -> int | None:
@@ -175,7 +175,7 @@ class Deductions:
                 end += len(token) + 1
         # This maps each value to the answered operations that observed it.
         self.needs: dict[Value, list[int]] = defaultdict(list)
-        # This is the number that each answered operation observed, or -1 if there is none or it is unknown.
+        # The number that each answered operation observed, or -1 if there is none or it is unknown.
         self.numbers: list[int] = []
         for number, op in enumerate(known):
             met = self._observed(op)

@@ -42,7 +42,7 @@ class Call:
     name: str
     called: float
     returned: float = inf
-    # These are the versions from before its own writes.
+    # The versions that the transaction read before its own writes.
     reads: Mapping[bytes, int] = field(default_factory=dict)
     writes: Mapping[bytes, int] = field(default_factory=dict)
 

@@ -16,8 +16,8 @@ MOUNTED = PACKAGES[:4]
 @dataclass(frozen=True)
 class Import:
     module: str  # This follows the folders: `raft.replica`, not `shardkv.raft.replica`.
-    name: str  # This is the imported name, which is empty for `import module`.
-    file: str  # This is the project file that is imported, or empty for an external module.
+    name: str  # The imported name, which is empty for `import module`.
+    file: str  # The project file that is imported, or empty for an external module.
 
     @property
     def top(self) -> str:
@@ -26,7 +26,7 @@ class Import:
 
 @dataclass(frozen=True)
 class Source:
-    name: str  # This is the path from the repository's root.
+    name: str  # The path from the repository's root.
     text: str
 
     @cached_property

@@ -27,7 +27,7 @@ async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None
     clerk = world.clerk()
     async with clerk.batch() as batch:
         batch.put("0", "in the smaller shard")
-        for number in range(9000):  # This is more than two pages of a count.
+        for number in range(9000):  # Counting these keys takes more than two pages.
             batch.put(f"user/{number:04}", "v")
     joined = await Console(world).type(*await join(world, 3), "--wait", "--timeout", "60", "-o", "json")
     document = json.loads(joined.stdout)

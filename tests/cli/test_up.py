@@ -488,7 +488,7 @@ def test_up_reports_processes_that_ended_but_not_those_that_a_command_stopped(tm
     controller, group = cluster.processes
     seen = ExitMonitor(Cluster.load(cluster.directory))
     for process in (controller, group):
-        process.pid = (1 << 22) + 1  # This is above every process id.
+        process.pid = (1 << 22) + 1  # No process id is this high.
     controller.stopping = True
     cluster.save()
     (line,) = seen.poll()

@@ -33,7 +33,7 @@ from tests.sim.disk import SimDisk
 
 NOW_MS = 1_700_000_000_000
 
-# These are the possible fates of a frame.
+# The possible fates of a frame.
 DONE = "done"
 LOST = "lost"  # The frame never arrives.
 MUTE = "mute"  # The frame is executed, and its reply is lost.
@@ -74,7 +74,7 @@ class OneGroup:
         self.frames: list[bytes] = []
         self.late: list[bytes] = []
 
-    # This is the part of a replica that the watch service and the lock queues use.
+    # The part of a replica's interface that the watch service and the lock queues use.
 
     is_stalled, is_leader, term = False, True, 1
 

@@ -145,7 +145,7 @@ async def test_the_end_of_the_block_reports_a_broken_lock(group: OneGroup, clerk
     for broken_by in (clerk.delete("a"), clerk.put("a", "mine")):
         with pytest.raises(LockLost):
             async with clerk.lock("a"):
-                await broken_by  # This is long before the next renewal.
+                await broken_by  # The lock breaks long before the next renewal.
         await clerk.delete("a")
     fates = [MUTE, LOST]
     async with clerk.lock("a"):
@@ -437,7 +437,7 @@ async def test_locks_are_lost_in_an_outage_and_registrations_come_back(world: Wo
         await watcher.delete("api")
         await asyncio.sleep(5)
         assert await watcher.get("api") == b"here"
-        async with watcher.register("api", "there", ttl=5):  # This is its successor.
+        async with watcher.register("api", "there", ttl=5):  # A successor registers the same key.
             await asyncio.sleep(10)
             assert await watcher.get("api") == b"there"
         await asyncio.sleep(5)

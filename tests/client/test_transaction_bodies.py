@@ -225,7 +225,7 @@ def test_a_range_has_no_phantoms(clerk: ShardClerk) -> None:
         (2, "job/3", True),
         (2, "job/5", False),
         (None, "jobs", False),
-        (2, "job/4", True),  # This is the last key that it saw, which another worker may have taken.
+        (2, "job/4", True),  # Another worker may have taken the last key that the scan saw.
     ):
         try:
             with clerk.transaction() as tx:

@@ -131,7 +131,7 @@ def test_up_names_a_replica_that_exits_at_once_and_starts_the_others() -> None:
         cluster.kill(hurt)
         first = sorted(Path(hurt.data).glob("wal-*.log"))[1]  # Nothing was written to the very first segment.
         data = bytearray(first.read_bytes())
-        data[100] ^= 1  # This is far before the tail.
+        data[100] ^= 1  # The flipped bit is far before the tail.
         first.write_bytes(data)
         up = attempt(
             live, "up", "--data", str(live.directory), "--detach", *["--groups", "1", "--controllers", "1"]

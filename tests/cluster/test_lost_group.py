@@ -113,7 +113,7 @@ def test_up_starts_a_departed_group_on_empty_directories() -> None:
             assert back.returncode == 0 and f"`shardkv admin join 1 {replica.address}`" in back.stderr, back
             cluster.run("admin", "join", "1", replica.address, "--wait")
             replica = next(each for each in cluster.cluster().processes if each.address == replica.address)
-            cluster.run("admin", "leave", "1", "--wait")  # This is an orderly leave.
+            cluster.run("admin", "leave", "1", "--wait")  # This time the group leaves in an orderly way.
             lose()
 
 

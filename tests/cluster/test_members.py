@@ -106,7 +106,7 @@ def test_a_group_that_lost_its_quorum_continues_with_the_surviving_replica(tmp_p
         running = attempt(live, "recover", survivor.data, "--writes-may-be-lost")
         assert running.returncode == 1 and "in use" in running.stderr
         until_applied_everywhere(live)
-        for process in others:  # These are lost for good.
+        for process in others:  # The other replicas are lost for good.
             cluster.kill(process)
             shutil.rmtree(process.data)
         with ShardClerk(live.controllers, timeout=1.0) as impatient, pytest.raises(ShardKVError):

@@ -62,7 +62,7 @@ def test_pods_restart_one_by_one_with_new_names(
     with ExitStack() as stack, ShardClerk([addresses("controller", OLD_HOST)], timeout=60) as clerk:
         for host, code in ((OLD_HOST, old), (NEW_HOST, ROOT)):
             restart_all(host, code)
-            # This is what the manifests' Job runs.
+            # The manifests' Job runs the same command.
             admin(host, "join", "1", addresses("group", host), "--if-new", "--wait")
         while OLD_HOST in admin(NEW_HOST, "query"):
             time.sleep(0.1)

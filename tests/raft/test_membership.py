@@ -229,7 +229,7 @@ async def test_of_two_concurrent_changes_one_succeeds_and_the_other_is_rejected(
         with pytest.raises(ValueError, match="Now the replicas are 1, 2, 3, 4"):
             await reconfigure(leader, {n: f"n{n}" for n in (1, 2, 3, 5)}, made_for=seen)
     assert leader.core.membership.voters == {1, 2, 3, 4}
-    # This is a retry after a lost reply.
+    # The caller retries after a lost reply.
     await reconfigure(leader, {n: f"n{n}" for n in (1, 2, 3, 4)}, made_for=seen)
 
 

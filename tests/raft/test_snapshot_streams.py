@@ -131,7 +131,7 @@ async def test_a_snapshot_is_acknowledged_only_when_the_new_base_of_the_log_is_d
     let_go = asyncio.Event()
 
     async def slow(index: int, term: int) -> None:
-        if index > 100:  # This is the snapshot's base. An earlier one comes from a compaction.
+        if index > 100:  # Only the snapshot's base is this high. An earlier one comes from a compaction.
             await let_go.wait()
         await original(index, term)
 

@@ -82,7 +82,7 @@ def test_the_stream_id_survives_encoding() -> None:
 def test_two_streams_of_one_state_are_never_spliced() -> None:
     async def scenario() -> None:
         at = Receiving()
-        # These are an old leader's stream and a new one's. The old one's delayed chunks arrive in between.
+        # An old leader and a new one each send a stream. The old one's delayed chunks arrive in between.
         for term in (5, 6):
             assert await at.receiver.receive(chunk(term * 100, b"%d000" % term, 0), term)
         assert await at.receiver.receive(chunk(500, b"5111", 4), 5) is None, "it learns of the newer term"

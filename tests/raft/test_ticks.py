@@ -57,7 +57,7 @@ async def test_a_replica_that_was_paused_reads_its_messages_before_it_campaigns(
     for _ in range(100):
         paused._ticker._on_timer()  # The timer fires as late as possible.
         term = paused.core.term
-        await asyncio.sleep(0.501)  # This is the heartbeat interval of a quiescent group.
+        await asyncio.sleep(0.501)  # Sleep just past the heartbeat interval of a quiescent group.
         assert paused.core.term == term and paused.core.leader == leader
 
 

@@ -195,7 +195,7 @@ def test_user_data_never_passes_for_a_batch(tmp_path: Path) -> None:
     async def write(wal: Wal, recovered: RecoveredLog) -> None:
         await wal.append(None, [entry(1)])
         (segment,) = segments(tmp_path)
-        # These are valid batches, including the salt.
+        # The forged data consists of valid batches, including the salt.
         forged = segment.read_bytes().rstrip(b"\0")[SEGMENT_HEADER.size :]
         await wal.append(None, [Entry(2, 1, EntryKind.COMMAND, forged + b"z" * 50)])
 

@@ -79,7 +79,7 @@ def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
         reads_before = {machine: machine.loads[1].reads for machine in machines}
         with mock.patch.object(Reader, "_yield", write_meanwhile):
             if cause == "probes of two shards":
-                # This is the state of a replica that has just spent a slice on another frame.
+                # Act as if each replica had just spent a slice on another frame.
                 for process in world.of(1):
                     process.group._reads._reader._ran_full_slice = True
                 assert await client("EXISTS", "a", "h") == 0

@@ -390,7 +390,7 @@ async def test_a_cancelled_call_leaves_no_barrier_and_no_snapshot(world):
         with suppress(TimeoutError):
             async with asyncio.timeout(milliseconds / 1000) as timeout, clerk.snapshot():
                 timeout.reschedule(None)
-        await asyncio.sleep(0.08)  # This is less than the time for which a leader holds a barrier.
+        await asyncio.sleep(0.08)  # A leader may hold a barrier for longer than this sleep.
         assert not any(group.machine.barriers.standing for group in running(world) if group.replica.is_leader)
         await asyncio.sleep(0.5)
         assert open_counts(world) == {0}
@@ -475,7 +475,7 @@ async def test_a_snapshot_that_holds_too_much_space_is_closed(world):
         new = await clerk.snapshot()
         await asyncio.sleep(2.0)
         assert {group.snapshots.store.held_bytes for group in running(world)} == {3_000_000}
-        pinned.return_value = 6_000_000  # This is more than half of the free space.
+        pinned.return_value = 6_000_000  # The pinned bytes now exceed half of the free space.
         await asyncio.sleep(2.0)
         assert await new.get(keys[1]) == b"0"
         with pytest.raises(SnapshotExpired):

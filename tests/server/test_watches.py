@@ -90,7 +90,7 @@ async def test_a_token_records_which_ranges_have_left_the_group_before_its_chang
     for key in (stays, leaves):
         await clerk.put(key, b"0")
     changes = clerk.watch("")
-    await next_pairs(changes, 4)  # These are the current pairs of both shards.
+    await next_pairs(changes, 4)  # Consume the current pairs of both shards.
     await clerk.put(stays, b"0")
     event = await anext(changes)
     await world.move(number, 2)

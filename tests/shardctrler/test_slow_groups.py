@@ -82,8 +82,8 @@ def test_a_group_whose_process_gets_little_cpu_is_slow() -> None:
 @pytest.mark.parametrize(
     "took",
     [
-        [0.002] * 21 + [3.0] * 11,  # This is one long sync.
-        [0.002] * 10 + [0.3] * 22,  # This is a compaction.
+        [0.002] * 21 + [3.0] * 11,  # One sync takes long.
+        [0.002] * 10 + [0.3] * 22,  # A compaction is running.
         [0.3] * 31 + [0.002],  # The group has recovered.
         [0.3, 0.002] * 16,
         [0.3] * 20,  # The group's leader is new.

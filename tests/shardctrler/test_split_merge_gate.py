@@ -22,7 +22,7 @@ from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 
 SYNC_SECONDS = 0.03
-WAIT_SECONDS = 0.5  # This is virtual time. The migrations here take four times as long.
+WAIT_SECONDS = 0.5  # The limit is in virtual time. The migrations here take four times as long.
 
 
 async def longest_wait(world: World, key: bytes, until: asyncio.Future[object]) -> float:

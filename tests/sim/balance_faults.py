@@ -35,11 +35,11 @@ MAX_GROUPS = 6
 class GroupFaults:
     """The fault state of one group."""
 
-    term: int = 1  # This is the term of its leader.
-    number: int = 0  # This is the number of its last report.
+    term: int = 1  # The term of the group's leader.
+    number: int = 0  # The number of the group's last report.
     learns_map_ms: int = 0  # The group learns of the newest configuration at this time.
     busy_ms: int = 0  # Its migrations last until this time.
-    partners: frozenset[Gid] = frozenset()  # These are the other groups in those migrations.
+    partners: frozenset[Gid] = frozenset()  # The other groups in this group's migrations.
     silent_ms: int = 0
     quiet_ms: int = 0  # The group became unreachable at this time.
     full_ms: int = 0
@@ -57,7 +57,7 @@ class FaultyModel(BalanceModel):
     """
 
     sampled: int = 96
-    seconds: float = 10.0  # This is the longest possible window.
+    seconds: float = 10.0  # The longest possible window.
     base_bytes: int = 2 << 30  # These bytes are spread evenly before anything is inserted.
     real_ms: int = field(init=False)
     counts: Counter[str] = field(default_factory=Counter)
@@ -69,11 +69,11 @@ class FaultyModel(BalanceModel):
         self.places: defaultdict[Gid, GroupFaults] = defaultdict(GroupFaults)
         # These reports are in flight, each with its arrival time.
         self.reports_in_flight: list[tuple[int, Gid, Window]] = []
-        # This is an operation in the log, with the time when it is applied and the map that it is for.
+        # An operation in the log, with the time when it is applied and the map that it is for.
         self.proposed: tuple[int, BalanceOperation, int] | None = None
         self.cooldown_until_ms = 0  # The controller decides nothing until this time.
-        self.grown = [0] * BUCKETS  # These are the bytes inserted into each bucket.
-        self.below = [0] * (BUCKETS + 1)  # These are the prefix sums of `grown`.
+        self.grown = [0] * BUCKETS  # The bytes inserted into each bucket.
+        self.below = [0] * (BUCKETS + 1)  # The prefix sums of `grown`.
         self.report_fault_rate = self.faults.choice([0.0, 0.02, 0.2])
         self.fault_rate = self.faults.choice([0.3, 1.0, 3.0])  # This factor scales the frequency of all faults.
         self.blocked_bytes = 0  # These bytes were inserted while no operation was possible.

@@ -23,7 +23,7 @@ KEY_STANDS_FOR = 25
 OPERATIONS = 400  # A window has this many operations.
 FRAME = 20  # A frame has this many operations of one group.
 SECTION_BYTES = 72 << 10  # With this many bytes, each key counts as the work of 25 writes.
-RATE = 10_000.0  # This is in operations per second.
+RATE = 10_000.0  # The rate in operations per second.
 
 
 @dataclass

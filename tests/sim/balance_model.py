@@ -45,7 +45,7 @@ class Load:
     """What clients do for a while."""
 
     draw: Callable[[Random], float]  # This draws a key's position.
-    work: float = 10_000.0  # This is in work units per second.
+    work: float = 10_000.0  # The load in work units per second.
     inserted: float = 0.0  # This many bytes per second are inserted where keys are drawn.
     keys: list[bytes] = field(init=False)  # There are enough keys that their counts show where the load lies.
 
@@ -62,9 +62,9 @@ class BalanceModel:
     groups: int
     shards: int
     seed: int = 0
-    seconds: float = 1.0  # This is the length of a window.
+    seconds: float = 1.0  # The length of a window.
     sampled: int = 256  # This many keys are sampled in a window.
-    write_seconds: float = 0.001  # This is the latency of a frame of writes.
+    write_seconds: float = 0.001  # The latency of a frame of writes.
     silent: set[Gid] = field(default_factory=set)  # These groups do not report.
     stuck: set[Gid] = field(default_factory=set)  # These groups have migrations that never finish.
     # This gives the initial bytes between two positions.

@@ -32,7 +32,7 @@ from tests.sim.balance_model import Load
 
 HOURS = 30
 STEPS_AN_HOUR = 10  # The hot range moves this many times per hour.
-INSERTED_BYTES = 150_000  # This is in bytes per second.
+INSERTED_BYTES = 150_000  # The insertion rate in bytes per second.
 
 
 def walk(seed: int, hours: int = HOURS, seconds: float = 10.0) -> FaultyModel:

@@ -33,13 +33,13 @@ HANG_STEP = 0.05  # A stalled sync checks this often whether the disk has recove
 @dataclass
 class DiskFaults:
     sync_seconds: tuple[float, float] = (0.0005, 0.002)
-    slow: float = 0.0  # This is the probability that a sync takes 50 times as long.
+    slow: float = 0.0  # The probability that a sync takes 50 times as long.
     hang: bool = False  # No sync returns while this is set.
     failing: bool = False  # Every write fails with EIO, perhaps after a part of it was done.
     full: bool = False  # Every write fails with ENOSPC.
     fail_at: int = 0  # The nth sync from now fails, once. 0 disables this.
     error: int = errno.EIO  # That sync fails with this error.
-    # This is the probability that the process dies at a sync, just before or just after it takes effect.
+    # The probability that the process dies at a sync, just before or just after it takes effect.
     crash: float = 0.0
 
 

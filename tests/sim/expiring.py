@@ -38,7 +38,7 @@ class ExpectedKey:
 
     value: bytes | None = None
     until: float = inf  # The key must stay at least until this time.
-    is_sure: bool = True  # This is False if the outcome of a write is unknown.
+    is_sure: bool = True  # A write with an unknown outcome clears this flag.
 
 
 class Expiring:

@@ -34,9 +34,9 @@ class Invariants:
         self._applied: dict[Gid, dict[Index, tuple[Term, bytes]]] = {}
         # This holds each entry's term, and the term of the leader that committed it.
         self._commits: dict[Gid, dict[Index, tuple[Term, Term]]] = {}
-        self._newest: dict[Gid, Index] = {}  # This is the newest entry that any replica has applied.
-        self._served: dict[Gid, Served] = {}  # This is what the group serves as of that entry.
-        # This is the highest index in the current run of each replica.
+        self._newest: dict[Gid, Index] = {}  # The newest entry that any replica has applied.
+        self._served: dict[Gid, Served] = {}  # What each group serves as of its newest applied entry.
+        # The highest applied index in the current run of each replica.
         self._highest: WeakKeyDictionary[Replica, Index] = WeakKeyDictionary()
         self._config_num: dict[Gid, int] = {}
         # This maps a configuration number to the map as it was first seen.
@@ -54,7 +54,7 @@ class Invariants:
         for facts in (self._applied, self._commits, self._newest, self._served, self._config_num):
             facts.pop(gid, None)
         self.have_joined.discard(gid)
-        if gid == 0:  # These are the controllers, so the map starts afresh.
+        if gid == 0:  # The controllers are forgotten, so the map starts afresh.
             self._configs.clear()
         self._leaders = {(of, term): node for (of, term), node in self._leaders.items() if of != gid}
 

@@ -30,7 +30,7 @@ class Lateness:
 
     def __init__(self, world: World, rng: Random, allowance: float = 0.0) -> None:
         self._world, self._rng, self._allowance = world, rng, allowance
-        self._closed_seconds = dict.fromkeys(PREFIXES, 0.0)  # This is how long no group has served each prefix.
+        self._closed_seconds = dict.fromkeys(PREFIXES, 0.0)  # The total time each prefix has gone unserved.
         self.seconds: list[float] = []
 
     async def measure(self, callers: int, keys: int) -> None:

@@ -130,11 +130,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__(selectors.SelectSelector())
         self._now = 0.0
-        # This is a heap. Among timers with the same time, the older comes first.
+        # A heap of timers. Among timers with the same time, the older comes first.
         self._timers: list[_Call] = []
         self._made_timers = 0
         self._purge_threshold = 100  # Cancelled timers are purged when the heap reaches this size.
-        self.may_pause = False  # This is set once any process has been paused.
+        self.may_pause = False  # Whether any process has ever been paused.
         # Hot path: every future calls both, and these replacements run no Python code.
         self.get_debug = bool  # type: ignore[method-assign]
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]

@@ -36,9 +36,9 @@ class NetworkFaults:
     delay: tuple[float, float] = (0.0005, 0.002)
     loss: float = 0.0
     repeat: float = 0.0
-    # This is the probability that a message takes up to 20 times as long, which reorders messages.
+    # The probability that a message takes up to 20 times as long, which reorders messages.
     long_delay: float = 0.0
-    # This is the probability that a bit of a Raft batch flips in transit, undetected by TCP's checksum.
+    # The probability that a bit of a Raft batch flips in transit, undetected by TCP's checksum.
     flip: float = 0.0
 
 

@@ -21,7 +21,7 @@ DONE, UNKNOWN, NOT_DONE = "done", "unknown", "not done"
 
 @dataclass
 class Write:
-    kind: str  # This is "put" or "append".
+    kind: str  # The kind is "put" or "append".
     outcome: str = ""
 
 

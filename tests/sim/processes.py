@@ -29,15 +29,16 @@ class Process:
     peers: dict[int, str]
     disk: SimDisk
     server: ControllerServer | GroupServer | None = None
-    host: Host | None = None  # This is the current run of the process.
+    host: Host | None = None  # The current run of the process.
     transport: SimTransport = field(init=False)
     promises: DurabilityChecker = field(init=False)
     joining: bool = False  # The process replaces one whose disk is gone, and has no peers yet.
-    configured: tuple[str, ...] = ()  # This is its `--controllers`: their addresses when it was first started.
-    space: Space = Space.ENOUGH  # This is the free space on its disk.
+    # The controllers' addresses (`--controllers`) when the process was first started.
+    configured: tuple[str, ...] = ()
+    space: Space = Space.ENOUGH  # The free space on the process's disk.
     disk_bytes: int = 0  # If this is set, the disk has this size, and the state and the backlog fill it.
-    skew_ms: int = 0  # This is the error of its wall clock.
-    rate: float = 1.0  # This is the speed of its clocks.
+    skew_ms: int = 0  # The error of the process's wall clock.
+    rate: float = 1.0  # The speed of the process's clocks.
 
     @property
     def raft(self) -> Replica:
@@ -64,13 +65,13 @@ class Settings:
     core: Options = field(default_factory=Options)
     compact_bytes: int = 1 << 20
     segment_bytes: int = 1 << 16
-    chunk_bytes: int = 4096  # This is the size of a snapshot chunk.
+    chunk_bytes: int = 4096  # The size of a snapshot chunk.
     migration: MigrationOptions = field(default_factory=MigrationOptions)
     drift: float = 0.0  # Clocks run up to this much too fast or too slow.
     session_ttl_ms: int = DEFAULT_TTL_MS
-    # This is the probability that a crash keeps the page cache. Otherwise power is lost too.
+    # The probability that a crash keeps the page cache. Otherwise power is lost too.
     process_death: float = 0.0
     hanging_disks: bool = False  # The faults include syncs that never return.
-    auto: str = ""  # This is the balancer's mode. If it is empty, groups do not report their load at all.
+    auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
     users: bool = False  # The replicas of groups keep copies of the users.
     corruption: bool = False  # The faults include corruption of files at rest: bit flips and bad sectors.

@@ -67,7 +67,7 @@ class Cores:
         self.committed: dict[Index, Entry] = {}
         # This maps an index to the entry's term and the term of the leader that committed it.
         self.commits: dict[Index, tuple[Term, Term]] = {}
-        self.max_commit_index = 0  # This is the highest commit index that any replica has had.
+        self.max_commit_index = 0  # The highest commit index that any replica has had.
         # This maps a leader's term to the index up to which its log was verified to be complete.
         self.complete: dict[Term, Index] = {}
         self.reads: dict[tuple[NodeId, int], Index] = {}

@@ -23,7 +23,7 @@ from tests.sim.raft_cores import TICK, Cores, Replica
 
 STEPS = 4000
 NODES = range(1, 6)
-# This is the range of the replicas' clock speeds. Leases must tolerate it (`--read-lease` allows 20%).
+# The range of the replicas' clock speeds. Leases must tolerate it (`--read-lease` allows 20%).
 DRIFT = (0.9, 1.1)
 
 
@@ -65,7 +65,7 @@ class Walk(Cores):
         self._kinds = {kind: weight for kind, weight in kinds.items() if weight}
         self._loss = rng.choice([0.0, 0.05, 0.3])
         self._repeat = rng.choice([0.0, 0.1])
-        # This is the probability that a random message is delivered next, and not the oldest.
+        # The probability that a random message is delivered next, and not the oldest.
         self._disorder = rng.choice([0.05, 0.5, 1.0])
         drawn = rng.random()
         if drawn < 0.25:

@@ -79,7 +79,7 @@ class RaftWorld:
         self.network = SimNetwork(self.rng, network_faults)
         self.network.on_messages = self._sent
         self.sent_messages: list[Envelope] = []
-        self.process_death = process_death  # This is the probability that a crash keeps the page cache.
+        self.process_death = process_death  # The probability that a crash keeps the page cache.
         self.ids = list(range(1, count + 1))
         self.first = tuple(self.ids)  # These replicas bootstrap the group. Others join it later.
         self.disks = {node: SimDisk(self.rng) for node in self.ids}
@@ -91,7 +91,7 @@ class RaftWorld:
         self.options = ReplicaOptions(
             node=NodeOptions(core=core or Options()), compact_bytes=compact_bytes, segment_bytes=4096
         )
-        self._checked: dict[int, tuple[object, ...]] = {}  # This is what `check` last saw of each replica.
+        self._checked: dict[int, tuple[object, ...]] = {}  # What `check` last saw of each replica.
         self.leaders: dict[int, int] = {}  # This maps each term to its leader.
         # This maps an index to the entry's term and the term of the leader that committed it.
         self.commits: dict[int, tuple[int, int]] = {}

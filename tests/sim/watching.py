@@ -34,7 +34,7 @@ class Watcher:
         self.known: dict[bytes, int] = {}
         self.token: str | None = None
         self.resets = self.changes = 0
-        self._again: dict[bytes, int] = {}  # These are the values from before a reset.
+        self._again: dict[bytes, int] = {}  # The values from before a reset.
 
     def take(self, event: Change | Reset) -> None:
         self.token = event.token

@@ -83,7 +83,7 @@ class World(Inspection):
         self.clerks: list[AsyncShardClerk] = []
         self.clerk_hosts: dict[str, Host] = {}
         self.invariants = Invariants()
-        # This is called for a process that cannot start because its log is corrupt.
+        # This callback runs for a process that cannot start because its log is corrupt.
         self.on_refused: Callable[[Process], None] = lambda process: None
         self.deaths = 0  # This counts the processes that died of a disk fault or at a crash point.
         self.joining = Counter[int]()  # This counts the joins in progress for each group.

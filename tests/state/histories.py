@@ -37,7 +37,7 @@ VALUES = [b"", b"1", b"y" * 250, b"x" * 300]
 SPLIT = Change(2, split=Split(1, b"k20", 2, 1))
 MIGRATION = Change(2, moves=(Move(1, b"", b"", ONE, TWO),))
 ENTRIES = 70
-SESSION_MS = 900  # This is shorter than the time between the oldest participants and the first entry.
+SESSION_MS = 900  # The session TTL is less than the time between the oldest participants and the first entry.
 
 
 def body_of(rng: Random, engine: Engine, is_full: bool) -> Body:

@@ -245,7 +245,7 @@ def test_a_session_entry_that_was_only_read_is_read_again_while_the_other_half_c
 @pytest.mark.parametrize("is_known", [True, False])
 def test_the_new_half_sees_what_the_same_batch_has_changed_at_the_old_one(is_known: bool) -> None:
     """Reading the stored entry instead would make the state depend on how the log is batched."""
-    others = [append(1, n, 1, b"a") for n in range(10, 16)]  # These are too many to copy in one page.
+    others = [append(1, n, 1, b"a") for n in range(10, 16)]  # One page cannot copy this many sessions.
     history = [learn(CREATED), *others, *([append(1, 99, 1, b"a")] if is_known else []), SPLIT]
     writes = [append(1, 99, 2, b"a"), append(2, 99, 2, b"z"), append(2, 99, 3, b"z")]
     states = []

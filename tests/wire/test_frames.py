@@ -65,7 +65,7 @@ def test_frames_and_replies_are_unpacked_as_they_were_packed(
 
 def test_a_reply_with_a_false_length_reserves_no_memory() -> None:
     lie = bytearray(frames.pack_reply(5, [frames.pack_results(bytes(1), [b"v"])]))
-    # This is the offset of the section's operation count.
+    # The offset of the section's operation count.
     at = frames.REPLY.size + frames.REPLY_SECTION.size - 8
     assert int.from_bytes(lie[at : at + 4], "little") == 1
     lie[at : at + 4] = (2**28).to_bytes(4, "little")

@@ -49,7 +49,7 @@ class Cable:
     def __init__(self) -> None:
         self.plugged = True
         self.bytes_per_second = math.inf
-        self.delay = 0.0  # This is the one-way delay.
+        self.delay = 0.0  # The one-way delay.
         self.ways = 1  # A connection takes this many round trips to establish. TLS takes more than one.
         self.one_way_messages: list[bytes] = []
         self.streams: list[ServerStream] = []

@@ -111,7 +111,7 @@ def test_a_proxy_at_the_advertised_address_is_accepted() -> None:
     async def scenario() -> None:
         server = await Server().open()
         proxy = await Wire(target=server.address).open()
-        # This is the address in --peers. The server binds at --listen.
+        # The proxy's address is the one in --peers. The server binds at --listen.
         server.greeter._addresses = frozenset({proxy.address})
         async with dialled(proxy.address, node()) as connection:
             assert await connection.call("echo", b"x", 5.0) == b"\0x"
@@ -299,7 +299,7 @@ def test_a_caller_that_revokes_its_own_access_still_gets_the_reply(monkeypatch):
             (stream,) = server.streams
             authorizer.still = False
             stream.recheck()
-            await asyncio.sleep(0.1)  # This is ten times as long as a stream without calls would stay open.
+            await asyncio.sleep(0.1)  # Wait ten times as long as a stream without calls would stay open.
             server.may_answer.set()
             assert parse_reply(await removal) == (Code.OK, b"")
             await eventually(lambda: not stream.is_open)

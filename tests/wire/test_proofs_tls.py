@@ -48,7 +48,7 @@ def test_under_tls_a_process_is_the_one_that_its_certificate_names(authority: Au
         async with dialled(server.address, NodeLogin(B, Secrets()), (1, 1), b.client()) as connection:
             assert await connection.call("echo", b"x", 5.0) == b"\0x"
             assert server.caller.member == B
-        # These are the certificates of another cluster, of a user, and of another replica.
+        # Try the certificates of another cluster, of a user, and of another replica.
         for tls in (other, user, a):
             async with dialled(
                 server.address, NodeLogin(B, Secrets([SECRET])), (1, 1), tls.client()
