@@ -24,17 +24,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rocksdict import DbClosedError, Rdict, WriteBatch
+from rocksdict import DbClosedError, WriteBatch
 
 from shardkv.storage.engine import Table
-from shardkv.storage.reclaim import (
-    DEFAULT_COMPACTION_BYTES,
-    STEP_BYTES,
-    compact,
-    limit_compactions,
-    rewrite,
-    small_steps,
-)
+from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit, compact, rewrite
 from shardkv.storage.sst import ingest_file, read_pairs
 from shardkv.storage.tables import WITHOUT_WAL
 
@@ -60,10 +53,10 @@ class Ingester:
     """Ingests the tables of one database. Its methods raise RocksDB's errors."""
 
     def __init__(
-        self, database: Rdict, directory: Path, submit: Callable[[Callable[[], object]], None]
+        self, limit: CompactionLimit, directory: Path, submit: Callable[[Callable[[], object]], None]
     ) -> None:
         """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
-        self._database, self._directory, self._submit = database, directory, submit
+        self._database, self._limit, self._directory, self._submit = limit.database, limit, directory, submit
         # A range is identified by its end, because its start advances.
         self._opening: set[bytes] = set()
         self._bytes_since_gap = 0
@@ -110,7 +103,6 @@ class Ingester:
         self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
         if run.size >= STEP_BYTES:
             self._full_runs.append(self._runs.pop(end))
-            self._submit(self._limit_compactions)  # Other manual compactions reset the limit.
         self._small_count += 1
         if self._small_count >= MAX_SMALL_TABLES:
             self._merge()
@@ -143,7 +135,7 @@ class Ingester:
 
     def _limit_compactions(self) -> None:
         """Keep all compactions small while tables arrive, because a merge pushes down the tables above it."""
-        limit_compactions(self._database, STEP_BYTES if self._is_receiving else DEFAULT_COMPACTION_BYTES)
+        self._limit.keep_small(self._is_receiving)
 
     def _merge(self) -> None:
         """Merge the ingested tables in the background."""
@@ -172,8 +164,8 @@ class Ingester:
             if run.start <= table["start_key"] and table["end_key"] < run.end
         ]
         if len(small) > 1 and run.size < self._usable_bytes():
-            limit_compactions(self._database, STEP_BYTES)
-            rewrite(self._database, (min(small)[0], max(small)[1]))
+            with self._limit.small_steps():
+                rewrite(self._database, (min(small)[0], max(small)[1]))
 
     def _tables_in(self, level: int) -> int:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
@@ -198,19 +190,18 @@ class Ingester:
             database = self._database
             database.set_options({"target_file_size_base": str(MARKER_BYTES)})
             try:
-                with small_steps(database):
+                with self._limit.small_steps():
                     # The marker may by now be in a sparse table that spans gigabytes of the next level. Another
                     # tombstone makes the compaction begin at level 0, so that it first divides that table.
                     database.delete(marker, WITHOUT_WAL)
                     # From `start` on, this also drops what remains of an earlier copy of the shard.
                     span = start, marker + b"\0"
-                    has_fitted = compact(database, span, self._usable_bytes(), lambda count: None)
+                    has_fitted = compact(self._limit, span, self._usable_bytes(), lambda count: None)
             finally:
                 snapshots.clear()  # This releases them.
                 database.set_options({"target_file_size_base": str(TABLE_BYTES)})
             if has_fitted:
                 rewrite(database, (marker, marker + b"\0"))
-            self._limit_compactions()
             self._opening.discard(end)
 
         self._opening.add(end)

@@ -147,8 +147,38 @@ def compaction_steps(database: Rdict, start: bytes, end: bytes) -> list[Range]:
     return list(pairwise([start, *sorted(key for key in inner if start < key < end), end]))
 
 
-def compact(database: Rdict, step: Range, free_bytes: int, check: Callable[[int], None]) -> bool:
+class CompactionLimit:
+    """The only writer of a database's `max_compaction_bytes`. Only the background thread may call its methods.
+
+    RocksDB sizes new tables so that pushing one down a level rewrites at most that much. The methods raise
+    RocksDB's errors.
+    """
+
+    def __init__(self, database: Rdict) -> None:
+        self.database = database
+        self._bytes = DEFAULT_COMPACTION_BYTES
+
+    def keep_small(self, is_small: bool) -> None:
+        """Choose the limit that applies outside of `small_steps`."""
+        self._set(STEP_BYTES if is_small else DEFAULT_COMPACTION_BYTES)
+
+    @contextmanager
+    def small_steps(self, step_bytes: int = 0) -> Iterator[None]:
+        """Apply `step_bytes`, or else `STEP_BYTES`, in a `with` block, and the previous limit afterwards."""
+        previous = self._bytes
+        self._set(step_bytes or STEP_BYTES)
+        yield
+        self._set(previous)  # An error skips this. It stops the engine, and a second one would hide it.
+
+    def _set(self, limit_bytes: int) -> None:
+        if limit_bytes != self._bytes:  # RocksDB writes and syncs a file for each change of its options.
+            self.database.set_options({"max_compaction_bytes": str(limit_bytes)})
+            self._bytes = limit_bytes
+
+
+def compact(limit: CompactionLimit, step: Range, free_bytes: int, check: Callable[[int], None]) -> bool:
     """Compact one step. Returns False if the output might not fit. Raises errors of RocksDB and of `check`."""
+    database = limit.database
     in_memory = database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
     if not _fits(database, in_memory, EVERYTHING, free_bytes, check):
         return False
@@ -158,7 +188,7 @@ def compact(database: Rdict, step: Range, free_bytes: int, check: Callable[[int]
     free_bytes -= sum(table["size"] for table in tables) - before
     if not all(_fits(database, size, span, free_bytes, check) for size, span in _compactions(tables, step)):
         return False
-    with small_steps(database):
+    with limit.small_steps():
         database.compact_range(*step, _beside_others())
     return True
 
@@ -170,14 +200,15 @@ def rewrite(database: Rdict, span: Range) -> None:
     database.compact_range(*span, options)
 
 
-def compact_dropped(database: Rdict, ranges: Sequence[Range]) -> None:
+def compact_dropped(limit: CompactionLimit, ranges: Sequence[Range]) -> None:
     """Compact deleted ranges. Raises RocksDB's errors.
 
     Each table is rewritten at most once, even if it overlaps several ranges. A range's tombstone shares a table
     with recent writes to all other shards, and pushing that table down would rewrite those shards too. So it is
     first divided about as finely as the last level is. That includes the compaction that the flush may trigger.
     """
-    with small_steps(database, STEP_BYTES // 8):
+    database = limit.database
+    with limit.small_steps(STEP_BYTES // 8):
         database.flush()
         old = live_tables(database)
         for span in ranges:
@@ -190,19 +221,6 @@ def _beside_others() -> CompactOptions:
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
     return options
-
-
-def limit_compactions(database: Rdict, step_bytes: int) -> None:
-    """Size new tables so that pushing one down a level rewrites about this much. Raises RocksDB's errors."""
-    database.set_options({"max_compaction_bytes": str(step_bytes)})
-
-
-@contextmanager
-def small_steps(database: Rdict, step_bytes: int = 0) -> Iterator[None]:
-    """Apply `step_bytes`, or else `STEP_BYTES`, to the compactions in a `with` block."""
-    limit_compactions(database, step_bytes or STEP_BYTES)
-    yield
-    limit_compactions(database, DEFAULT_COMPACTION_BYTES)
 
 
 def _compactions(tables: Sequence[Table], step: Range) -> Iterable[tuple[int, Range]]:

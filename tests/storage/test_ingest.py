@@ -21,7 +21,7 @@ from shardkv.storage import ingest
 from shardkv.storage.checksums import hash_file
 from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
-from shardkv.storage.reclaim import rewrite
+from shardkv.storage.reclaim import CompactionLimit, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
@@ -253,11 +253,7 @@ def test_a_merge_skips_a_large_table_at_the_start_of_its_run(engine) -> None:
     assert large < live_tables(engine._db) and len(live_tables(engine._db)) == 2
 
 
-def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_table(
-    engine, tmp_path, monkeypatch
-) -> None:
-    monkeypatch.setattr(ingest, "STEP_BYTES", 30_000)
-
+def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_table(engine, tmp_path) -> None:
     def sizes() -> list[str]:
         newest = max(tmp_path.rglob("OPTIONS-*"))
         names = "max_compaction_bytes=", "target_file_size_base="
@@ -271,11 +267,7 @@ def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_tabl
     receive(engine, pairs_of(b"dk"))
     wait_for_background(engine)
     assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
-    engine.reclaim(b"da", b"db")
-    for n in range(3):
-        receive(engine, pairs_of(b"dk%d1" % n + b"\xff"))
-    wait_for_background(engine)
-    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
+    receive(engine, pairs_of(b"dk1\xff"))
     engine._clean_up_after_tables()
     for _ in range(2):  # The merge queues the last job.
         wait_for_background(engine)
@@ -285,7 +277,7 @@ def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_tabl
 def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
     jobs, path = [], tmp_path / "table.sst"
     database = Rdict(str(tmp_path / "db"), rocks_options(RocksOptions(), None))
-    ingester = ingest.Ingester(database, tmp_path, jobs.append)
+    ingester = ingest.Ingester(CompactionLimit(database), tmp_path, jobs.append)
     for prefix, end in (b"da", b"db"), (b"dk", END):
         path.write_bytes((table := table_of(pairs_of(prefix))).data)
         ingester.ingest(path, table, end)
@@ -374,9 +366,18 @@ def test_misses_do_not_add_up_across_a_table_that_reaches_the_last_level(engine,
     assert on_miss.call_count == 2 and not open_gap.called
 
 
-def test_compactions_stay_small_after_a_gap_is_opened_while_tables_arrive(engine, tmp_path) -> None:
+@pytest.mark.parametrize(
+    "compact",
+    [
+        lambda engine: engine.prepare_ingest(b"dk2", END),
+        lambda engine: engine.reclaim(b"da", b"db"),
+        lambda engine: asyncio.run(engine.free_space((b"da", b"db"), 1 << 30)),
+    ],
+    ids=["a gap", "a dropped shard", "deleted keys"],
+)
+def test_compactions_stay_small_after_a_manual_one_while_tables_arrive(engine, tmp_path, compact) -> None:
     add_neighbours(engine)
     receive(engine, pairs_of(b"dk1"))
-    engine.prepare_ingest(b"dk2", END)
+    compact(engine)
     wait_for_background(engine)
     assert f"max_compaction_bytes={ingest.STEP_BYTES}" in max(tmp_path.rglob("OPTIONS-*")).read_text().split()
