@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.state import commands, layout
 from shardkv.state.codec import table_to_pb
 from shardkv.state.machine import ShardMachine
-from shardkv.storage import sst
+from shardkv.storage import ingest, sst
 from shardkv.storage.rocks import RocksEngine
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.dialling import Scripted
@@ -39,20 +40,32 @@ def state_of(machine):
     return dict(machine.engine.scan(b"b", b"\xff"))
 
 
-def test_a_crash_after_any_step_leaves_the_state_of_the_applied_index(tmp_path):
+@pytest.mark.parametrize(
+    ("as_pairs", "min_ahead"),
+    [((), 4), ((5, 8), 2), ((6, 9), 2), ((5, 6, 8, 9), 0)],
+    ids=["ingested", "first as pairs", "second as pairs", "all as pairs"],
+)
+def test_a_crash_after_any_step_leaves_the_state_of_the_applied_index(
+    tmp_path, monkeypatch, as_pairs, min_ahead
+):
+    """A replica writes the pairs of a table instead of ingesting it if level 0 is crowded, as at `as_pairs`."""
     history = [learn(CREATED), commands.raise_level(5), step(BEGIN, generation=1)]
     history += [chunk(0, [(b"a", b"page")]), table(1, b"b", b"c"), table(2, b"x")]
     history += [step(BEGIN, "b", generation=2, over_run="a"), table(0, b"c", b"d", run="b")]
     history += [table(1, b"e", run="b"), step(SEAL, "b", chunks=2), step(END, "b")]
     entries = [entry(n, command) for n, command in enumerate(history, 1)]
     with closing(member(RocksEngine(tmp_path / "live"))) as machine:
-        states = [{}]
+        states, ingester = [{}], machine.engine._ingester
+        monkeypatch.setattr(ingester, "_write_pairs", write_pairs := Mock(wraps=ingester._write_pairs))
         for each in entries:
+            monkeypatch.setattr(ingest, "CROWDED_TABLES", 0 if each.index in as_pairs else 1000)
             machine.apply([each])
             states.append(state_of(machine))
             machine.engine._background.submit(lambda: None).result()
             copy_open_database(tmp_path / "live", tmp_path / str(each.index))
         assert dict(machine.engine.scan(b"d", b"e")) == {b"dc": b"b", b"dd": b"b", b"de": b"b"}
+    assert write_pairs.call_count == len(as_pairs)
+    monkeypatch.undo()
     were_ahead = 0
     for crashed in entries[4:]:
         engine = RocksEngine(tmp_path / str(crashed.index))
@@ -62,7 +75,7 @@ def test_a_crash_after_any_step_leaves_the_state_of_the_applied_index(tmp_path):
             assert state_of(machine) == states[applied]
             machine.apply(entries[applied:])
             assert state_of(machine) == states[-1]
-    assert were_ahead >= 4
+    assert were_ahead >= min_ahead
 
 
 def test_a_table_must_continue_the_data_of_its_shard(tmp_path):
