@@ -69,7 +69,13 @@ from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
-from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.client import (
+    AccessDenied,
+    BadQuery,
+    ControllerClient,
+    ControllerUnavailable,
+    no_result_text,
+)
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.wire.calls import Dialer, Rejection
 from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
@@ -730,7 +736,7 @@ class ClerkCore:
                 reason = f"no reply in time from {', '.join(self._controller.addresses)}"
             elif isinstance(error, ControllerUnavailable) and error.tried:
                 # The error's own text gives the duration of only one attempt.
-                reason = f"no controller replied ({error.tried})"
+                reason = f"{no_result_text(error.has_replied)} ({error.tried})"
             if isinstance(error, ControllerUnavailable) and error.retry_after:
                 return Busy(f"the controllers are busy: {reason}", error.retry_after)
             return Unavailable(f"{self._describe(operation)}: not sent: {reason}")

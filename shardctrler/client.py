@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -61,15 +61,16 @@ NO_CHANGES = (1 << 63) - 1  # A configuration number after which there are no ch
 
 
 class ControllerUnavailable(Exception):
-    """No controller replied in time. The message lists what was tried."""
+    """No controller replied with a result in time. The message lists what was tried."""
 
-    def __init__(self, text: str, retry_after: float = 0.0, tried: str = "") -> None:
+    def __init__(self, text: str, retry_after: float = 0.0, tried: str = "", has_replied: bool = False) -> None:
         """`retry_after` is the delay in seconds that a busy controller requested.
 
-        `tried` lists each controller's failure.
+        `tried` lists each controller's failure. `has_replied` means that a controller replied, but could not
+        serve the call, for example because it has no leader.
         """
         super().__init__(text)
-        self.retry_after, self.tried = retry_after, tried
+        self.retry_after, self.tried, self.has_replied = retry_after, tried, has_replied
 
 
 class BadQuery(Exception):
@@ -97,9 +98,9 @@ class AdminRefused(Exception):
         self.num = num  # The latest configuration at the time of the rejection.
 
 
-def _unavailable(timeout: float, tried: Mapping[str, str], wait: float) -> ControllerUnavailable:
-    what = "; ".join(f"{address}: {reason}" for address, reason in sorted(tried.items())) or "no time"
-    return ControllerUnavailable(f"no controller replied within {timeout:.3g} s ({what})", wait, what)
+def no_result_text(has_replied: bool) -> str:
+    """The beginning of the message of a `ControllerUnavailable`."""
+    return "no controller replied with a result" if has_replied else "no controller replied"
 
 
 class _HedgedRequest:
@@ -206,7 +207,7 @@ class ControllerClient:
             request.issued_ms = self.clock_ms
             spent = asyncio.get_running_loop().time() - began
             body, is_outcome_unknown = await self._call_with_retries(
-                "ctl.admin", request, timeout, attempt, spent
+                "ctl.admin", request, timeout, attempt, spent, is_change=True
             )
             reply = pb.AdminReply.FromString(body)
             self._clock.observe(reply.clock_ms)
@@ -397,7 +398,7 @@ class ControllerClient:
         request = pb.RebuildRequest(
             addresses=addresses, data_is_lost=data_is_lost, confirmed=confirmed, lost=lost
         )
-        return parse_json(await self.call("ctl.rebuild", request, timeout, attempt=timeout))
+        return parse_json(await self.call("ctl.rebuild", request, timeout, timeout, is_change=bool(confirmed)))
 
     async def export_state(self, who: Login | Operator | None, timeout: float) -> bytes:
         """The users with their verifiers, the quotas, the settings and the map, for a backup. Keep it secret.
@@ -438,7 +439,7 @@ class ControllerClient:
 
     async def renew_secret(self, timeout: float) -> None:
         """Renew the cluster secret in all processes. Raises BadQuery, AccessDenied, ControllerUnavailable."""
-        await self.call("ctl.renew_secret", pb.RenewSecret(confirmed=True), timeout, attempt=timeout)
+        await self.call("ctl.renew_secret", pb.RenewSecret(confirmed=True), timeout, timeout, is_change=True)
 
     @property
     def _network_delay(self) -> float:
@@ -453,10 +454,16 @@ class ControllerClient:
         return self.address_list.with_fallbacks()
 
     async def call(
-        self, method: str, request: Message, timeout: float, attempt: float = ATTEMPT_SECONDS
+        self,
+        method: str,
+        request: Message,
+        timeout: float,
+        attempt: float = ATTEMPT_SECONDS,
+        *,
+        is_change: bool = False,
     ) -> bytes:
         """Make an idempotent call, and return the body of its reply. Raises the same errors as `report`."""
-        return (await self._call_with_retries(method, request, timeout, attempt))[0]
+        return (await self._call_with_retries(method, request, timeout, attempt, is_change=is_change))[0]
 
     async def _call_with_retries(
         self,
@@ -465,16 +472,28 @@ class ControllerClient:
         timeout: float,
         attempt: float = ATTEMPT_SECONDS,
         spent: float = 0.0,
+        *,
+        is_change: bool,
     ) -> tuple[bytes, bool]:
         """Call with retries. Returns the reply, and whether an earlier attempt may have been applied too.
 
         `attempt` is the time for which one controller is awaited before the next one is tried. `spent` is the
-        part of the timeout that earlier calls have used.
+        part of the timeout that earlier calls have used. With `is_change`, a timeout's message says whether the
+        request may still take effect.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (timeout - spent)
         hedged = _HedgedRequest(self._send, method, request.SerializeToString(), deadline)
         backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
+        has_replied = False
+
+        def failure() -> ControllerUnavailable:
+            what = "; ".join(f"{address}: {reason}" for address, reason in sorted(tried.items())) or "no time"
+            text = f"{no_result_text(has_replied)} within {timeout:.3g} s ({what})"
+            if is_change and is_outcome_unknown:
+                text += ". The change may have been made, or may still happen"
+            return ControllerUnavailable(text, wait, what, has_replied)
+
         while True:
             if self._addresses is not self.addresses:
                 self._addresses = self.addresses
@@ -490,12 +509,14 @@ class ControllerClient:
                 # The last attempt has less time than the others, so an earlier failure is more informative.
                 if left >= attempt or address not in tried:
                     tried[address] = str(error).removeprefix(f"{address}: ")  # The error repeats the address.
-                is_outcome_unknown, wait = True, 0.0
+                is_outcome_unknown |= not isinstance(error, Unreachable) or error.was_sent
+                wait = 0.0
                 self._leader.on_failure(address, self._candidates(tried))
             else:
                 text = "" if code is Code.OK else body.decode(errors="replace")
                 rejection = Rejection.parse(code, text)
                 is_group = rejection.reason is Reason.NOT_A_CONTROLLER
+                has_replied |= not is_group
                 match code:
                     case Code.OK:
                         # If this controller was slow, the leader hint may have moved on meanwhile.
@@ -518,9 +539,9 @@ class ControllerClient:
                         wait = rejection.retry_after
                         is_outcome_unknown = is_outcome_unknown or code in (Code.RETRY, Code.STOPPED)
                         self._leader.on_failure(address, self._candidates(tried))
-            self.current_failure = _unavailable(timeout, tried, wait)
+            self.current_failure = failure()
             await asyncio.sleep(
                 max(0.0, min(max(wait, with_jitter(backoff, self._rng)), deadline - loop.time()))
             )
             backoff = next_delay(backoff, BACKOFF_SECONDS)
-        raise _unavailable(timeout, tried, wait)
+        raise failure()

@@ -17,7 +17,9 @@ async def node_admin(controller: ControllerClient, request: pb.NodeAdminRequest,
 
     One attempt gets the whole timeout, because the controllers may first have to query the node's groups.
     """
-    reply = pb.NodeAdminReply.FromString(await controller.call("ctl.node_admin", request, timeout, timeout))
+    is_change = not request.HasField("can_stop")
+    body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
+    reply = pb.NodeAdminReply.FromString(body)
     if reply.refusal:
         raise AdminRefused(reply.refusal, reply.message)
     return reply.node

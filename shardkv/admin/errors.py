@@ -57,6 +57,8 @@ def explain_error(error: Exception) -> tuple[str, int] | None:
     from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 
     match error:
+        case ControllerUnavailable(has_replied=True):
+            return f"{error}. `shardkv status` shows whether the controllers have a majority", UNREACHABLE
         case ControllerUnavailable():
             return (
                 f"{error}. Start the controllers (`shardkv up` on this machine), or correct --controllers",

@@ -192,6 +192,11 @@ def _change_map(
             "are"
         )
         raise Failed(text, INTERRUPTED, "Interrupted") from None
+    except ControllerUnavailable as error:
+        if not made or request is None:
+            raise
+        text = f"configuration {made[0]} is made, but {error}"
+        raise ControllerUnavailable(text, has_replied=error.has_replied) from None
 
 
 async def _explain_unserved(session: Session, timeout: float, waited_for: str) -> str:

@@ -1,0 +1,132 @@
+"""When the controllers fail, a command's error says what they replied, and whether its change may happen."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv.cli.main import main
+from shardkv.client import Unavailable
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
+from shardkv.wire.calls import NOT_A_CONTROLLER, Code, Unreachable, ok_reply, reject
+from tests.dialling import Scripted, gone
+from tests.sim.loop import run
+from tests.sim.world import in_world
+
+MAY_HAPPEN = "The change may have been made, or may still happen"
+CHANGES = [
+    "admin move 1 1",
+    "admin auto off",
+    "admin quota remove --prefix p",
+    "admin user remove ada",
+    "admin node groups 2",
+    "admin access renew-secret",
+]
+READS = ["admin history", "admin node can-stop 10.0.0.1", "admin rebuild-map g:1"]
+
+
+def silent(address, method, payload):
+    raise Unreachable(f"{address}: no reply")
+
+
+def without_leader(address, method, payload):
+    return reject(Code.NOT_LEADER, "")
+
+
+def loses_leadership(address, method, payload):
+    return reject(Code.RETRY, "leadership was lost")
+
+
+def is_a_group(address, method, payload):
+    return reject(Code.BAD_REQUEST, NOT_A_CONTROLLER)
+
+
+@pytest.fixture
+def error_of(monkeypatch):
+    """Run a command in virtual time against a scripted controller, and return its error message."""
+    monkeypatch.setattr("shardkv.cli.session.run_async", lambda work: run(work()))
+    monkeypatch.setenv("SHARDKV_CONTROLLERS", "c:1")
+
+    def invoke(command, script):
+        monkeypatch.setattr("shardkv.cli.session.TcpDialer", lambda **options: Scripted(script))
+        result = CliRunner().invoke(main, [*command.split(), "--timeout", "2", "-o", "json"])
+        error = json.loads(result.stdout)["error"]
+        assert (result.exit_code, error["kind"]) == (3, "ControllerUnavailable"), result.output
+        return error["message"]
+
+    return invoke
+
+
+@pytest.mark.parametrize("command", CHANGES + READS)
+def test_only_a_change_that_may_have_arrived_may_still_happen(error_of, command):
+    for script in silent, loses_leadership:
+        assert (MAY_HAPPEN in error_of(command, script)) == (command in CHANGES)
+    for script in gone, without_leader:
+        assert MAY_HAPPEN not in error_of(command, script)
+
+
+def test_a_change_may_still_happen_if_only_its_first_attempt_has_arrived(error_of):
+    scripts = iter([silent, without_leader])
+    assert MAY_HAPPEN in error_of("admin move 1 1", lambda *call: next(scripts, gone)(*call))
+
+
+def test_a_confirmed_rebuild_may_still_happen():
+    async def rebuild():
+        await ControllerClient(["c:1"], Scripted(silent), Random(1)).rebuild(["g:1"], False, "plan", 2)
+
+    with pytest.raises(ControllerUnavailable, match=MAY_HAPPEN):
+        run(rebuild())
+
+
+def test_a_change_that_was_made_is_reported_if_the_controllers_fail_afterwards(error_of):
+    def script(address, method, payload):
+        return (
+            ok_reply(pb.AdminReply(num=7).SerializeToString())
+            if method == "ctl.admin"
+            else reject(Code.NOT_LEADER, "")
+        )
+
+    message = error_of("admin move 1 1", script)
+    assert message.startswith("configuration 7 is made, but no controller replied with a result")
+    assert "majority" in message and MAY_HAPPEN not in message
+
+
+def test_controllers_that_reply_are_not_reported_as_stopped(error_of):
+    message = error_of("admin history", without_leader)
+    assert message.startswith("no controller replied with a result within ") and "(c:1: NOT_LEADER)" in message
+    assert "majority" in message and "Start the controllers" not in message
+    for script in gone, silent, is_a_group:
+        message = error_of("admin history", script)
+        assert message.startswith("no controller replied within ") and "Start the controllers" in message
+
+
+@in_world(groups=(1,), replicas=1)
+async def test_a_clerk_reports_that_the_controllers_have_no_leader(world):
+    for process in world.of(0)[1:]:
+        await world.crash(process)
+    with pytest.raises(ControllerUnavailable):  # By now, a remaining leader has stepped down.
+        await world.controller.query(None, 10)
+    with pytest.raises(Unavailable, match=r"not sent: no controller replied with a result \(.*NOT_LEADER"):
+        await world.clerk(3.0).get("k")
+
+
+@pytest.mark.parametrize(("first", "is_repeated"), [(gone, True), (silent, False)])
+def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(first, is_repeated):
+    def reply(**fields):
+        return lambda *_: ok_reply(pb.AdminReply(clock_ms=1 << 40, **fields).SerializeToString())
+
+    scripts = iter([reply(num=1), first, reply(refusal="SessionExpired"), reply(num=2)])
+
+    async def send_twice():
+        client = ControllerClient(["c:1"], Scripted(lambda *call: next(scripts)(*call)), Random(1))
+        return [await client.admin(pb.AdminRequest(rebalance=pb.Rebalance()), 2) for _ in range(2)]
+
+    if is_repeated:
+        assert run(send_twice()) == [1, 2]
+    else:
+        with pytest.raises(AdminRefused):
+            run(send_twice())
