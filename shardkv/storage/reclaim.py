@@ -156,24 +156,22 @@ class CompactionLimit:
 
     def __init__(self, database: Rdict) -> None:
         self.database = database
-        self._bytes = DEFAULT_COMPACTION_BYTES
+        self._usual_bytes = DEFAULT_COMPACTION_BYTES
 
     def keep_small(self, is_small: bool) -> None:
         """Choose the limit that applies outside of `small_steps`."""
-        self._set(STEP_BYTES if is_small else DEFAULT_COMPACTION_BYTES)
+        self._usual_bytes = STEP_BYTES if is_small else DEFAULT_COMPACTION_BYTES
+        self._set(self._usual_bytes)
 
     @contextmanager
     def small_steps(self, step_bytes: int = 0) -> Iterator[None]:
-        """Apply `step_bytes`, or else `STEP_BYTES`, in a `with` block, and the previous limit afterwards."""
-        previous = self._bytes
+        """Apply `step_bytes`, or else `STEP_BYTES`, to the compactions in a `with` block."""
         self._set(step_bytes or STEP_BYTES)
         yield
-        self._set(previous)  # An error skips this. It stops the engine, and a second one would hide it.
+        self._set(self._usual_bytes)  # An error skips this, because a second error would hide the first.
 
     def _set(self, limit_bytes: int) -> None:
-        if limit_bytes != self._bytes:  # RocksDB writes and syncs a file for each change of its options.
-            self.database.set_options({"max_compaction_bytes": str(limit_bytes)})
-            self._bytes = limit_bytes
+        self.database.set_options({"max_compaction_bytes": str(limit_bytes)})
 
 
 def compact(limit: CompactionLimit, step: Range, free_bytes: int, check: Callable[[int], None]) -> bool:

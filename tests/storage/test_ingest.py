@@ -27,7 +27,7 @@ from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
 from tests.live_files import copy_open_database
 from tests.sim.disk import SimDisk
-from tests.storage.rocks_files import check_all, flip
+from tests.storage.rocks_files import check_all, filled, flip, stream_into
 
 pytestmark = pytest.mark.versions
 
@@ -272,6 +272,24 @@ def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_tabl
     for _ in range(2):  # The merge queues the last job.
         wait_for_background(engine)
     assert sizes() == before
+
+
+def test_tables_and_compactions_go_to_the_database_of_an_installed_snapshot(engine, tmp_path) -> None:
+    async def install(sender: RocksEngine) -> None:
+        with closing(await sender.open_snapshot()) as source:
+            sink = engine.open_sink(source.meta)
+            await stream_into(source, sink, lambda data: data)
+            engine.install(source.meta, sink)
+
+    with closing(filled(tmp_path / "sender")) as sender:
+        asyncio.run(install(sender))
+    wait_for_background(engine)
+    receive(engine, pairs := pairs_of(b"dk"))
+    engine.write([(b"d", START)], {}, engine.applied)
+    engine.reclaim(b"d", START)
+    wait_for_background(engine)
+    assert dict(engine.scan(b"d", END)) == pairs
+    assert not any(b"d" <= table["start_key"] < START for table in engine._db.live_files())
 
 
 def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
