@@ -72,6 +72,10 @@ class ControllerUnavailable(Exception):
         super().__init__(text)
         self.retry_after, self.tried, self.has_replied = retry_after, tried, has_replied
 
+    def after(self, done: str) -> ControllerUnavailable:
+        """This error for a command that has already made its change, which `done` describes."""
+        return ControllerUnavailable(f"{done}, but {self}", self.retry_after, self.tried, self.has_replied)
+
 
 class BadQuery(Exception):
     """A controller rejected the call as malformed or impossible."""
@@ -485,14 +489,14 @@ class ControllerClient:
         deadline = loop.time() + (timeout - spent)
         hedged = _HedgedRequest(self._send, method, request.SerializeToString(), deadline)
         backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
-        has_replied = False
+        replied: set[str] = set()  # The controllers whose entry in `tried` is a rejection.
 
         def failure() -> ControllerUnavailable:
             what = "; ".join(f"{address}: {reason}" for address, reason in sorted(tried.items())) or "no time"
-            text = f"{no_result_text(has_replied)} within {timeout:.3g} s ({what})"
+            text = f"{no_result_text(bool(replied))} within {timeout:.3g} s ({what})"
             if is_change and is_outcome_unknown:
                 text += ". The change may have been made, or may still happen"
-            return ControllerUnavailable(text, wait, what, has_replied)
+            return ControllerUnavailable(text, wait, what, bool(replied))
 
         while True:
             if self._addresses is not self.addresses:
@@ -509,6 +513,7 @@ class ControllerClient:
                 # The last attempt has less time than the others, so an earlier failure is more informative.
                 if left >= attempt or address not in tried:
                     tried[address] = str(error).removeprefix(f"{address}: ")  # The error repeats the address.
+                    replied.discard(address)
                 is_outcome_unknown |= not isinstance(error, Unreachable) or error.was_sent
                 wait = 0.0
                 self._leader.on_failure(address, self._candidates(tried))
@@ -516,7 +521,8 @@ class ControllerClient:
                 text = "" if code is Code.OK else body.decode(errors="replace")
                 rejection = Rejection.parse(code, text)
                 is_group = rejection.reason is Reason.NOT_A_CONTROLLER
-                has_replied |= not is_group
+                if not is_group:
+                    replied.add(address)
                 match code:
                     case Code.OK:
                         # If this controller was slow, the leader hint may have moved on meanwhile.

@@ -58,7 +58,10 @@ def explain_error(error: Exception) -> tuple[str, int] | None:
 
     match error:
         case ControllerUnavailable(has_replied=True):
-            return f"{error}. `shardkv status` shows whether the controllers have a majority", UNREACHABLE
+            return (
+                f"{error}. `shardkv status` shows the controllers' problems, such as a missing majority",
+                UNREACHABLE,
+            )
         case ControllerUnavailable():
             return (
                 f"{error}. Start the controllers (`shardkv up` on this machine), or correct --controllers",

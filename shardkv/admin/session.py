@@ -51,7 +51,7 @@ class Session:
             page = await self.controller.changes(since, timeout, timeout, limit=after - since)
             if not page:
                 raise ControllerUnavailable(
-                    f"no controller sent configuration {since + 1} within {timeout:g} s"
+                    f"no controller sent configuration {since + 1} within {timeout:g} s", has_replied=True
                 )
             changes += page
         return changes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from random import Random
 
@@ -31,6 +32,18 @@ READS = ["admin history", "admin node can-stop 10.0.0.1", "admin rebuild-map g:1
 
 def silent(address, method, payload):
     raise Unreachable(f"{address}: no reply")
+
+
+async def hangs(address, method, payload):
+    await asyncio.Event().wait()
+
+
+def garbles(address, method, payload):
+    return b""
+
+
+def stops(address, method, payload):
+    return reject(Code.STOPPED, "the replica is stopping")
 
 
 def without_leader(address, method, payload):
@@ -63,7 +76,7 @@ def error_of(monkeypatch):
 
 @pytest.mark.parametrize("command", CHANGES + READS)
 def test_only_a_change_that_may_have_arrived_may_still_happen(error_of, command):
-    for script in silent, loses_leadership:
+    for script in silent, hangs, garbles, stops, loses_leadership:
         assert (MAY_HAPPEN in error_of(command, script)) == (command in CHANGES)
     for script in gone, without_leader:
         assert MAY_HAPPEN not in error_of(command, script)
@@ -82,17 +95,36 @@ def test_a_confirmed_rebuild_may_still_happen():
         run(rebuild())
 
 
-def test_a_change_that_was_made_is_reported_if_the_controllers_fail_afterwards(error_of):
-    def script(address, method, payload):
-        return (
-            ok_reply(pb.AdminReply(num=7).SerializeToString())
-            if method == "ctl.admin"
-            else reject(Code.NOT_LEADER, "")
-        )
+def has_no_changes(address, method, payload):
+    return ok_reply(pb.ChangesReply().SerializeToString())
 
-    message = error_of("admin move 1 1", script)
-    assert message.startswith("configuration 7 is made, but no controller replied with a result")
-    assert "majority" in message and MAY_HAPPEN not in message
+
+@pytest.mark.parametrize(
+    ("command", "then", "beginning", "advice"),
+    [
+        (
+            "admin move 1 1",
+            without_leader,
+            "configuration 7 is made, but no controller replied with",
+            "majority",
+        ),
+        ("admin move 1 1", has_no_changes, "configuration 7 is made, but no controller sent", "majority"),
+        ("admin move 1 1", gone, "configuration 7 is made, but no controller replied within", "Start"),
+        ("admin auto off", gone, "the mode is now off, but no controller replied within", "Start"),
+        ("admin auto", gone, "no controller replied within", "Start"),
+    ],
+)
+def test_a_change_that_was_made_is_reported_if_the_controllers_fail_afterwards(
+    error_of, command, then, beginning, advice
+):
+    first = {"ctl.admin": pb.AdminReply(num=7)}
+
+    def script(address, method, payload):
+        reply = first.pop(method, None)
+        return then(address, method, payload) if reply is None else ok_reply(reply.SerializeToString())
+
+    message = error_of(command, script)
+    assert message.startswith(beginning) and advice in message and MAY_HAPPEN not in message
 
 
 def test_controllers_that_reply_are_not_reported_as_stopped(error_of):
@@ -102,6 +134,24 @@ def test_controllers_that_reply_are_not_reported_as_stopped(error_of):
     for script in gone, silent, is_a_group:
         message = error_of("admin history", script)
         assert message.startswith("no controller replied within ") and "Start the controllers" in message
+
+
+def test_a_controller_that_replied_and_then_stopped_is_reported_as_stopped(error_of):
+    scripts = iter([without_leader])
+    message = error_of("admin history", lambda *call: next(scripts, gone)(*call))
+    assert message.startswith("no controller replied within ") and "Start the controllers" in message
+
+
+@pytest.mark.parametrize("other", [gone, is_a_group])
+def test_one_controller_that_replies_is_enough(error_of, other):
+    for replying in "c:1", "d:1":
+        message = error_of(
+            "admin history --controllers c:1,d:1",
+            lambda address, *call, replying=replying: (without_leader if address == replying else other)(
+                address, *call
+            ),
+        )
+        assert message.startswith("no controller replied with a result")
 
 
 @in_world(groups=(1,), replicas=1)
@@ -114,7 +164,7 @@ async def test_a_clerk_reports_that_the_controllers_have_no_leader(world):
         await world.clerk(3.0).get("k")
 
 
-@pytest.mark.parametrize(("first", "is_repeated"), [(gone, True), (silent, False)])
+@pytest.mark.parametrize(("first", "is_repeated"), [(gone, True), (silent, False), (hangs, False)])
 def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(first, is_repeated):
     def reply(**fields):
         return lambda *_: ok_reply(pb.AdminReply(clock_ms=1 << 40, **fields).SerializeToString())
@@ -122,7 +172,7 @@ def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(firs
     scripts = iter([reply(num=1), first, reply(refusal="SessionExpired"), reply(num=2)])
 
     async def send_twice():
-        client = ControllerClient(["c:1"], Scripted(lambda *call: next(scripts)(*call)), Random(1))
+        client = ControllerClient(["c:1", "d:1"], Scripted(lambda *call: next(scripts)(*call)), Random(1))
         return [await client.admin(pb.AdminRequest(rebalance=pb.Rebalance()), 2) for _ in range(2)]
 
     if is_repeated:

@@ -193,10 +193,9 @@ def _change_map(
         )
         raise Failed(text, INTERRUPTED, "Interrupted") from None
     except ControllerUnavailable as error:
-        if not made or request is None:
+        if not made:
             raise
-        text = f"configuration {made[0]} is made, but {error}"
-        raise ControllerUnavailable(text, has_replied=error.has_replied) from None
+        raise error.after(f"configuration {made[0]} is made") from None
 
 
 async def _explain_unserved(session: Session, timeout: float, waited_for: str) -> str:
@@ -733,9 +732,12 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
             await session.controller.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode=mode)), timeout)
         statuses = reachable(await fetch_controller_statuses(session.dialer, session.addresses)).values()
         if not statuses:
-            # This raises the actual reason, such as a wrong token.
-            await session.controller.query(None, timeout)
-            raise ControllerUnavailable("no controller replied")
+            try:
+                # This raises the actual reason, such as a wrong token.
+                await session.controller.query(None, timeout)
+                raise ControllerUnavailable("no controller replied")
+            except ControllerUnavailable as error:
+                raise (error if mode is None else error.after(f"the mode is now {mode}")) from None
         leader = max(statuses, key=lambda status: (status.is_leader, status.applied_index))
         if not leader.auto:
             raise Failed(
