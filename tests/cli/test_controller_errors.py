@@ -15,6 +15,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import NOT_A_CONTROLLER, Code, Unreachable, ok_reply, reject
 from tests.dialling import Scripted, gone
+from tests.sim.console import Console
 from tests.sim.loop import run
 from tests.sim.world import in_world
 
@@ -155,13 +156,15 @@ def test_one_controller_that_replies_is_enough(error_of, other):
 
 
 @in_world(groups=(1,), replicas=1)
-async def test_a_clerk_reports_that_the_controllers_have_no_leader(world):
+async def test_a_clerk_and_status_report_that_the_controllers_have_no_leader(world):
     for process in world.of(0)[1:]:
         await world.crash(process)
     with pytest.raises(ControllerUnavailable):  # By now, a remaining leader has stepped down.
         await world.controller.query(None, 10)
     with pytest.raises(Unavailable, match=r"not sent: no controller replied with a result \(.*NOT_LEADER"):
         await world.clerk(3.0).get("k")
+    error = json.loads((await Console(world).type("status", "--timeout", "2", "-o", "json")).stdout)["error"]
+    assert error["kind"] == "Unreachable" and "no majority" in error["message"]
 
 
 @pytest.mark.parametrize(("first", "is_repeated"), [(gone, True), (silent, False), (hangs, False)])
@@ -180,3 +183,25 @@ def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(firs
     else:
         with pytest.raises(AdminRefused):
             run(send_twice())
+
+
+@pytest.mark.parametrize(
+    ("options", "outage_seconds", "exit_code"), [((), 30, 0), (("--wait-timeout", "5"), 8, 3)]
+)
+def test_wait_outlasts_the_controllers_until_its_own_timeout(options, outage_seconds, exit_code):
+    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+    async def scenario(world):
+        (controller,), (source,) = world.of(0), world.of(2)
+        world.kill(source)
+        command = ("admin", "leave", "2", "--force", "--wait", "--timeout", "1", *options)
+        waiting = asyncio.ensure_future(Console(world).type(*command))
+        await asyncio.sleep(3)
+        world.kill(controller)
+        await asyncio.sleep(outage_seconds)
+        assert waiting.done() == bool(exit_code)
+        await world.start_all()
+        result = await waiting
+        assert result.exit_code == exit_code, result.output
+        assert ("is made, but no controller replied within 1 s" in result.stderr) == bool(exit_code)
+
+    scenario()

@@ -42,11 +42,11 @@ def test_only_the_default_timeout_starts_again_with_each_progress(
         config, clock = await world.config(), asyncio.get_running_loop().time
         moves = MoveProgress(clock)
 
-        async def overview(with_sizes):
+        async def overview(timeout, with_sizes):
             return overview_at(config, int(min(clock() - moves.began_at, stalls_at) * 20e6))
 
         session = SimpleNamespace(overview=overview)
-        assert await admin._wait_until_served(session, moves, 60.0, is_limited, "json") is is_served
+        assert await admin._wait_until_served(session, moves, 10.0, 60.0, is_limited, "json") is is_served
         assert clock() - moves.began_at == pytest.approx(seconds, abs=2)
 
     scenario()

@@ -161,12 +161,12 @@ def _change_map(
         served, reason, departed = None, "", list[DepartedGroup]()
         if wait:
             moves = MoveProgress(asyncio.get_running_loop().time)
-            served = await _wait_until_served(session, moves, wait_timeout, is_limited, output)
+            served = await _wait_until_served(session, moves, timeout, wait_timeout, is_limited, output)
             if not served:
                 waited_for = f"{wait_timeout:g} s" + ("" if is_limited else " without progress")
                 reason = await _explain_unserved(session, timeout, waited_for)
             elif leaving:
-                deadline = (moves.began_at if is_limited else moves.advanced_at) + wait_timeout
+                deadline = _wait_deadline(moves, wait_timeout, is_limited)
                 departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
                 if busy := [str(group) for group in departed if group.readers]:
                     reason = f"the wait has ended after {wait_timeout:g} s: {'; '.join(busy)}"
@@ -211,19 +211,31 @@ async def _explain_unserved(session: Session, timeout: float, waited_for: str) -
     )
 
 
+def _wait_deadline(moves: MoveProgress, wait_timeout: float, is_limited: bool) -> float:
+    return (moves.began_at if is_limited else moves.advanced_at) + wait_timeout
+
+
 async def _wait_until_served(
-    session: Session, moves: MoveProgress, wait_timeout: float, is_limited: bool, output: str
+    session: Session, moves: MoveProgress, timeout: float, wait_timeout: float, is_limited: bool, output: str
 ) -> bool:
     """Wait until every shard is served, and show what is missing meanwhile.
 
-    Unless `is_limited`, the timeout counts from the latest progress.
+    `timeout` applies to each request. Unless `is_limited`, `wait_timeout` counts from the latest progress. The
+    wait outlasts an outage of the controllers, and raises ControllerUnavailable if it ends during one.
     """
     clock, has_groups = asyncio.get_running_loop().time, True
     with ProgressLine(output) as progress:
 
         async def fetch() -> Overview:
             nonlocal has_groups
-            overview = await session.overview(with_sizes=False)
+            while True:
+                try:
+                    overview = await session.overview(timeout, with_sizes=False)
+                    break
+                except ControllerUnavailable:
+                    if clock() >= _wait_deadline(moves, wait_timeout, is_limited):
+                        raise
+                    progress.show("waiting for the controllers")
             has_groups = bool(overview.config.groups)
             moves.update(overview)
             show_waiting(progress, overview, summary=moves.describe())
@@ -231,7 +243,7 @@ async def _wait_until_served(
 
         left = wait_timeout
         while not await wait_until_served(fetch, left, lambda serving, total: None):
-            left = moves.advanced_at + wait_timeout - clock()
+            left = _wait_deadline(moves, wait_timeout, is_limited) - clock()
             if is_limited or left <= 0 or not has_groups:
                 return False
         return True
