@@ -73,7 +73,7 @@ class ControllerUnavailable(Exception):
         self.retry_after, self.tried, self.has_replied = retry_after, tried, has_replied
 
     def after(self, done: str) -> ControllerUnavailable:
-        """This error for a command that has already made its change, which `done` describes."""
+        """Return a copy whose message begins with `done`, the change that the command has already made."""
         return ControllerUnavailable(f"{done}, but {self}", self.retry_after, self.tried, self.has_replied)
 
 

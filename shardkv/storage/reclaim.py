@@ -156,19 +156,19 @@ class CompactionLimit:
 
     def __init__(self, database: Rdict) -> None:
         self.database = database
-        self._usual_bytes = DEFAULT_COMPACTION_BYTES
+        self._base_bytes = DEFAULT_COMPACTION_BYTES
 
     def keep_small(self, is_small: bool) -> None:
-        """Choose the limit that applies outside of `small_steps`."""
-        self._usual_bytes = STEP_BYTES if is_small else DEFAULT_COMPACTION_BYTES
-        self._set(self._usual_bytes)
+        """Choose the base limit, which applies outside of `small_steps`."""
+        self._base_bytes = STEP_BYTES if is_small else DEFAULT_COMPACTION_BYTES
+        self._set(self._base_bytes)
 
     @contextmanager
     def small_steps(self, step_bytes: int = 0) -> Iterator[None]:
         """Apply `step_bytes`, or else `STEP_BYTES`, to the compactions in a `with` block."""
         self._set(step_bytes or STEP_BYTES)
         yield
-        self._set(self._usual_bytes)  # An error skips this, because a second error would hide the first.
+        self._set(self._base_bytes)  # An error skips this, because a second error would hide the first.
 
     def _set(self, limit_bytes: int) -> None:
         self.database.set_options({"max_compaction_bytes": str(limit_bytes)})
