@@ -5,7 +5,8 @@ validates them. Transactions that contend for keys take turns (`client/txn/reser
 
 A function that may be retried must have no other side effects. If it raises an exception, the clerk first
 validates its reads. If they were not consistent, the clerk drops the exception and runs the function again.
-Otherwise the exception reaches the caller.
+Otherwise the exception reaches the caller. Once a commit may have been sent, only the servers' reply that it
+has failed leads to another run.
 """
 
 from __future__ import annotations
@@ -203,7 +204,7 @@ class AsyncTransactions(AsyncSnapshots):
                     async with tx.turn or NO_TURN, tx:
                         return await function(tx)
                 except TransactionConflict as conflict:
-                    if attempt >= attempts:
+                    if attempt >= attempts or tx._may_have_committed:
                         raise
                     lost_at = conflict.key or b""
                 except (KeyTooLarge, ValueTooLarge, TransactionTooLarge):
@@ -212,7 +213,9 @@ class AsyncTransactions(AsyncSnapshots):
                 except ShardKVError:
                     raise
                 except Exception:
-                    if attempt >= attempts or await tx.saw_one_moment():
+                    # A signal handler can raise during the commit. The reads would then seem inconsistent,
+                    # because the commit itself has changed them.
+                    if attempt >= attempts or tx._may_have_committed or await tx.saw_one_moment():
                         raise
                     lost_at = b""
                 if lost_at is None or not await tx._wait_to_rerun(lost_at):
@@ -561,6 +564,7 @@ class AsyncTransaction(AsyncTransactionBase):
             if self._reservation is not None or self._clerk._reservations.hot:
                 await self._wait_to_commit(body, deadline)
             timeout = self._clerk._remaining(deadline)
+            self._may_have_committed = True
             self._record_outcome(
                 await self._clerk._transact(body, timeout, may_use_snapshot=self._may_use_snapshot)
             )

@@ -111,6 +111,8 @@ class AsyncTransactionBase:
         self._has_ended = False
         # Whether the transaction committed. None means that this is not known, or not yet.
         self._committed: bool | None = None
+        # It is set before the commit is sent, and cleared only by a reply that the commit has failed.
+        self._may_have_committed = False
         self._claim: Claim | None = None
 
     def put(self, key: Key, value: Key, *, ttl: Ttl | None = None) -> None:
@@ -203,7 +205,7 @@ class AsyncTransactionBase:
     def _record_outcome(self, outcome: tuple[int, bytes]) -> None:
         """Record the outcome of the commit. Raises LockLost or TransactionConflict if it failed."""
         status, key = outcome
-        self._committed = status == Status.OK
+        self._committed = self._may_have_committed = status == Status.OK
         if not self._committed and key in self._buffer.required:
             raise LockLost(f"key {quoted(key)}: somebody else has had the lock: nothing was done")
         if not self._committed:
