@@ -19,6 +19,7 @@ COMMITS = {
     "0.5": "4a9a316e",
     "0.6": "c269794b",
     "0.7": "cb076a02",
+    "0.7.1": "5e1dc1a2",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
