@@ -39,6 +39,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import DELETE_RANGE, INCR, PUT, Limits, MalformedFrame, Status
 from shardkv.wire.kv.user_sessions import with_user_sessions
+from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
 from tests.cases import examples
 from tests.client.one_group import DONE, MUTE, NOW_MS, Fate, OneGroup
 from tests.dialling import Scripted
@@ -474,16 +475,16 @@ def test_a_page_ends_when_its_time_is_up(engine: Engine) -> None:
     machine, descriptor, passed = SimpleNamespace(engine=engine), ShardDescriptor(1), iter(range(10**9))
     total, start, pages = 0, b"", 0
     while start or not pages:
-        time = paging.PageTimer(lambda: next(passed))
+        time = TimeSlice(lambda: next(passed))
         page, scanned = paging.count_page(machine, descriptor, start, b"", 0, time)  # type: ignore[arg-type]
-        assert 0 < scanned <= paging.KEYS_PER_CLOCK_READ * paging.PAGE_MS
+        assert 0 < scanned <= SLICE_MS
         _, start, count = frames.unpack_tally(page)
         total, pages = total + count, pages + 1
     assert total == 300 and pages > 3
     for scan in (paging.scan_page, paging.reverse_scan_page):
-        time = paging.PageTimer(lambda: next(passed))
+        time = TimeSlice(lambda: next(passed))
         _, scanned = scan(machine, descriptor, b"", b"", 0, time=time)  # type: ignore[arg-type]
-        assert 0 < scanned <= paging.KEYS_PER_CLOCK_READ * paging.PAGE_MS and time.is_over
+        assert 0 < scanned <= SLICE_MS and time.is_over
     engine.close()
 
 

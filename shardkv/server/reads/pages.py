@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from shardkv.state import layout
@@ -23,13 +23,12 @@ from shardkv.wire.kv.frames import (
     unpack_range,
 )
 from shardkv.wire.kv.ttl import pack_ttl
+from shardkv.wire.util.time_slice import TimeSlice
 
 # The limits of one page of a scan.
 SCAN_PAGE_BYTES = 1 << 20
 SCAN_PAGE_PAIRS = 4096
-# The time limit of one page.
-PAGE_MS = 5
-KEYS_PER_CLOCK_READ = 16  # A page reads the clock once per this many keys.
+PageTimer = TimeSlice
 
 
 class RangeReads(Protocol):
@@ -60,21 +59,6 @@ class PageSource(Protocol):
     def expiry(self) -> TtlReads: ...
 
 
-class PageTimer:
-    """Limits the time for one page, by a clock in milliseconds."""
-
-    def __init__(self, now_ms: Callable[[], int] = lambda: 0) -> None:
-        self._now_ms = now_ms
-        self._ends_ms = now_ms() + PAGE_MS
-        self.is_over = False
-
-    def is_up(self, scanned: int) -> bool:
-        """Whether the page must end now, which is never so for its first keys. Call this after each key."""
-        if scanned % KEYS_PER_CLOCK_READ == KEYS_PER_CLOCK_READ - 1 and self._now_ms() >= self._ends_ms:
-            self.is_over = True
-        return self.is_over
-
-
 def read_page(
     machine: PageSource,
     descriptor: ShardDescriptor,
@@ -82,7 +66,7 @@ def read_page(
     key: bytes,
     value: bytes,
     max_bytes: int,
-    time: PageTimer,
+    time: TimeSlice,
 ) -> tuple[bytes, int]:
     """Execute a range read, and return its page and the number of keys. Raises MalformedFrame."""
     if kind == SCAN_OP:
@@ -129,7 +113,7 @@ def scan_page(
     limit: int,
     max_bytes: int = SCAN_PAGE_BYTES,
     flags: int = 0,
-    time: PageTimer | None = None,
+    time: TimeSlice | None = None,
 ) -> tuple[bytes, int]:
     """Scan one page (`frames.pack_page`), and return it with its number of pairs.
 
@@ -139,7 +123,7 @@ def scan_page(
     """
     stop = min(filter(None, (end, descriptor.end)), default=b"")
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or PageTimer()
+    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or TimeSlice()
     pairs: list[tuple[bytes, bytes]] = []
     size, cursor = 0, stop
     low, high = layout.data_range(start, stop)
@@ -153,7 +137,7 @@ def scan_page(
     else:
         found = machine.engine.scan(low, high, in_pieces=True)
     for key, value in found:
-        if len(pairs) >= limit or size >= max_bytes or time.is_up(len(pairs)):
+        if len(pairs) >= limit or size >= max_bytes or time.is_up():
             cursor = key[1:]
             break
         pairs.append((key[1:], value))
@@ -172,17 +156,17 @@ def reverse_scan_page(
     limit: int,
     max_bytes: int = SCAN_PAGE_BYTES,
     keys_only: bool = False,
-    time: PageTimer | None = None,
+    time: TimeSlice | None = None,
 ) -> tuple[bytes, int]:
     """Like `scan_page`, but in descending order from `end`. The cursor is the end of the remaining range."""
     first = max(start, descriptor.start)
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or PageTimer()
+    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or TimeSlice()
     pairs: list[tuple[bytes, bytes]] = []
     size = 0
     low, high = layout.data_range(first, end)
     for key, value in machine.engine.scan_back(low, high, in_pieces=True) if low < high else ():
-        if len(pairs) >= limit or size >= max_bytes or time.is_up(len(pairs)):
+        if len(pairs) >= limit or size >= max_bytes or time.is_up():
             return frames.pack_page(False, pairs[-1][0], pairs), len(pairs)
         pairs.append((key[1:], b"" if keys_only else value))
         size += len(key) + (0 if keys_only else len(value))
@@ -196,15 +180,15 @@ def count_page(
     start: bytes,
     end: bytes,
     limit: int,
-    time: PageTimer | None = None,
+    time: TimeSlice | None = None,
 ) -> tuple[bytes, int]:
     """Count one page of keys. Returns the encoded count (`pack_tally`) and the number of keys."""
-    time = time or PageTimer()
+    time = time or TimeSlice()
     stop = min(filter(None, (end, descriptor.end)), default=b"")
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
     scanned = 0
     for key in machine.engine.keys(*layout.data_range(start, stop), in_pieces=True):
-        if scanned >= limit or time.is_up(scanned):
+        if scanned >= limit or time.is_up():
             return pack_tally(False, key[1:], scanned), scanned
         scanned += 1
     is_last = stop == end

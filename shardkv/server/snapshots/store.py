@@ -25,6 +25,7 @@ from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, RANGE_BACK, MalformedFrame, Section, SectionStatus, Status
 from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.util.time_slice import TimeSlice
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class OpenSnapshot:
         self.user_tag = user_tag  # The user who may close it, or 0 for anyone.
         self.owner = ""  # The user or host whose share it takes. Only the leader that has opened it knows that.
 
-    def read(self, kind: int, key: bytes, value: bytes, timer: pages.PageTimer) -> tuple[int, bytes]:
+    def read(self, kind: int, key: bytes, value: bytes, timer: TimeSlice) -> tuple[int, bytes]:
         """Execute a get, or one page of a range read. Raises ViewGone."""
         try:
             # The key of a reverse scan is the end of its range, and its argument has the start.
@@ -213,14 +214,14 @@ class SnapshotStore:
             raise ViewGone("this replica does not have the snapshot")
         snapshot.used_at = self._loop.time()
         statuses, values, size = bytearray(), list[bytes](), 0
-        timer = pages.PageTimer(self._replica.wall_ms)
+        timer = TimeSlice(self._replica.wall_ms)
         with self._replica.guard_read():
             for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
                 status, result = snapshot.read(kind, key, value, timer)
                 statuses.append(status)
                 values.append(result)
                 size += len(result)
-                if kind != GET or size >= pages.SCAN_PAGE_BYTES or timer.is_up(len(values)):
+                if kind != GET or size >= pages.SCAN_PAGE_BYTES or timer.is_up():
                     break
         skipped = len(section.keys) - len(values)
         return frames.pack_results(

@@ -1,0 +1,36 @@
+"""Cooperative time slicing: bounds a run of reads on the event loop by elapsed time.
+
+Bytes and keys say little about time, because a read from the disk takes a thousand times as long as one from
+memory. The result of a slice depends on the clock, so a state machine must not let it decide an entry's effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+SLICE_MS = 5
+MAX_STRIDE = 16  # While steps are fast, the clock is read once per this many, because it costs as much as one.
+
+
+class TimeSlice:
+    """One slice of work, which begins now. With the default clock, it never ends."""
+
+    __slots__ = ("_began_ms", "_last_ms", "_now_ms", "_skips", "_stride", "is_over")
+
+    def __init__(self, now_ms: Callable[[], int] = lambda: 0) -> None:
+        self._now_ms = now_ms
+        self._began_ms = self._last_ms = now_ms()
+        self._stride = self._skips = 1
+        self.is_over = False
+
+    def is_up(self) -> bool:  # Hot path: runs per key.
+        """Whether the slice must end. Call this before each step. The first is always allowed, for progress."""
+        if self._skips:
+            self._skips -= 1
+            return self.is_over
+        now_ms = self._now_ms()
+        self._stride = min(2 * self._stride, MAX_STRIDE) if now_ms == self._last_ms else 1
+        self._skips, self._last_ms = self._stride - 1, now_ms
+        # A clock that was set back ends the slice too.
+        self.is_over = self.is_over or not 0 <= now_ms - self._began_ms < SLICE_MS
+        return self.is_over
