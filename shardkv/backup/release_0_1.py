@@ -32,9 +32,9 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state import commands, layout, machine, writes
 from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.storage.checksums import Checksums
+from shardkv.storage.database import RocksOptions, write_current
 from shardkv.storage.engine import Engine
-from shardkv.storage.rocks import RocksEngine, write_current
-from shardkv.storage.tables import RocksOptions
+from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text_files import UnreadableText, read_text

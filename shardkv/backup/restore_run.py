@@ -33,9 +33,9 @@ from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, inside
 from shardkv.state import commands
 from shardkv.state.codec import table_to_pb
+from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
-from shardkv.storage.tables import RocksOptions, rocks_options
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.upgrades import UPGRADE_FIRST

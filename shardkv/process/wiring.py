@@ -34,9 +34,9 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
+from shardkv.storage.database import RocksOptions
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.tables import RocksOptions
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.util.files import sync_directory

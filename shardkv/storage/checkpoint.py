@@ -48,11 +48,10 @@ from shardkv.storage.checksums import (
     hash_tail,
     is_covered,
 )
+from shardkv.storage.database import SYNC_BYTES, RocksOptions, open_database
 from shardkv.storage.engine import View
 from shardkv.storage.tables import (
-    SYNC_BYTES,
     Interrupted,
-    RocksOptions,
     RocksView,
     Throttle,
     classify_error,
@@ -486,7 +485,7 @@ class ReceivedDatabase:
             sync_directory(path.parent)
             checksums = Checksums(path, dict(files))
             checksums.check_before_open()
-            database = Rdict(str(path), options)
+            database = open_database(path, options)
             applied = read_applied(database)
             with closing(
                 RocksView(applied, database.iter(), lambda error: classify_error(error, path))

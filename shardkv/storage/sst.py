@@ -23,6 +23,7 @@ from rocksdict import (
 
 from shardkv.raft.errors import StorageError
 from shardkv.storage.checksums import HASH_BYTES
+from shardkv.storage.database import open_database
 from shardkv.storage.engine import Table
 from shardkv.storage.tables import VERIFY_PIECE_KEYS, check_ended, classify_error, read_to_end
 from shardkv.wire.util.platform import memory_directory, scratch_file, sync_file
@@ -72,7 +73,7 @@ def _opened(table: Table) -> Iterator[Rdict]:
     options.set_manifest_preallocation_size(0)
     try:
         (directory / "table.sst").write_bytes(table.data)
-        with Rdict(str(directory / "db"), options) as database:
+        with open_database(directory / "db", options) as database:
             ingest_file(database, directory / "table.sst")
             shutil.rmtree(directory)
             yield database

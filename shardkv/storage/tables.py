@@ -1,4 +1,4 @@
-"""Low-level access to RocksDB's tables (SST files): options, checked reads, typed errors and size estimates.
+"""Low-level access to RocksDB's tables (SST files): checked reads, typed errors and size estimates.
 
 RocksDB verifies the checksum of each block that it reads, but an iterator simply ends when it finds corruption.
 So these functions check the iterator's status after each iteration. RocksDB's error then becomes one of these:
@@ -18,44 +18,25 @@ import struct
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from time import monotonic
 from typing import Any, NamedTuple
 
-from rocksdict import (
-    AccessType,
-    BlockBasedOptions,
-    Cache,
-    DbClosedError,
-    DBCompressionType,
-    Options,
-    Rdict,
-    ReadOptions,
-    WriteOptions,
-)
+from rocksdict import DbClosedError, Rdict, ReadOptions, WriteOptions
 
 from shardkv.raft.disk import UNREADABLE_ERRNOS
 from shardkv.raft.errors import CorruptState, NewerFormat, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.storage.database import TABLE_FORMAT_VERSION, RocksOptions, open_database, rocks_options
 from shardkv.storage.engine import ViewGone
 
 log = logging.getLogger(__name__)
 
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")
-# A table is compacted at once if 90% of this many consecutive keys are tombstones.
-TOMBSTONE_WINDOW_KEYS = 2000
-MAX_LOG_BYTES = 4 << 20  # RocksDB's file LOG is rotated at this size.
-MERGED_MEMTABLES = 16  # This many memtables are merged in one flush.
-SYNC_BYTES = 1 << 20  # A table or a received file is synced whenever this many bytes are unsynced.
-OPTIONS = Path(__file__).with_name("rocksdb")  # A directory with a RocksDB options file.
 # Verification reads this many keys at a time, which holds the GIL for half a millisecond.
 VERIFY_PIECE_KEYS = 2000
-# Pinned, because RocksDB raises its default from time to time. Snapshots are copies of tables, so a replica
-# with a newer RocksDB would write tables that its peers, and its own previous version, cannot read.
-TABLE_FORMAT_VERSION = 6
 
 WITHOUT_WAL = WriteOptions()  # The Raft log replaces RocksDB's own log.
 WITHOUT_WAL.disable_wal = True
@@ -70,60 +51,6 @@ class Interrupted(Exception):
 
 def no_throttle(count: int) -> None:
     """A `Throttle` that never sleeps."""
-
-
-@dataclass(frozen=True, slots=True)
-class RocksOptions:
-    """The memory for one replica's database, in bytes, and the number of its files that stay open."""
-
-    write_buffer_bytes: int = 64 << 20
-    block_cache_bytes: int = 64 << 20
-    scratch: bool = False  # A temporary database, without file checksums and without compactions.
-    open_files: int = 256
-
-
-def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
-    """RocksDB's options for one database."""
-    try:
-        rocks, _ = Options.load_latest(str(OPTIONS))
-    except Exception as error:
-        # Upgrading the package removes the file from under a running server. That does not make its databases
-        # corrupt.
-        log.warning("RocksDB's tables will go to the disk in one piece: %s", error)
-        rocks = Options(raw_mode=True)
-    rocks.create_if_missing(True)
-    rocks.set_paranoid_checks(True)
-    # Small memtables fit into the processor's caches, where a write takes two thirds of the time. Many of them
-    # are flushed as one table, so compactions have no extra work. A Bloom filter lets gets skip memtables
-    # without their key, but a scan must seek in each: with 11 full ones it takes 40 µs instead of 25.
-    rocks.set_write_buffer_size(options.write_buffer_bytes // MERGED_MEMTABLES)
-    rocks.set_min_write_buffer_number_to_merge(MERGED_MEMTABLES)
-    rocks.set_max_write_buffer_number(3 * MERGED_MEMTABLES)
-    rocks.set_memtable_whole_key_filtering(True)
-    rocks.set_memtable_prefix_bloom_ratio(0.05)
-    # Do not compress young data, because it is merged again soon.
-    none, lz4 = DBCompressionType.none(), DBCompressionType.lz4()
-    rocks.set_compression_per_level([none, none, lz4, lz4, lz4, lz4, lz4])
-    rocks.set_level_compaction_dynamic_level_bytes(True)
-    rocks.set_max_background_jobs(2)
-    if options.scratch:
-        rocks.set_disable_auto_compactions(True)
-    # Compact a table with a run of tombstones at once; see `tombstones.py`. Scattered tombstones do not count.
-    rocks.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW_KEYS, TOMBSTONE_WINDOW_KEYS * 9 // 10, 0.0)
-    # Write to the disk continuously, each time waiting for the previous write-back (`strict_bytes_per_sync` in
-    # `OPTIONS`). Otherwise each sync of a log on that disk, even by another process, waits a tenth of a second
-    # for the tens of megabytes of a table.
-    rocks.set_bytes_per_sync(SYNC_BYTES)
-    rocks.set_keep_log_file_num(2)
-    rocks.set_max_log_file_size(MAX_LOG_BYTES)
-    rocks.set_max_open_files(options.open_files)
-    table = BlockBasedOptions()
-    table.set_format_version(TABLE_FORMAT_VERSION)
-    table.set_bloom_filter(10, False)
-    if cache is not None:
-        table.set_block_cache(cache)
-    rocks.set_block_based_table_factory(table)
-    return rocks
 
 
 def read_applied(database: Rdict) -> SnapshotMeta:
@@ -152,7 +79,7 @@ def verify_blocks(path: Path, options: RocksOptions, throttle: Throttle = no_thr
     This reads and checks every data block. Raises CorruptState, OSError, Interrupted.
     """
     try:
-        database = Rdict(str(path), rocks_options(options, None), access_type=AccessType.read_only())
+        database = open_database(path, rocks_options(options, None), is_read_only=True)
         try:
             verify_range(database, b"", None, throttle)
             return read_applied(database)

@@ -9,8 +9,8 @@ from clients:
 - A client's read skips a run in bounded pieces (`TombstoneSkipper`). After a few pieces it raises
   `TooManyTombstones`, and the caller yields to other tasks before it retries.
 - Memtables with many tombstones are flushed early (`TombstoneCounter`), and RocksDB compacts tables with runs
-  of tombstones at once (`tables.rocks_options`). So no run grows long, and the state machine, which cannot stop
-  halfway, meets only short ones. In a large database such a compaction takes seconds. The next flush then
+  of tombstones at once (`database.rocks_options`). So no run grows long, and the state machine, which cannot
+  stop halfway, meets only short ones. In a large database such a compaction takes seconds. The next flush then
   waits, and a run can grow up to `max_tombstones`.
 """
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from rocksdict import AccessType, Rdict
 
 from shardkv.process import identity
 from shardkv.process.identity import Identity
@@ -25,13 +24,14 @@ from shardkv.raft.wal import RecoveredLog, Wal
 from shardkv.storage import checkpoint
 from shardkv.storage.checkpoint import CheckpointSource
 from shardkv.storage.checksums import FileChecksum
-from shardkv.storage.tables import RocksOptions, Throttle, no_throttle, read_applied, rocks_options
+from shardkv.storage.database import RocksOptions, open_database, rocks_options
+from shardkv.storage.tables import Throttle, no_throttle, read_applied
 from tests.raft import test_incarnations
 
 
 def received_blocks_are_not_verified(patch: pytest.MonkeyPatch) -> None:
     def unread(path: Path, options: RocksOptions, throttle: Throttle = no_throttle) -> SnapshotMeta:
-        database = Rdict(str(path), rocks_options(options, None), access_type=AccessType.read_only())
+        database = open_database(path, rocks_options(options, None), is_read_only=True)
         try:
             return read_applied(database)
         finally:

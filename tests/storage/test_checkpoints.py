@@ -20,7 +20,7 @@ from rocksdict import DbClosedError, Rdict
 
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage import checkpoint, rocks, tables
+from shardkv.storage import checkpoint, rocks
 from shardkv.storage.checkpoint import (
     CheckpointSink,
     CheckpointSource,
@@ -29,9 +29,10 @@ from shardkv.storage.checkpoint import (
     read_manifest,
 )
 from shardkv.storage.checksums import PIECE_BYTES, Checksums, FileChecksum, hash_file
+from shardkv.storage.database import RocksOptions, open_database
 from shardkv.storage.engine import ViewGone
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.tables import RocksOptions, verify_range
+from shardkv.storage.tables import verify_range
 from shardkv.wire.util import files as durable_files
 from tests.storage.rocks_files import KEYS, META, check_all, filled, flip, stream_into, table_of
 
@@ -406,7 +407,7 @@ def test_an_upgrade_of_the_package_corrupts_no_database(
     sender = filled(tmp_path / "sender")
     reported: list[BaseException] = []
     sender.on_fault = reported.append
-    monkeypatch.setattr(tables, "OPTIONS", tmp_path / "gone")
+    monkeypatch.setattr("shardkv.storage.database.OPTIONS", tmp_path / "gone")
     receiver = RocksEngine(tmp_path / "receiver")
 
     async def move() -> None:
@@ -475,12 +476,12 @@ def test_a_received_database_is_opened_off_the_event_loop(
     sender, receiver = filled(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
     opened: list[bool] = []
 
-    def noted(path: str, options: object) -> Rdict:
+    def noted(path: Path, options: object) -> Rdict:
         opened.append(threading.current_thread() is threading.main_thread())
-        return Rdict(path, options)
+        return open_database(path, options)
 
     for module in ("checkpoint", "rocks"):
-        monkeypatch.setattr(f"shardkv.storage.{module}.Rdict", noted)
+        monkeypatch.setattr(f"shardkv.storage.{module}.open_database", noted)
 
     async def move() -> None:
         source = await sender.open_snapshot()
@@ -509,13 +510,13 @@ def test_an_aborted_snapshot_leaves_no_open_database(
         sink = receiver.open_sink(META)
         loop = asyncio.get_running_loop()
 
-        def noted(path: str, options: object) -> Rdict:
-            databases.append(Rdict(path, options))
+        def noted(path: Path, options: object) -> Rdict:
+            databases.append(open_database(path, options))
             if not is_late:
                 asyncio.run_coroutine_threadsafe(asyncio.to_thread(sink.abort), loop).result()
             return databases[-1]
 
-        monkeypatch.setattr("shardkv.storage.checkpoint.Rdict", noted)
+        monkeypatch.setattr("shardkv.storage.checkpoint.open_database", noted)
         if is_late:
             await stream_into(source, sink, lambda data: data)
             sink.abort()

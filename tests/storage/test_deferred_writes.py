@@ -16,8 +16,9 @@ from rocksdict import WriteBatch
 
 from shardkv.raft.errors import Stopped
 from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.storage.database import RocksOptions
 from shardkv.storage.rocks import DeferredWriter, RocksEngine
-from shardkv.storage.tables import FaultReporter, RocksOptions
+from shardkv.storage.tables import FaultReporter
 from tests.sim.raft_world import RaftWorld, in_world
 
 P = ParamSpec("P")

@@ -11,7 +11,6 @@ from unittest.mock import Mock
 
 import google_crc32c
 import pytest
-from rocksdict import Rdict
 
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
@@ -19,12 +18,13 @@ from shardkv.state.incoming_tables import IncomingTables
 from shardkv.state.ownership import DATA, Cursor, ShardDescriptor, State
 from shardkv.storage import ingest
 from shardkv.storage.checksums import hash_file
+from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.reclaim import CompactionLimit, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
-from shardkv.storage.tables import RocksOptions, live_tables, rocks_options
+from shardkv.storage.tables import live_tables
 from tests.live_files import copy_open_database
 from tests.sim.disk import SimDisk
 from tests.storage.rocks_files import check_all, filled, flip, stream_into
@@ -294,7 +294,7 @@ def test_tables_and_compactions_go_to_the_database_of_an_installed_snapshot(engi
 
 def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
     jobs, path = [], tmp_path / "table.sst"
-    database = Rdict(str(tmp_path / "db"), rocks_options(RocksOptions(), None))
+    database = open_database(tmp_path / "db", rocks_options(RocksOptions(), None))
     ingester = ingest.Ingester(CompactionLimit(database), tmp_path, jobs.append)
     for prefix, end in (b"da", b"db"), (b"dk", END):
         path.write_bytes((table := table_of(pairs_of(prefix))).data)

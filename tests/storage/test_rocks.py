@@ -283,7 +283,7 @@ def test_a_corrupt_block_is_not_mistaken_for_a_database_in_use(
             f"Corruption: block checksum mismatch: stored = 1, computed = 2 in {table_of(tmp_path)}"
         )
 
-    monkeypatch.setattr(rocks, "Rdict", damaged)
+    monkeypatch.setattr(rocks, "open_database", damaged)
     with pytest.raises(CorruptState, match=r"\.sst: corrupt: a block does not match its checksum"):
         RocksEngine(tmp_path)
 

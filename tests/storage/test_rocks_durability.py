@@ -26,8 +26,9 @@ from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.checksums import Checksums, Scrub
+from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.tables import RocksOptions, live_tables, no_throttle, rocks_options
+from shardkv.storage.tables import live_tables, no_throttle
 from shardkv.wire.kv import frames
 from shardkv.wire.util.files import replace_durably
 from tests.live_files import copy_open_database

@@ -10,7 +10,7 @@ import pytest
 from rocksdict import BlockBasedOptions
 
 from shardkv.raft.errors import CorruptState, NewerFormat
-from shardkv.storage import tables
+from shardkv.storage import database, tables
 from shardkv.storage.checksums import Checksums, hash_file
 from shardkv.storage.rocks import RocksEngine
 from tests.storage.rocks_files import filled, reopened_after, table_of
@@ -38,7 +38,7 @@ def test_tables_have_the_pinned_format_whatever_the_default_is(
         options.set_format_version(5)
         return options
 
-    monkeypatch.setattr(tables, "BlockBasedOptions", with_other_default)
+    monkeypatch.setattr(database, "BlockBasedOptions", with_other_default)
     filled(tmp_path).close()
     assert struct.unpack("<I", table_of(tmp_path).read_bytes()[VERSION]) == (6,)
 

@@ -1,0 +1,91 @@
+"""The options that RocksDB really uses, as it prints them to its file LOG whenever it opens a database."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import closing
+from pathlib import Path
+
+from rocksdict import Rdict
+
+import shardkv.storage
+from shardkv.storage.database import RocksOptions, rocks_options
+from shardkv.storage.rocks import RocksEngine
+from tests.storage.rocks_files import META, filled, stream_into
+
+TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
+SMALL_CACHE = RocksOptions(block_cache_bytes=24 << 20)
+
+
+def options_in_use(engine: RocksEngine) -> dict[str, str]:
+    """Close the engine, and return the options with which it was opened, without memory addresses."""
+    engine.close()
+    text = (engine._path / "LOG").read_text()
+    text = text[text.index("Options.error_if_exists") : text.index("Options.blob_file_starting_level")]
+    found = dict(re.findall(r"(?m)(?:Options\.|^ +)([\w.\[\]]+) ?: (.*)$", text))
+    del found["create_if_missing"]
+    return {name: re.sub(r"0x[0-9a-f]+", "", value) for name, value in found.items()}
+
+
+def filter_bytes(engine: RocksEngine) -> int:
+    properties = engine._db.property_value("rocksdb.aggregated-table-properties")
+    return int(re.findall(r"filter block size=(\d+)", properties)[0])
+
+
+def test_a_restart_keeps_the_options_and_forgets_temporary_values(tmp_path: Path) -> None:
+    engine = filled(tmp_path)
+    engine._db.set_options(TEMPORARY)
+    first = options_in_use(engine)
+    assert (first["filter_policy"], first["capacity"]) == ("bloomfilter", str(64 << 20))
+    assert first["strict_bytes_per_sync"] == "1" and "CompactOnDeletion" in first["table_properties_collectors"]
+    assert TEMPORARY.keys() <= first.keys()
+    assert options_in_use(RocksEngine(tmp_path)) == first
+    assert options_in_use(RocksEngine(tmp_path, SMALL_CACHE))["capacity"] == str(24 << 20)
+
+
+def test_an_installed_snapshot_has_the_options_of_its_receiver(tmp_path: Path) -> None:
+    sender, receiver = filled(tmp_path / "sender"), RocksEngine(tmp_path / "receiver", SMALL_CACHE)
+    sender._db.set_options(TEMPORARY)
+
+    async def move() -> None:
+        source, sink = await sender.open_snapshot(), receiver.open_sink(META)
+        await stream_into(source, sink, lambda data: data)
+        receiver.install(META, sink)
+        source.close()
+
+    asyncio.run(move())
+    sender.close()
+    assert options_in_use(receiver) == options_in_use(RocksEngine(tmp_path / "new", SMALL_CACHE))
+
+
+def test_a_scratch_database_does_not_pass_on_its_options(tmp_path: Path) -> None:
+    assert options_in_use(RocksEngine(tmp_path, RocksOptions(scratch=True)))["disable_auto_compactions"] == "1"
+    assert options_in_use(RocksEngine(tmp_path))["disable_auto_compactions"] == "0"
+
+
+def test_tables_without_filters_are_read_and_get_filters_when_they_are_compacted(tmp_path: Path) -> None:
+    RocksEngine(tmp_path).close()
+    with Rdict(str(tmp_path / "db-1"), rocks_options(RocksOptions(), None)) as as_in_0_7:
+        as_in_0_7[b"da"] = as_in_0_7[b"dz"] = b"old"
+        as_in_0_7.flush()
+    with closing(RocksEngine(tmp_path)) as engine:
+        assert engine.multi_get([b"da", b"dm"]) == [b"old", None] and filter_bytes(engine) == 0
+        engine.write([], {b"dm": b"new"}, META)
+        engine._db.compact_range(None, None)
+        assert engine.multi_get([b"da", b"dm"]) == [b"old", b"new"]
+        assert len(engine._db.live_files()) == 1 and filter_bytes(engine) > 0
+
+
+def test_the_tables_of_a_move_have_filters(tmp_path: Path) -> None:
+    with closing(RocksEngine(tmp_path)) as engine, closing(engine.table_writer()) as writer:
+        writer.add({b"d%04d" % n: b"v" for n in range(1000)})
+        table = writer.finish()
+        assert table is not None
+        engine.ingest(table, b"e", 0)
+        assert filter_bytes(engine) >= 1000 * 10 / 8
+
+
+def test_only_one_function_opens_databases() -> None:
+    files = Path(shardkv.storage.__file__).parent.glob("*.py")
+    assert [file.name for file in files for _ in re.findall(r"\bRdict\(", file.read_text())] == ["database.py"]
