@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
+from shardkv.storage.prefetch import Prefetcher
 
 Range = tuple[bytes, bytes]
 # Up to this many new keys are inserted into the sorted list one by one. For more, sorting again is faster.
@@ -87,6 +88,9 @@ class Engine(Protocol):
 
     The owner sets it. The calls cover a random sample of the deleted keys, and all of `count_deleted`.
     """
+
+    prefetcher: Prefetcher
+    """Loads cold keys in the background. The engine reports slow reads to it, and replaces it in `install`."""
 
     has_tables: bool
     """Whether this engine builds and checks tables. All engines can `ingest`, because the leader decides."""

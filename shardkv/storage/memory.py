@@ -12,6 +12,7 @@ from sortedcontainers import SortedDict
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.storage.engine import Range, Table, TableWriter, View, ViewGone
+from shardkv.storage.prefetch import Prefetcher
 
 PAIR_LENGTHS = struct.Struct("<II")
 
@@ -26,6 +27,7 @@ class MemoryEngine(InMemoryMachine):
     def __init__(self, directory: Any) -> None:
         super().__init__(directory)
         self._pairs = SortedDict()
+        self.prefetcher = Prefetcher()
         self.validate_snapshot: Callable[[View], None] = lambda view: None
         self.on_deleted: Callable[[bytes, int, int], None] = lambda key, keys, size_bytes: None
         self.recover()

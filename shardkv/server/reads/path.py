@@ -52,7 +52,7 @@ class ReadPath:
         self._reader = Reader(
             machine, replica.guard_read, replica.wall_ms, self._log_after, levels.will_upgrade_soon
         )
-        self.batched_gets = BatchedGets(replica, limits, self._read_slots, self._get)
+        self.batched_gets = BatchedGets(replica, machine, limits, self._read_slots, self._get)
 
     def _log_after(self, index: int) -> Sequence[Entry] | None:
         """The entries applied after `index`, or None if there are too many or some have been compacted."""

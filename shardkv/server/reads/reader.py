@@ -14,12 +14,16 @@ Long frames run one at a time, so that a short read waits for one slice, and not
 frame. They wait in a fair queue by user, so that one user with many long frames does not delay the others. As
 load shedding, a frame that would finish after its callers' deadline is rejected; otherwise an overloaded
 replica would only produce replies that arrive too late.
+
+While the disk is slow, a frame waits before each slice until its keys are cached (`storage/prefetch.py`). It
+never waits within a slice, so a slice still reads at one instant.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from math import inf
@@ -30,7 +34,9 @@ from shardkv.server.reads.validation import LogAfter, validate_reads
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.read_sets import Sampler, items_of_section
 from shardkv.state.txn.lock_table import LockTable
+from shardkv.storage.prefetch import TRIAL_KEYS
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
@@ -58,6 +64,9 @@ REPLY_PAIRS = 65_536
 # `SMALL_VALUE_BYTES`.
 MIN_MULTI_GET_KEYS, MAX_MULTI_GET_KEYS = 4, 32
 SMALL_VALUE_BYTES = 16 << 10
+DISK_BUSY_SECONDS = 0.1  # The retry-after of a frame whose keys were not loaded by its deadline.
+# A shorter frame has too few keys to be sampled for slow reads.
+MIN_SAMPLED_FRAME_BYTES = TRIAL_KEYS * frames.READ_BYTES
 
 
 @dataclass(slots=True)
@@ -71,6 +80,7 @@ class _Budget:
     multi_get_keys: int = MIN_MULTI_GET_KEYS  # The number of keys in the next multi-get.
     is_long: bool = False  # The frame has yielded once, and now holds the turn for long frames.
     is_first: bool = True  # No operation of the frame has been executed yet.
+    is_slice_new: bool = True  # The keys of the current slice have not been prefetched yet.
     is_stale: bool = False  # A stale read ignores the locks of transactions.
     deadline: float = inf  # The callers' deadline, by the event loop's clock.
     started_at: float = 0.0  # When the frame started its turn, or 0 if it has not.
@@ -101,7 +111,7 @@ class _Budget:
         self.slice_pairs -= pairs
 
     def begin_slice(self) -> None:
-        self.slice_bytes, self.slice_pairs = SLICE_BYTES, SLICE_PAIRS
+        self.slice_bytes, self.slice_pairs, self.is_slice_new = SLICE_BYTES, SLICE_PAIRS, True
 
 
 class Reader:
@@ -132,8 +142,14 @@ class Reader:
             upgrade_is_imminent=self._upgrade_is_imminent,
             deadline=deadline,
         )
+        machine, replies = self._machine, list[bytes]()
+        unread = deque(frames.unpack_sections(frame))
+        if len(frame) > MIN_SAMPLED_FRAME_BYTES and not machine.engine.prefetcher.is_active:
+            machine.engine.prefetcher.sample(Sampler().items(frame, machine.expiry.any_ttls))
         try:
-            replies = [await self._read_section(section, budget) for section in frames.unpack_sections(frame)]
+            while unread:
+                replies.append(await self._read_section(unread, budget))
+                unread.popleft()
         finally:
             if budget.is_long:
                 if budget.started_at:
@@ -161,12 +177,18 @@ class Reader:
         machine.loads[shard].count_get(key, len(reply))
         return reply
 
-    async def _read_section(self, section: Section, budget: _Budget) -> bytes:
+    async def _read_section(self, unread: Sequence[Section], budget: _Budget) -> bytes:
+        """Execute the first of the frame's remaining sections."""
+        section = unread[0]
         machine, count = self._machine, len(section.keys)
         statuses, values = bytearray(), list[bytes]()
         while True:
             if self._ran_full_slice and section.kinds.count(GET) < count:
                 await self._yield(budget)  # A page may take as long as a slice.
+            if budget.is_slice_new:
+                budget.is_slice_new = False
+                if machine.engine.prefetcher.is_active and not budget.is_spent:
+                    await self._prefetch(unread, len(statuses), budget)
             descriptor = machine.ownership.descriptors.get(section.shard)
             if descriptor is None or not descriptor.serves:
                 if not statuses:
@@ -190,6 +212,20 @@ class Reader:
         packed = frames.pack_results(bytes(statuses), values + [b""] * (count - len(values)))
         machine.loads[section.shard].count_reads(section, values, len(packed))
         return packed
+
+    async def _prefetch(self, unread: Sequence[Section], start: int, budget: _Budget) -> None:
+        """Wait until the slice that begins at operation `start` is cached. Raises Busy at the deadline."""
+        machine, items, pairs = self._machine, list[bytes](), SLICE_PAIRS + MAX_MULTI_GET_KEYS
+        for section in unread:
+            items += items_of_section(section, machine.expiry.any_ttls, start, start + pairs)
+            pairs, start = pairs - len(section.keys) + start, 0
+            if pairs <= 0:
+                break
+        try:
+            async with asyncio.timeout_at(budget.deadline if budget.deadline < inf else None):
+                await machine.engine.prefetcher.prefetch(items, SLICE_BYTES)
+        except TimeoutError:
+            raise Busy(busy_text("overloaded: reads wait too long for the disk", DISK_BUSY_SECONDS)) from None
 
     async def _yield(self, budget: _Budget) -> None:
         """Yield to other tasks, after queueing for the turn if this is the first time. If the replica stops
