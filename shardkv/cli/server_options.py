@@ -11,6 +11,8 @@ import click
 from shardkv.cli.common import NonEmptyPath
 from shardkv.wire.util.text_files import UnreadableText, read_text
 
+CACHE_MB = click.IntRange(1, 1 << 24)  # `serve` and `node` have different defaults for `--cache-mb`.
+
 
 def _read_config(context: click.Context, parameter: click.Parameter, path: Path | None) -> None:
     """Use the TOML file's values as this command's defaults. An unknown name is an error."""

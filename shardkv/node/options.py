@@ -1,9 +1,10 @@
-"""The configuration of one node: its ports, and the number of slots that the machine can carry."""
+"""The configuration of one node: its ports, the slots that the machine can carry, and their caches."""
 
 from __future__ import annotations
 
 import math
 import os
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +18,11 @@ from shardkv.wire.util.address import split_address
 DISCOVERY_OFFSET, WEB_OFFSET, REPLICAS_OFFSET = 1, 2, 3
 SPARE_PORTS = 8  # A node has two ports for each slot, and these for its controller and for overcommitment.
 BYTES_PER_SLOT = 10**9  # The default allows one slot for this much memory.
+REPLICA_MIB = 512  # A replica needs up to this much under heavy writes, with the smallest default cache.
+MIN_CACHE_MIB = 64
+# The cache gets this share of a slot's other memory. The remainder is for the operating system's page cache,
+# for indexes and filters, and for the additional replicas of an overcommitted node.
+CACHE_SHARE = 0.25
 
 
 @dataclass(frozen=True)
@@ -62,13 +68,22 @@ def metrics_address(node: pb.Node, replica: pb.Assignment) -> str:
     return f"{host}:{int(port) + node.last_port - node.first_port + 1}"
 
 
-# ---- Slots
+# ---- Slots and their memory
 
 
 def default_slots() -> int:
-    cores, memory = cgroup_limits()
-    cores = min(cores, len(os.sched_getaffinity(0)))
-    return slots_for(cores, min(memory, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")))
+    return slots_for(min(cgroup_limits()[0], len(os.sched_getaffinity(0))), _memory_bytes())
+
+
+def default_cache_mb(slots: int) -> int:
+    """The block cache of each replica in MiB. Replicas also inherit the node's limits on virtual memory."""
+    limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+    slot_bytes = min([_memory_bytes() / slots, *(each for each in limits if each != resource.RLIM_INFINITY)])
+    return max(MIN_CACHE_MIB, int(CACHE_SHARE * (slot_bytes / 2**20 - REPLICA_MIB)))
+
+
+def _memory_bytes() -> float:
+    return min(cgroup_limits()[1], os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
 def slots_for(cores: float, memory_bytes: float) -> int:

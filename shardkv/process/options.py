@@ -54,6 +54,7 @@ class ProcessOptions:
     scrub_bytes_per_second: int = 10 << 20  # The rate of the background check of all files. 0 disables it.
     limits: Limits = field(default_factory=Limits)
     raft: ReplicaOptions = field(default_factory=ReplicaOptions)
+    cache_bytes: int = 64 << 20  # The size of RocksDB's block cache.
 
     @property
     def address(self) -> str:

@@ -78,6 +78,7 @@ from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
+from shardkv.storage.database import RocksOptions
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire import calls
 from shardkv.wire.calls import Dialer
@@ -161,9 +162,10 @@ async def serve(options: ProcessOptions) -> None:
         )
         dialer = TcpDialer(options.cluster, certificates, login)
         secrets.on_first_change += [transport.log_in_again, dialer.log_in_again]
+        rocks = RocksOptions(block_cache_bytes=options.cache_bytes, open_files=options.descriptors.tables)
         interfaces = Interfaces(
             directory,
-            store_of(directory, options.gid, options.ephemeral, options.descriptors.tables),
+            store_of(directory, options.gid, options.ephemeral, rocks),
             transport,
             dialer,
             rng,

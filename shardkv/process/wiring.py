@@ -131,8 +131,10 @@ ROCKS = "rocks"
 ROCKS_QUARANTINE = "rocks.damaged"
 
 
-def store_of(directory: RealDirectory, gid: int, ephemeral: bool, tables: int = 256) -> StateStore:
-    """The store for the state machine in a data directory. `tables` limits its open files."""
+def store_of(
+    directory: RealDirectory, gid: int, ephemeral: bool, rocks: RocksOptions | None = None
+) -> StateStore:
+    """The store for the state machine in a data directory."""
 
     def controller() -> ControllerMachine:
         machine = ControllerMachine(directory)
@@ -143,7 +145,7 @@ def store_of(directory: RealDirectory, gid: int, ephemeral: bool, tables: int = 
         return StateFile(directory, controller)
     if ephemeral:
         return StateFile(directory, lambda: ShardMachine(gid, MemoryEngine(directory)))
-    return RocksStore(directory, gid, tables)
+    return RocksStore(directory, gid, rocks)
 
 
 def with_relative_path(data: Path, error: CorruptState) -> CorruptState:
@@ -155,9 +157,8 @@ def with_relative_path(data: Path, error: CorruptState) -> CorruptState:
 class RocksStore:
     """Opens and quarantines a RocksDB state machine. Implements `StateStore`."""
 
-    def __init__(self, directory: RealDirectory, gid: int, tables: int = 256) -> None:
-        self._path, self._gid = directory.path, gid
-        self._options = RocksOptions(open_files=tables)
+    def __init__(self, directory: RealDirectory, gid: int, options: RocksOptions | None = None) -> None:
+        self._path, self._gid, self._options = directory.path, gid, options
 
     def open(self) -> StateMachine:
         try:

@@ -1,6 +1,8 @@
 """A node's options, and the mistakes that it finds before it changes anything."""
 
 import math
+import os
+import resource
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -58,6 +60,7 @@ def tls(name, ca="pki/ca.pem"):
         ("--address 0.0.0.0", "is every interface"),
         ("--address 127.0.0.1:7400", "is not the name or the address of a host"),
         ("--join 192.0.2.1:7400", "cannot reach 127.0.0.1"),
+        ("--cache-mb 0", "--cache-mb"),
         ("--port 65530", "needs 23 ports"),
         (f"--zone {'z' * 65}", "at most 64"),
     ],
@@ -108,6 +111,34 @@ def test_a_node_with_fewer_slots_keeps_the_ports_of_its_replicas():
 )
 def test_slots_leave_a_core_and_need_a_gigabyte_each(cores, gb, slots):
     assert slots_for(cores, gb * 1e9) == slots
+
+
+@pytest.mark.parametrize(
+    ("options", "cgroup_mib", "ulimit_mib", "cache_mb"),
+    [
+        ("--slots 2", math.inf, 0, 1920),
+        ("--slots 2", 2048, 0, 128),
+        ("--slots 2", 600, 0, 64),
+        ("--slots 2", math.inf, 1024, 128),
+        ("", 1536, 0, 256),
+        ("--cache-mb 5", math.inf, 0, 5),
+        ("--config node.toml", math.inf, 0, 7),
+    ],
+)
+def test_the_cache_follows_the_memory_of_a_slot(options, cgroup_mib, ulimit_mib, cache_mb, monkeypatch):
+    started, machine_of_16_gib = [], {"SC_PHYS_PAGES": 16 << 10, "SC_PAGE_SIZE": 1 << 20}
+
+    async def supervise(options, on_ready):
+        started.append(options)
+
+    monkeypatch.setattr("shardkv.cli.commands.node.supervise", supervise)
+    monkeypatch.setattr("shardkv.node.options.cgroup_limits", lambda: (math.inf, cgroup_mib * 2**20))
+    monkeypatch.setattr(os, "sysconf", machine_of_16_gib.get)
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (ulimit_mib << 20 or resource.RLIM_INFINITY,) * 2)
+    Path("node.toml").write_text("cache-mb = 7")
+    result = run(f"node --address 127.0.0.1 --join {CLOSED_ADDRESS} --data data {options}")
+    assert result.exit_code == 0, result.output
+    assert (started[0].group_arguments, started[0].controller_arguments) == ((f"--cache-mb={cache_mb}",), ())
 
 
 @pytest.mark.parametrize(

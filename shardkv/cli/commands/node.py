@@ -18,7 +18,7 @@ from shardkv.cli.common import NonEmptyPath, handle_errors, output_option, parse
 from shardkv.cli.options import given_tls, tls_options
 from shardkv.cli.output import print_result
 from shardkv.node import systemd
-from shardkv.node.options import SupervisorOptions, default_slots, ports_of
+from shardkv.node.options import SupervisorOptions, default_cache_mb, default_slots, ports_of
 from shardkv.node.supervisor import supervise
 from shardkv.observe.logs import configure
 from shardkv.process.file_names import LOG_FILE
@@ -31,7 +31,7 @@ from shardkv.wire.util.extras import install_advice
 
 # These options are passed on to all processes, to the groups' replicas, and to the controller.
 FOR_ALL = ("reserve-mb", "read-lease", "log-format", "log-level")
-FOR_GROUPS = ("max-key-bytes", "max-value-bytes", "scrub-rate")
+FOR_GROUPS = ("max-key-bytes", "max-value-bytes", "scrub-rate", "cache-mb")
 FOR_CONTROLLER = ("web-host", "web-open")
 
 
@@ -85,6 +85,12 @@ FOR_CONTROLLER = ("web-host", "web-open")
 @server.max_key_bytes_option
 @server.max_value_bytes_option
 @server.scrub_rate_option
+@click.option(
+    "--cache-mb",
+    type=server.CACHE_MB,
+    help="Memory in MiB with which each replica caches data from disk. By default a quarter of what a slot "
+    "has beyond 512 MiB, and at least 64.",
+)
 @server.read_lease_option
 @server.log_format_option
 @server.log_level_option
@@ -121,12 +127,13 @@ def node(install: bool, output: str, **given: Any) -> None:
             raise Failed(f"this command needs the package {package}: {install_advice(extra)}")
     settings, tls = _settings(given), given_tls()
     files = {name: getattr(tls, name) for name in tls.files()} if tls is not None else {}
+    slots = given["slots"] or default_slots()
     options = SupervisorOptions(
         host=given["address"],
         port=given["port"],
         join=given["join"],
         data=given["data"].absolute(),
-        slots=given["slots"] or default_slots(),
+        slots=slots,
         zone=given["zone"],
         # Links stay unresolved, because a renewal may redirect them.
         tls=Tls(**{name: path.absolute() for name, path in files.items()}) if files else None,
@@ -135,7 +142,7 @@ def node(install: bool, output: str, **given: Any) -> None:
         has_web=given["web"],
         reserve_bytes=given["reserve_mb"] << 20,
         controller_arguments=_arguments(settings, FOR_ALL + FOR_CONTROLLER),
-        group_arguments=_arguments(settings, FOR_ALL + FOR_GROUPS),
+        group_arguments=_arguments({"cache-mb": default_cache_mb(slots)} | settings, FOR_ALL + FOR_GROUPS),
     )
     try:
         if install:

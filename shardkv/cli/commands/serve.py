@@ -22,6 +22,7 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.options import find_controllers, find_tls, tls_options
 from shardkv.cli.server_options import (
+    CACHE_MB,
     config_option,
     log_format_option,
     log_level_option,
@@ -237,7 +238,10 @@ def controller(shards: int, **options: Any) -> None:
 @max_key_bytes_option
 @max_value_bytes_option
 @scrub_rate_option
-def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, **options: Any) -> None:
+@click.option(
+    "--cache-mb", type=CACHE_MB, default=64, show_default=True, help="Memory in MiB for caching data from disk."
+)
+def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, cache_mb: int, **options: Any) -> None:
     """Run a replica of a group. `admin join` adds the group to the cluster.
 
     All processes of a cluster need the same --secret-file, or TLS certificates. `shardkv up` writes its secret
@@ -254,7 +258,11 @@ def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, **options: 
         options["secret_file"] = Path(exported)
     frame_bytes = max(Limits().frame_bytes, 4 * max_value_bytes)
     limits = Limits(max_key_bytes, max_value_bytes, frame_bytes)
-    _run(_process_options(options, limits=limits, scrub_bytes_per_second=scrub_rate << 20))
+    _run(
+        _process_options(
+            options, limits=limits, scrub_bytes_per_second=scrub_rate << 20, cache_bytes=cache_mb << 20
+        )
+    )
 
 
 @serve.command()
