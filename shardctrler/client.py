@@ -34,6 +34,7 @@ from shardkv.wire.calls import (
     Unreachable,
     parse_reply,
 )
+from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
 from shardkv.wire.rpc.dialer import rtt_lookup_of, start_call_of
 from shardkv.wire.rpc.resolver import timeout_text
 from shardkv.wire.rpc.status import fetch_status
@@ -177,7 +178,8 @@ class ControllerClient:
     @property
     def last_address(self) -> str:
         """The controller that has replied last, or that is tried next."""
-        return self._leader.address
+        address = self._leader.address
+        return address.address if isinstance(address, Candidate) else address
 
     @property
     def clock_ms(self) -> int:
@@ -451,11 +453,16 @@ class ControllerClient:
         return 2 * self._rtt(self._leader.address)
 
     def _candidates(self, tried: Collection[str]) -> Sequence[str]:
-        """The controllers to try in turn. The fallbacks are included once all current ones have failed."""
+        """The controllers to try in turn. The fallbacks are included once all current ones have failed.
+
+        A configured name may stand for several machines, and the dialer may have chosen one that cannot help.
+        So each of its IP addresses follows. A name that a controller uses for itself has only one machine.
+        """
         self._failed.update(address for address in tried if address in self.addresses)
-        if not self._failed.issuperset(self.addresses):
-            return self.addresses
-        return self.address_list.with_fallbacks()
+        known = self.address_list
+        addresses = known.with_fallbacks() if self._failed.issuperset(known) else known.current
+        names = [name for name in addresses if name in known.configured and name not in known.voters]
+        return (*addresses, *(each for name in names for each in candidates_of(self._dialer, name)))
 
     async def call(
         self,
@@ -490,6 +497,7 @@ class ControllerClient:
         hedged = _HedgedRequest(self._send, method, request.SerializeToString(), deadline)
         backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
         replied: set[str] = set()  # The controllers whose entry in `tried` is a rejection.
+        denied: set[Candidate] = set()
 
         def failure() -> ControllerUnavailable:
             what = "; ".join(f"{address}: {reason}" for address, reason in sorted(tried.items())) or "no time"
@@ -523,6 +531,10 @@ class ControllerClient:
                 is_group = rejection.reason is Reason.NOT_A_CONTROLLER
                 if not is_group:
                     replied.add(address)
+                is_unconfirmed = False  # Whether only one machine of a name has denied the call.
+                if code is Code.DENIED and isinstance(address, Candidate):
+                    denied.add(address)
+                    is_unconfirmed = count_machines(denied) < MAX_DENIALS
                 match code:
                     case Code.OK:
                         # If this controller was slow, the leader hint may have moved on meanwhile.
@@ -532,7 +544,7 @@ class ControllerClient:
                         return body, is_outcome_unknown
                     case Code.BAD_REQUEST if not is_group:
                         raise DataIsLost(text) if rejection.reason is Reason.DATA_IS_LOST else BadQuery(text)
-                    case Code.DENIED:
+                    case Code.DENIED if not is_unconfirmed:
                         raise AccessDenied(text, rejection.reason)
                     case Code.NOT_LEADER if text:
                         tried[address] = "not the leader"

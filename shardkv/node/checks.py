@@ -19,6 +19,7 @@ from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import by_family, candidates_of
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import node_names_in
@@ -111,12 +112,24 @@ async def check_join(dialer: Dialer, join: Sequence[str]) -> None:
 
     A minority decides nothing, because the mistake may be theirs.
     """
-    replies = await asyncio.gather(*(_login_rejection(dialer, address) for address in join))
+    replies = await asyncio.gather(*(_rejection_by_name(dialer, address) for address in join))
     if len(rejections := list(filter(None, replies))) >= majority(len(join)):
         raise CannotStart(
             f"the nodes of --join and this one reject each other ({rejections[0]}). All nodes need the same "
             "secret, or certificates of the same CA and cluster"
         )
+
+
+async def _rejection_by_name(dialer: Dialer, address: str) -> str:
+    """A name for several machines rejects the login only if most of them do."""
+    rejection = await _login_rejection(dialer, address)
+    if not rejection or not (candidates := candidates_of(dialer, address)):
+        return rejection
+    for family in by_family(candidates):
+        replies = await asyncio.gather(*(_login_rejection(dialer, each) for each in family))
+        if sum(map(bool, replies)) >= majority(len(family)):
+            return rejection
+    return ""
 
 
 async def _login_rejection(dialer: Dialer, address: str) -> str:

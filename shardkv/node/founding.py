@@ -20,6 +20,7 @@ from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
 from shardkv.shardctrler.nodes.state import RUNNING, changed, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import Candidate, by_family, candidates_of
 from shardkv.wire.util.text import plural
 
 CALL_SECONDS = 10.0
@@ -48,15 +49,20 @@ async def found_cluster(
     `make_verifier` returns the verifier of the token of `admin`. It is called only for a new founding, before
     any node stores that. Returns the founding, and whether it is this call's. Raises CannotFound.
     """
-    infos = await _query(dialer, addresses)
+    infos, missing = await _query(dialer, addresses)
     joined = {address for info in infos.values() for address in info.join} - set(addresses)
-    infos = _distinct(infos | await _query(dialer, sorted(joined)))
+    joined_infos, joined_missing = await _query(dialer, sorted(joined))
+    infos, missing = _distinct(infos | joined_infos), missing or joined_missing
     founding = _common_founding(infos)
     if founding is not None:
         if not _is_complete(founding, infos):
+            if missing and {node.id for node in founding.nodes} - {i.heartbeat.node.id for i in infos.values()}:
+                raise missing  # No founder may start before all of them have stored the founding.
             await _commit(dialer, infos, founding)
         return founding, False
     if len(infos) < (needed := max(REPLICAS, controllers)):
+        if missing:
+            raise missing
         raise CannotFound(
             f"a cluster needs at least {needed} nodes, but there {'is' if len(infos) == 1 else 'are'} only "
             f"{len(infos)}: name all of them in --join. On one machine, use `shardkv up`"
@@ -102,7 +108,7 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
 
     Returns the founding, and whether it is this call's. `rebuild-map` must follow. Raises CannotFound.
     """
-    infos = _distinct(await _query(dialer, addresses))
+    infos = _distinct((await _query(dialer, addresses))[0])
     last = _common_founding(infos)
     if last is None:
         raise CannotFound("none of these nodes belongs to a cluster, so there is nothing to recover")
@@ -183,9 +189,41 @@ async def _commit(dialer: Dialer, infos: dict[str, pb.NodeInfo], founding: pb.Fo
     return founding
 
 
-async def _query(dialer: Dialer, addresses: Sequence[str]) -> dict[str, pb.NodeInfo]:
+async def _query(dialer: Dialer, addresses: Sequence[str]) -> tuple[dict[str, pb.NodeInfo], CannotFound | None]:
+    """Query every machine of these addresses. A name for several machines needs a reply from only one.
+
+    Such a name is replaced by its candidates, so that each later call reaches the same machine. Also returns
+    the failure of a machine that was left out.
+    """
     replies = await asyncio.gather(*(_call(dialer, address, pb.FoundRequest()) for address in addresses))
-    return dict(zip(addresses, replies, strict=True))
+    infos, missing = dict[str, pb.NodeInfo](), None
+    for address, info in zip(addresses, replies, strict=True):
+        if not (candidates := candidates_of(dialer, address)):
+            infos[address] = info
+            continue
+        found, failures = await _query_candidates(dialer, candidates)
+        if not found:
+            raise next(iter(failures.values()))
+        infos.update(found.items())
+        # The nodes may not listen in one of the address families at all.
+        used = [each for family in by_family(candidates) if found.keys() & family for each in family]
+        missing = missing or next((failures[each] for each in used if each in failures), None)
+    return infos, missing
+
+
+async def _query_candidates(
+    dialer: Dialer, candidates: Sequence[Candidate]
+) -> tuple[dict[Candidate, pb.NodeInfo], dict[Candidate, CannotFound]]:
+    found, failures = dict[Candidate, pb.NodeInfo](), dict[Candidate, CannotFound]()
+
+    async def query(candidate: Candidate) -> None:
+        try:
+            found[candidate] = await _call(dialer, candidate, pb.FoundRequest())
+        except CannotFound as error:
+            failures[candidate] = error
+
+    await asyncio.gather(*map(query, candidates))
+    return found, failures
 
 
 async def _call(dialer: Dialer, address: str, request: pb.FoundRequest) -> pb.NodeInfo:

@@ -39,6 +39,7 @@ from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, reject
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.acceptor import DescriptorBudget
+from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
@@ -242,6 +243,7 @@ class _DenialAsFailure:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
+        self.candidates = partial(candidates_of, dialer)
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         reply = await self._dialer.call(address, method, payload, timeout)

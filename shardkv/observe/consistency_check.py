@@ -22,6 +22,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state.digests import Digest, ShardRange
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import plural
@@ -291,6 +292,8 @@ async def check_controllers(
         common = set.intersection(*map(set, compared)) if compared else set()
         if common or loop.time() > deadline:
             break
+        if not seen:  # A name may have led to a machine that knows no live controller.
+            members = [*addresses, *(each for address in addresses for each in candidates_of(dialer, address))]
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
     if not seen:
         raise CheckNotStarted("; ".join(reasons.values()))
@@ -320,6 +323,6 @@ async def _fetch_controller_digest(dialer: Dialer, address: str) -> dict[str, An
     except (Unreachable, ValueError) as error:
         return f"no reply: {error}"
     text = body.decode(errors="replace")
-    if code is Code.DENIED:
+    if code is Code.DENIED and not isinstance(address, Candidate):
         raise AccessDenied(text)
     return f"{code.name} {text}".strip()

@@ -18,6 +18,7 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.util.bounded_json import parse_json
 
@@ -289,9 +290,13 @@ async def _add_other_controllers(
     rejections: dict[str, Rejection] | None,
 ) -> None:
     """Make `known` match the membership, since a user may name one controller, a removed one, or a node."""
+    candidates = [each for address in known for each in candidates_of(dialer, address)]
     for address in redirects:
         known.pop(address, None)
     known |= await _fetch_controllers(dialer, sorted({*redirects.values()} - {*known}), timeout, rejections)
+    if not reachable(known):  # A name may have led to a machine that knows no live controller.
+        named = await _controllers_named_by(dialer, candidates, timeout)
+        known |= await _fetch_controllers(dialer, sorted(named - {*known}), timeout, rejections)
     # Compare replica numbers too, because one controller may have two host names.
     numbers = {str(status.replica) for status in reachable(known).values()}
     others = dict.fromkeys(
@@ -305,6 +310,14 @@ async def _add_other_controllers(
         del known[address]
         if rejections is not None:
             rejections.pop(address, None)
+
+
+async def _controllers_named_by(dialer: Dialer, addresses: Sequence[str], timeout: float) -> set[str]:
+    """The controllers that the nodes or controllers at these addresses know."""
+    redirects: dict[str, str] = {}
+    statuses = reachable(await _fetch_controllers(dialer, addresses, timeout, None, redirects)).values()
+    members = {address for status in statuses for _, address in status.members.everyone()}
+    return {*members, *redirects.values()} - {""}
 
 
 def _non_members(controllers: Statuses) -> list[str]:

@@ -82,22 +82,6 @@ def test_retries_share_one_lookup_and_other_names_do_not_wait_for_it(monkeypatch
     assert sorted(asked) == ["fast.invalid", "slow.invalid", "slow.invalid", "unknown.invalid"]
 
 
-def test_the_next_address_is_tried_if_one_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    peers = list[str]()
-
-    class Client(asyncio.Protocol):
-        def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            peers.append(transport.get_extra_info("peername")[0])
-            transport.close()
-
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as closed:
-        port = server.getsockname()[1]
-        closed.bind(("127.0.0.2", port))  # It does not listen, so it refuses connections.
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses("127.0.0.2", "127.0.0.1"))
-        asyncio.run(resolver.connect(Client, "two.invalid", port, None))
-    assert peers == ["127.0.0.1"]
-
-
 def test_a_name_is_resolved_when_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")

@@ -221,12 +221,17 @@ class BlockingStream:
 
     @classmethod
     async def open(
-        cls, address: str, handshake: ClientHandshake, tls: ssl.SSLContext | None, rtt_seconds: float
+        cls,
+        address: str,
+        handshake: ClientHandshake,
+        tls: ssl.SSLContext | None,
+        rtt_seconds: float,
+        ip: str = "",
     ) -> BlockingStream:
-        """Connect and log in. Raises Unreachable."""
+        """Connect and log in, at `ip` if that address of the host is known to work. Raises Unreachable."""
         host, port = split_address(address)
         try:
-            stream = cls(address, await _connect(host, port), rtt_seconds)
+            stream = cls(address, await _connect(ip or host, port), rtt_seconds)
             if stream._poll is None:
                 select.select([stream._socket], [], [], 0)  # This raises ValueError for a high descriptor.
             if tls is not None:

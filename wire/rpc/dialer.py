@@ -2,7 +2,8 @@
 
 A `Connection` dials on demand, and again after its stream broke. Any number of calls may be in flight. Each
 call ends within its timeout, and if there was no reply, the error says whether the request was sent
-(`Unreachable`). `stream.py` has the format, and `server_stream.py` the server's end.
+(`Unreachable`). `stream.py` has the format, and `server_stream.py` the server's end. If a host name has several
+IP addresses, they race for the stream (`candidates.py`).
 
 Processes do not use gRPC among themselves: its asyncio version would take half of the time of a put, and does
 not survive `fork()`.
@@ -13,10 +14,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from socket import gaierror
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
@@ -29,8 +31,9 @@ from shardkv.wire.calls import (
     reject,
 )
 from shardkv.wire.rpc.blocking_stream import BlockingStream
+from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, HandshakeRejected
-from shardkv.wire.rpc.resolver import connect, timeout_text
+from shardkv.wire.rpc.resolver import resolve, timeout_text
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
     CALL,
@@ -48,7 +51,7 @@ from shardkv.wire.rpc.stream import (
 from shardkv.wire.security.auth import LOGIN, Credentials, Login
 from shardkv.wire.security.tls import Tls, TlsFiles, client_context_factory
 from shardkv.wire.util import backoff
-from shardkv.wire.util.address import split_address
+from shardkv.wire.util.address import host_of, split_address
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -62,6 +65,7 @@ RETRY_SECONDS = 0.05  # The delay before the next attempt, after a connection ha
 REDIAL_SECONDS = 1.0  # The delay before a broken stream is reopened, if it is kept open.
 # The maximum backoff between dials for one-way messages, while the peer rejects our handshake.
 MAX_BACKOFF_SECONDS = 5.0
+LOOKUP_SECONDS = 1.0  # The minimum time between two lookups for `Connection.candidates`.
 DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the replies to its calls.
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 
@@ -81,6 +85,9 @@ class _ClientStream(Stream):
         self._channel = Channel()
         self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: it may use TLS"
         self.failure_type = Unreachable  # The type of error that calls get if the stream ends now.
+        self.ip = ""  # The IP address that is dialled, once the host is resolved.
+        # While the stream races with others, this receives its failure, or None for its welcome.
+        self.outcome: asyncio.Future[Failure | None] | None = None
 
     @property
     def is_connected(self) -> bool:
@@ -95,10 +102,11 @@ class _ClientStream(Stream):
         self.keepalive.rtt_seconds = self._loop.time() - self._dialled_at
         super().connection_made(transport)
         assert self._transport is not None
-        if not self._connection.on_connected(self):
-            self.abort()
-            return
-        self._connection.rtt_seconds = self.keepalive.rtt_seconds
+        if self.outcome is None:
+            if not self._connection.on_connected(self):
+                self.abort()
+                return
+            self._connection.rtt_seconds = self.keepalive.rtt_seconds
         self._channel = Channel.of(transport)
         if transport.get_extra_info("ssl_object") is not None:
             # With TLS 1.3, the handshake ends for us before the server verifies our certificate.
@@ -129,7 +137,9 @@ class _ClientStream(Stream):
                 self.send_record(PONG, 0, "", b"")
         except HandshakeRejected as error:
             self.failure_reason = str(error)
-            self._connection.on_rejected(self, self.failure_reason, error.denied)
+            if self.outcome is None:
+                self._connection.on_rejected(self, self.failure_reason, error.denied)
+            self._lose_race(Stage.DENIED if error.denied else Stage.REJECTED)
             self.abort()
         except MalformedStream as error:
             self.failure_reason = str(error)
@@ -145,6 +155,9 @@ class _ClientStream(Stream):
         if welcome is None:
             return False
         proof = self._handshake.verify_welcome(*welcome, self._channel)
+        if self.outcome is not None and not self._win_race(self.outcome):
+            self.abort()
+            return False
         self._welcomed, self._paused = True, False
         # At a busy server, this is longer than the RTT.
         handshake_seconds = self._loop.time() - self._hello_sent_at
@@ -155,8 +168,22 @@ class _ClientStream(Stream):
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
-        self._connection.on_welcomed()
+        self._connection.on_welcomed(self.ip)
         return True
+
+    def _win_race(self, outcome: asyncio.Future[Failure | None]) -> bool:
+        """End the race, and return whether this stream is used, since another may have been welcomed first."""
+        if outcome.done():
+            return False
+        outcome.set_result(None)
+        if not self._connection.on_connected(self):
+            return False
+        self.outcome = None
+        return True
+
+    def _lose_race(self, stage: Stage) -> None:
+        if self.outcome is not None and not self.outcome.done():
+            self.outcome.set_result(Failure(self.ip, stage, self.failure_reason))
 
     def _on_pong_overdue(self) -> None:
         # The calls may have another replica to try, and the next call dials again.
@@ -177,6 +204,7 @@ class _ClientStream(Stream):
     def connection_lost(self, error: Exception | None) -> None:
         # This comes first, because the send queue shows which calls were never sent.
         self._connection.on_broken(self, self.failure_reason)
+        self._lose_race(Stage.BROKEN_HANDSHAKE if self.failure_type is HandshakeFailed else Stage.NO_CONTACT)
         super().connection_lost(error)
 
 
@@ -196,6 +224,12 @@ class Connection:
         """`expected` is the (group, replica) that must be at `address`. `on_message` gets one-way messages."""
         self.address, self._tls, self._credentials, self._expected = address, tls, credentials, expected
         self._cluster, self._on_break, self.on_message = cluster, on_break, on_message
+        self._host_and_port = address.address if isinstance(address, Candidate) else address
+        # The host's IP addresses as of the last lookup, each with the number of the last attempt at it.
+        self._ips: dict[str, int] = {}
+        self._attempts = 0
+        self._lookup: asyncio.Task[None] | None = None
+        self.ip = ""  # The IP address of the last stream that was welcomed.
         self.rtt_seconds = 0.0  # The RTT when the last stream was opened, or 0 if there was none yet.
         self.pong_seconds = 0.0  # How long pings took on the last stream, if they timed out.
         self._rejections = 0
@@ -232,6 +266,31 @@ class Connection:
         if not self.rtt_seconds:
             self._open()
         return self.rtt_seconds
+
+    def candidates(self) -> Sequence[Candidate]:
+        """Return the host's IP addresses if the last lookup found several, and start another lookup.
+
+        A stream may last for days, while machines are added to the name.
+        """
+        is_name = bool(self._ips) and host_of(self._host_and_port) not in self._ips
+        if is_name and not self._closed and (self._lookup is None or self._lookup.done()):
+            self._lookup = self._loop.create_task(self._look_up_again())
+        return self._ordered_candidates() if len(self._ips) > 1 else ()
+
+    def _ordered_candidates(self) -> list[Candidate]:
+        """The addresses that were dialled longest ago come first, so those that have just failed are last."""
+        return sorted(interleaved(self.address, list(self._ips)), key=lambda each: self._ips[each.ip])
+
+    async def _look_up_again(self) -> None:
+        with suppress(OSError):
+            await self._look_up()
+        await asyncio.sleep(LOOKUP_SECONDS)
+
+    async def _look_up(self) -> list[str]:
+        host, _ = split_address(self._host_and_port)
+        ips = [self.address.ip] if isinstance(self.address, Candidate) else await resolve(host)
+        self._ips = {ip: self._ips.get(ip, 0) for ip in ips}
+        return ips
 
     def send_message(self, method: str, payload: bytes, can_wait: bool = False) -> None:
         """Send a one-way message. It is dropped while there is no connection, or if the send queue is full.
@@ -330,13 +389,25 @@ class Connection:
         return self._stream
 
     def _dial(self, reload_users: bool = False) -> _ClientStream:
-        handshake = ClientHandshake(
-            self._credentials, self._cluster(), self.address, self._expected, reload_users
-        )
-        self._stream, self._requested_reload = _ClientStream(self, handshake), reload_users
-        self._stream.keepalive.pong_seconds = self.pong_seconds
-        self._connecting = self._loop.create_task(self._connect(self._stream))
+        self._stream, self._requested_reload = self._new_stream(reload_users), reload_users
+        self._connecting = self._loop.create_task(self._connect(self._stream, reload_users))
         return self._stream
+
+    def _new_stream(self, reload_users: bool) -> _ClientStream:
+        handshake = ClientHandshake(
+            self._credentials, self._cluster(), self._host_and_port, self._expected, reload_users
+        )
+        stream = _ClientStream(self, handshake)
+        stream.keepalive.pong_seconds = self.pong_seconds
+        return stream
+
+    def _connect_failure(self, ip: str, error: OSError) -> Failure:
+        stage = Stage.REFUSED if isinstance(error, ConnectionError) else Stage.NO_CONTACT
+        if self._tls is not None and isinstance(error, ssl.SSLError | ConnectionResetError):
+            stage = Stage.BROKEN_HANDSHAKE
+        # Leave out the errno.
+        os_message = isinstance(error, ConnectionError | gaierror) and error.strerror
+        return Failure(ip, stage, f"cannot connect: {os_message or str(error) or self._describe_error(error)}")
 
     def _describe_error(self, error: OSError | TimeoutError) -> str:
         """Describe a connection error that has no message of its own."""
@@ -345,25 +416,22 @@ class Connection:
         tls = " during the TLS handshake: it may not use TLS" if self._tls is not None else ""
         return f"the other end closed the connection{tls}"
 
-    async def _connect(self, stream: _ClientStream) -> None:
+    async def _connect(self, stream: _ClientStream, reload_users: bool) -> None:
         seconds, failover_timer = max(CONNECT_SECONDS, 2 * self.rtt_seconds), None
         if self._long_attempt is None:
             self._long_attempt = asyncio.current_task()
             failover_timer = self._loop.call_later(seconds, self._fail_over, stream)
             seconds = LONG_DIAL_SECONDS
         try:
-            host, port = split_address(self.address)
             async with asyncio.timeout(seconds):
-                context = self._tls() if self._tls is not None else None
-                # TLS also verifies that the certificate is for this host.
-                await connect(lambda: stream, host, port, context)
+                ips = await self._look_up()
+                if len(ips) == 1:
+                    await self._open_socket(stream, ips[0])
+                else:
+                    await self._race(stream, reload_users)
         except (OSError, TimeoutError) as error:  # A rejected certificate is an OSError too.
             stream.stop_keepalive()
-            if self._tls is not None and isinstance(error, ssl.SSLError | ConnectionResetError):
-                stream.failure_type = HandshakeFailed
-            # Leave out the errno.
-            os_message = isinstance(error, ConnectionError | gaierror) and error.strerror
-            self.on_broken(stream, f"cannot connect: {os_message or str(error) or self._describe_error(error)}")
+            self._on_failure(stream, self._connect_failure(stream.ip, error))
         except Exception as error:  # Whatever the error is, queued calls must not wait forever.
             stream.stop_keepalive()
             log.warning("cannot connect to %s: %s", self.address[:64], error)
@@ -375,6 +443,58 @@ class Connection:
             if failover_timer is not None:
                 failover_timer.cancel()
                 self._long_attempt = None
+
+    async def _open_socket(self, stream: _ClientStream, ip: str) -> None:
+        host, port = split_address(self._host_and_port)
+        # TLS verifies that the certificate is for the host, whichever of its addresses this is.
+        options: dict[str, Any] = {} if self._tls is None else {"ssl": self._tls(), "server_hostname": host}
+        stream.ip = ip
+        await self._loop.create_connection(lambda: stream, ip, port, **options)
+
+    async def _race(self, queue: _ClientStream, reload_users: bool) -> None:
+        """Dial several addresses. `queue` never connects, and only holds the calls for the winner."""
+
+        def on_stalled(failure: Failure) -> bool:
+            if self._long_attempt is not asyncio.current_task() or failure.stage is Stage.DENIED:
+                return False
+            self._on_failure(queue, failure)
+            return True
+
+        # A user's first denial ends the race at once, because `on_rejected` then starts another.
+        is_repeated = isinstance(self._credentials, Login) and not reload_users
+        attempt = partial(self._attempt, reload_users)
+        failure = await race(self._ordered_candidates(), attempt, 1 if is_repeated else MAX_DENIALS, on_stalled)
+        if failure is not None:
+            if is_repeated and failure.stage is Stage.DENIED and failure.ip in self._ips:
+                self._ips[failure.ip] = -1  # This machine replies, so the next race begins there.
+            self._on_failure(queue, failure)
+
+    async def _attempt(self, reload_users: bool, ip: str) -> Failure | None:
+        """Dial one address of a race, and wait for its welcome."""
+        self._attempts += 1
+        if ip in self._ips:
+            self._ips[ip] = self._attempts
+        stream = self._new_stream(reload_users)
+        outcome = stream.outcome = self._loop.create_future()
+        try:
+            await self._open_socket(stream, ip)
+            return await outcome
+        except OSError as error:
+            return self._connect_failure(ip, error)
+        finally:
+            if stream.outcome is not None:  # It has not won.
+                outcome.cancel()
+                stream.stop_keepalive()
+                stream.abort()
+
+    def _on_failure(self, stream: _ClientStream, failure: Failure) -> None:
+        """Fail the calls that wait in a stream that has not connected."""
+        if failure.stage >= Stage.BROKEN_HANDSHAKE:
+            stream.failure_type = HandshakeFailed
+        if failure.stage < Stage.REJECTED:
+            self.on_broken(stream, failure.reason)
+        elif stream is self._stream:
+            self.on_rejected(stream, failure.reason, failure.stage is Stage.DENIED)
 
     def _fail_over(self, stream: _ClientStream) -> None:
         """Fail the waiting calls while the attempt continues, unless it has just connected."""
@@ -414,8 +534,9 @@ class Connection:
             self._stream = None
             self._open()
 
-    def on_welcomed(self) -> None:
+    def on_welcomed(self, ip: str) -> None:
         """Reset the backoff after a successful handshake."""
+        self.ip = ip
         self.pong_seconds /= 2
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
@@ -472,7 +593,7 @@ class Connection:
     async def close(self) -> None:
         self._closed = True
         cancel(self._redial_timer)
-        await cancel_and_wait(self._connecting, self._long_attempt)
+        await cancel_and_wait(self._connecting, self._long_attempt, self._lookup)
         for stream in (*self._replaced, self._stream):
             if stream is not None:
                 stream.abort()
@@ -519,18 +640,25 @@ class TcpDialer:
         """See `RttLookup`."""
         return self._connection(address).rtt()
 
+    def candidates(self, address: str) -> Sequence[Candidate]:
+        """See `Connection.candidates`."""
+        connection = self._connections.get(address)
+        return () if connection is None else connection.candidates()
+
     def may_open_blocking(self, address: str) -> bool:
         """Whether a second stream to `address` would cost the user no slot of a connection quota."""
         return address not in self._with_quota
 
     async def open_blocking(self, address: str) -> BlockingStream:
-        """Open a second stream to `address`, for blocking callers. Raises Unreachable."""
+        """Open a stream for blocking callers, to the same machine as the first one. Raises Unreachable."""
         connection = self._connection(address)
         handshake = ClientHandshake(self._credentials, self.cluster, address, None)
         context = None if self._tls is None else self._tls()
         try:
             async with asyncio.timeout(LONG_DIAL_SECONDS):
-                return await BlockingStream.open(address, handshake, context, connection.rtt_seconds)
+                return await BlockingStream.open(
+                    address, handshake, context, connection.rtt_seconds, connection.ip
+                )
         except TimeoutError:
             raise Unreachable(f"{address}: cannot connect: {timeout_text(address)}", was_sent=False) from None
 

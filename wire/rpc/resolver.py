@@ -1,4 +1,4 @@
-"""DNS resolution and TCP connects that an unresponsive name server cannot block.
+"""DNS resolution that an unresponsive name server cannot block.
 
 `getaddrinfo` blocks and cannot be cancelled. Event loops run it in a small thread pool, and wait for that pool
 when they close or when the process exits. Here each lookup has a daemon thread instead, which nothing waits
@@ -12,10 +12,8 @@ import _thread
 import asyncio
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
-from ssl import SSLContext, SSLError
 from typing import Any
 
 from shardkv.wire.util.address import host_of
@@ -23,24 +21,6 @@ from shardkv.wire.util.shield import shielded
 
 # The lookups in progress, by event loop and host name.
 _lookups: dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Future[list[str]]] = {}
-
-
-async def connect(
-    protocol: Callable[[], asyncio.Protocol], host: str, port: int, tls: SSLContext | None
-) -> None:
-    """Like `loop.create_connection`: try the host's addresses in order. Raises OSError."""
-    loop, errors = asyncio.get_running_loop(), list[OSError]()
-    options: dict[str, Any] = {} if tls is None else {"ssl": tls, "server_hostname": host}
-    for address in await resolve(host):
-        try:
-            await loop.create_connection(protocol, address, port, **options)
-            return
-        except SSLError:
-            raise
-        except OSError as error:
-            errors.append(error)
-    # A refused connection is more informative than the failure of an address family that this machine lacks.
-    raise next((error for error in errors if isinstance(error, ConnectionError)), errors[0])
 
 
 def timeout_text(address: str) -> str:
@@ -90,7 +70,7 @@ def _finish(loop: asyncio.AbstractEventLoop, host: str, result: list[str] | Exce
     if isinstance(result, Exception):
         lookup.set_exception(result)
     else:
-        lookup.set_result(result)
+        lookup.set_result(list(dict.fromkeys(result)))  # A hosts file may repeat an address.
 
 
 def unpatched(module: str, name: str, current: object) -> Any:

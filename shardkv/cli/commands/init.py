@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -26,6 +26,7 @@ from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.wire.calls import Dialer, HandshakeFailed
+from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import NodeLogin, Operator
 from shardkv.wire.util.address import split_address
@@ -42,6 +43,9 @@ class _LimitedDialer:
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         return await self.dialer.call(address, method, payload, min(timeout, self.max_seconds))
+
+    def candidates(self, address: str) -> Sequence[Candidate]:
+        return candidates_of(self.dialer, address)
 
     async def close(self) -> None:
         await self.dialer.close()

@@ -1,0 +1,143 @@
+"""Happy Eyeballs (RFC 8305) for a host name with several addresses, which may belong to different machines.
+
+Attempts start one after the other and overlap, and the first to succeed wins. Unlike in the RFC, an attempt
+lasts until the server's welcome, because the kernel of a paused process still accepts connections, and one
+machine may have the wrong certificate or secret.
+
+A machine may also win and then be of no use, which only the caller can tell. It then calls the others, each by
+its `Candidate`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from dataclasses import dataclass
+from enum import IntEnum, auto
+from itertools import chain, zip_longest
+from typing import Any, Protocol, runtime_checkable
+
+from shardkv.wire.calls import Dialer
+
+STAGGER_SECONDS = 0.1  # An attempt runs alone for this long, unless it fails sooner. This is the RFC's minimum.
+# After a failed handshake, the silent addresses get this long, plus twice the time that the failure took.
+GRACE_SECONDS = 0.5
+# One machine may have stale users or another secret, so a denial is final only if this many agree.
+MAX_DENIALS = 2
+
+
+class Candidate(str):
+    """A `host:port` that is dialled only at one of its IP addresses. The certificate must be for the host.
+
+    No text is ever parsed into one. A redirect could otherwise send the login for one server through a relay.
+    """
+
+    address: str
+    ip: str
+
+    def __new__(cls, address: str, ip: str) -> Candidate:
+        candidate = super().__new__(cls, f"{address} ({ip})")
+        candidate.address, candidate.ip = address, ip
+        return candidate
+
+
+@runtime_checkable
+class ResolvingDialer(Protocol):
+    """A `Dialer` that can call each IP address of a name."""
+
+    def candidates(self, address: str) -> Sequence[Candidate]: ...
+
+
+def candidates_of(dialer: Dialer, address: str) -> Sequence[Candidate]:
+    """The candidates of an address that the dialer has called. There are none unless it has several."""
+    return dialer.candidates(address) if isinstance(dialer, ResolvingDialer) else ()
+
+
+def by_family(candidates: Collection[Candidate]) -> list[list[Candidate]]:
+    """Separate IPv4 from IPv6. A machine may have an address in both, so count machines within one family."""
+    families: dict[bool, list[Candidate]] = {}
+    for candidate in candidates:
+        families.setdefault(":" in candidate.ip, []).append(candidate)
+    return list(families.values())
+
+
+def count_machines(candidates: Collection[Candidate]) -> int:
+    """A lower bound on the number of machines that have these addresses."""
+    return max(map(len, by_family(candidates)), default=0)
+
+
+def interleaved(address: str, ips: Sequence[str]) -> list[Candidate]:
+    """The candidates in the resolver's order, but with alternating families, because one may be unreachable."""
+    families = by_family([Candidate(address, ip) for ip in ips])
+    return [candidate for candidate in chain.from_iterable(zip_longest(*families)) if candidate is not None]
+
+
+class Stage(IntEnum):
+    """How far a failed attempt got. The failure that got furthest is the most informative."""
+
+    NO_CONTACT = auto()
+    REFUSED = auto()
+    BROKEN_HANDSHAKE = auto()  # TLS has failed, or the server has closed the connection before its welcome.
+    REJECTED = auto()  # One end has rejected the other's hello or welcome.
+    DENIED = auto()  # The server does not accept our login.
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """Why an attempt at one IP address has failed."""
+
+    ip: str
+    stage: Stage
+    reason: str
+
+
+async def race(
+    candidates: Sequence[Candidate],
+    attempt: Callable[[str], Coroutine[Any, Any, Failure | None]],
+    max_denials: int,
+    on_stalled: Callable[[Failure], bool],
+) -> Failure | None:
+    """Run `attempt` for each IP address until one returns None. Otherwise return the most informative failure.
+
+    The race also ends once `max_denials` machines have denied the login, so that a wrong token does not fail at
+    every machine. If a handshake has failed and the remaining addresses stay silent, `on_stalled` gets that
+    failure, and returns whether to keep waiting for them.
+    """
+    clock, waiting = asyncio.get_running_loop().time, deque(candidates)
+    running: dict[asyncio.Task[Failure | None], tuple[Candidate, float]] = {}
+    failures: list[Failure] = []
+    denied: list[Candidate] = []
+    grace: float | None = None
+
+    def furthest() -> Failure:
+        return max(failures, key=lambda failure: failure.stage)
+
+    try:
+        while waiting or running:
+            if waiting:
+                candidate = waiting.popleft()
+                running[asyncio.create_task(attempt(candidate.ip))] = candidate, clock()
+            timeout = STAGGER_SECONDS if waiting else grace
+            done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if not done and not waiting:
+                if not on_stalled(furthest()):
+                    break
+                grace = None
+            for task in [task for task in running if task in done]:
+                candidate, began = running.pop(task)
+                if (failure := task.result()) is None:
+                    return None
+                failures.append(failure)
+                if failure.stage >= Stage.BROKEN_HANDSHAKE:
+                    grace = GRACE_SECONDS + 2 * (clock() - began)
+                if failure.stage is Stage.DENIED:
+                    denied.append(candidate)
+            if count_machines(denied) >= max_denials:
+                break
+        return furthest()
+    finally:
+        for task in running:
+            task.cancel()
+        if running:
+            await asyncio.wait(running)
