@@ -23,6 +23,9 @@ By default, a cluster has one controller and one group of one replica, with its 
 about a second. To test failures, use its methods `kill_leader`, `pause_leader`, `restart_leader` and
 `move_shard`. A leader that a test has killed is restarted before the next test. A group of one replica is down
 while its leader is; with `replicas=3`, it elects another.
+
+If the test process ends without stopping its cluster, even by SIGKILL, the servers are killed and the temporary
+directory is deleted.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 if TYPE_CHECKING:
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
     from shardkv.process.local_cluster import Cluster, Process
+    from shardkv.process.watchdog import Watchdog
 
 SHARDKV = [sys.executable, "-P", "-m", "shardkv.cli.main"]
 # The timeout of a command. It exceeds the 600 s after which --wait gives up without progress.
@@ -73,6 +77,8 @@ class ThrowawayCluster:
 
     _started_in: Path | None = None  # The directory in which this object has created a cluster.
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
+    _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
+    _watchdog: Watchdog | None = None
 
     def __init__(
         self,
@@ -90,7 +96,7 @@ class ThrowawayCluster:
         from shardkv.process.local_cluster import Cluster
 
         self._load = Cluster.load
-        self.directory = Path(tempfile.mkdtemp(prefix="shardkv-"))
+        self.directory = self._temporary = Path(tempfile.mkdtemp(prefix="shardkv-"))
         self._process = os.getpid()
         given: dict[str, object] = {"groups": groups, "replicas": replicas, "controllers": controllers}
         # The cluster must not change the map by itself, so that tests find only their own changes.
@@ -132,6 +138,9 @@ class ThrowawayCluster:
 
     def remove(self) -> None:
         """Delete the cluster's directory. The end of the `with` block does this."""
+        watchdog, self._watchdog = self._watchdog, None
+        if watchdog is not None:
+            watchdog.close()
         shutil.rmtree(self.directory)
 
     def up(self) -> str:
@@ -182,7 +191,16 @@ class ThrowawayCluster:
 
         Raises ClusterFailed if the command fails and `check` is true.
         """
+        from shardkv.process.watchdog import MARKER, Watchdog
+
         environment = os.environ | ({} if arguments[0] == "up" else self.environment)
+        if arguments[0] == "up" and self._watchdog is None and not self._exists():
+            try:
+                self._watchdog = Watchdog(self.directory, self.directory == self._temporary)
+            except (OSError, subprocess.CalledProcessError) as error:
+                raise ClusterFailed(f"cannot start the cluster's watchdog: {error}") from None
+        if self._watchdog is not None:
+            environment[MARKER] = str(self._watchdog.directory)
         done = subprocess.run(
             [*SHARDKV, *arguments],
             env=environment,

@@ -1,0 +1,118 @@
+"""A watchdog process, which kills a local cluster once the process that owns it has ended in any way.
+
+The owner holds a POSIX record lock on a nameless file, and the watchdog waits for that lock. Such a lock
+belongs to the process as a whole: it outlasts the thread that took it, and forked children do not inherit it.
+
+A node uses `die_with_parent` instead. That cannot work here: the parent of a server is a command such as
+`shardkv up`, which exits at once, and the kernel's signal would not remove the cluster's directory.
+
+The rest of shardkv is imported only when it is needed, so that a watchdog starts quickly and stays small.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+
+# This variable names the cluster's directory in its commands, and so in the servers that they start.
+MARKER = "THROWAWAY_CLUSTER_DIRECTORY"
+MODULE = "shardkv.cli.main"
+RESCAN_SECONDS = 0.05  # A command may start a server between a scan and its own death, so scans are repeated.
+
+
+class Watchdog:
+    """The owner's handle on the watchdog of one cluster."""
+
+    def __init__(self, directory: Path, is_temporary: bool) -> None:
+        """Start the watchdog. It also deletes a temporary directory. Raises OSError, CalledProcessError."""
+        self.directory, self._owner = directory.resolve(), os.getpid()
+        # Unlike a file object, a descriptor stays open if this object is garbage collected.
+        self._descriptor, path = tempfile.mkstemp(prefix="shardkv-")
+        try:
+            os.unlink(path)
+            os.lockf(self._descriptor, os.F_LOCK, 0)
+            subprocess.run(
+                [
+                    sys.executable,
+                    "-P",
+                    "-m",
+                    __name__,
+                    str(self.directory),
+                    "delete" if is_temporary else "keep",
+                ],
+                stdin=self._descriptor,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+                check=True,
+            )
+        except BaseException:
+            self._dismiss()
+            raise
+
+    def close(self) -> None:
+        """Kill what is left of the cluster, and let the watchdog exit. In a forked child, this does nothing."""
+        if os.getpid() == self._owner:
+            _kill_cluster(self.directory)
+            self._dismiss()
+
+    def _dismiss(self) -> None:
+        os.ftruncate(self._descriptor, 1)  # Unlike a write, this works on a full disk.
+        os.close(self._descriptor)
+
+
+def _kill_cluster(directory: Path) -> None:
+    """Kill the cluster's servers, and the commands that could start more. SIGKILL also ends a paused one."""
+    from shardkv.process.child import STOP_SECONDS
+
+    deadline = time.monotonic() + STOP_SECONDS
+    while (pids := _find_pids(directory)) and time.monotonic() < deadline:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(RESCAN_SECONDS)
+
+
+def _find_pids(directory: Path) -> set[int]:
+    """The running processes of the manifest, and those that it does not list yet or that a test has started."""
+    from shardkv.process.local_cluster import Cluster, ClusterError, ServeProcess
+    from shardkv.process.secret_file import SECRET
+    from shardkv.wire.util.platform import find_processes
+
+    pids = set[int]()
+    with suppress(ClusterError):
+        pids |= {process.pid for process in Cluster.load(directory).processes if process.running}
+    for argument in (MODULE, "serve", "up"):
+        for process in (ServeProcess(*found) for found in find_processes(argument, None)):
+            data = Path(process.data)
+            is_shardkv = any(Path(each).name in (MODULE, "shardkv") for each in process.arguments)
+            if is_shardkv and (
+                process.variables.get(MARKER) == str(directory)
+                or directory in (data, data.parent)
+                or Path(process.directory, process.option("secret-file")).resolve() == directory / SECRET
+            ):
+                pids.add(process.pid)
+    return pids - {os.getpid()}
+
+
+def _watch(directory: Path, is_temporary: bool) -> None:
+    # Leave the owner's process tree, because a test runner may kill that tree or wait for all its children.
+    if os.fork():
+        os._exit(0)
+    os.lockf(sys.stdin.fileno(), os.F_LOCK, 0)
+    if os.fstat(sys.stdin.fileno()).st_size:
+        return  # The owner has dismissed the watchdog.
+    _kill_cluster(directory)
+    if is_temporary:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    _watch(Path(sys.argv[1]), sys.argv[2] == "delete")
