@@ -27,7 +27,16 @@ import re
 from collections.abc import Iterator
 from itertools import islice
 
-from shardkv.interchange.records import BadRecord, Columns, Record, Report, from_base64, parse_ttl, to_base64
+from shardkv.interchange.records import (
+    BadRecord,
+    Columns,
+    Record,
+    Report,
+    expiry_advice,
+    from_base64,
+    parse_ttl,
+    to_base64,
+)
 from shardkv.wire.util.text_files import MAX_BYTES
 
 COLUMNS = ("key", "value", "ttl", "encoding")
@@ -58,6 +67,7 @@ def read_csv(
     """Read the records of a CSV file. `lines` begins with a line that is not blank. Raises BadRecord."""
     csv.field_size_limit(MAX_BYTES)
     table = _find_header(lines, columns, separators)
+    report.ignore(table.ignored)
     is_ambiguous = dialect is None and table.may_be_unquoted
     rows = csv.reader(
         _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines),
@@ -150,9 +160,8 @@ class _Table:
         )
         self._names, self._columns = names, columns
         if not columns.are_chosen and (unknown := [name for name in names if name and name not in COLUMNS]):
-            raise BadRecord(
-                line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {CHOOSE_COLUMNS_HINT}"
-            )
+            advice = CHOOSE_COLUMNS_HINT + expiry_advice(unknown)
+            raise BadRecord(line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {advice}")
         used = (columns.key, columns.value, "ttl", "encoding")
         if twice := [name for name in used if names.count(name) > 1]:
             raise BadRecord(line, f"two columns have the name {twice[0]!r}")
@@ -161,6 +170,11 @@ class _Table:
             names.index(name) if name in names and name not in columns[:2] else None for name in used[2:]
         )
         self._width = 1 + max(at for at, name in enumerate(names) if name)
+        self.ignored = [
+            name or f"column {at}"
+            for at, name in enumerate(names[: self._width], 1)
+            if columns.are_chosen and name not in used
+        ]
         # Cells after the last named column are always checked: an unquoted separator pushes data there.
         self._unnamed = [] if columns.are_chosen else [at for at in range(self._width) if not names[at]]
 

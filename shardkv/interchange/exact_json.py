@@ -39,6 +39,19 @@ def parse(text: str) -> Any:
         raise ValueError(TOO_DEEP) from None
 
 
+def fields_of(item: Any) -> dict[str, Any]:
+    """The members of a record by their names in lower case. Raises ValueError."""
+    if not isinstance(item, Object):
+        raise ValueError('expected an object like {"key": "a", "value": "1"}')
+    fields: dict[str, Any] = {}
+    for written, value in item.members:
+        name = written.strip().lower()
+        if name in fields:
+            raise ValueError(f"two fields have the name {name[:40]!r}")
+        fields[name] = value
+    return fields
+
+
 def serialize(value: Any, depth: int = 1) -> str:
     """A result of `parse` as JSON without white space. Raises ValueError."""
     if isinstance(value, Number):

@@ -13,10 +13,10 @@ including an empty value and an empty "kvs".
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
-from shardkv.interchange.exact_json import Number, Object, serialize
+from shardkv.interchange.exact_json import Number, Object, fields_of, serialize
 from shardkv.interchange.records import BadRecord, Record, Report, from_base64
 
 ETCD_FIELDS = {"header", "kvs", "more", "count"}
@@ -55,7 +55,7 @@ def etcd_records(documents: Iterable[Object], report: Report) -> Iterator[Record
         for pair in pairs:
             number += 1
             try:
-                entry = etcd_entry(dict(pair.members) if isinstance(pair, Object) else {}, report)
+                entry = _etcd_entry(fields_of(pair), report)
             except ValueError as error:
                 raise BadRecord(number, str(error), "record") from None
             has_values = has_values or entry is None or bool(entry[1])
@@ -71,16 +71,17 @@ def _report_truncation(report: Report) -> None:
     report.gaps.append("the etcd export is incomplete: export again, without --limit or --count-only")
 
 
-def is_etcd_entry(fields: Mapping[str, Any]) -> bool:
+def _is_etcd_entry(fields: Mapping[str, Any]) -> bool:
     return "key" in fields and fields.keys() <= ETCD_ENTRY_FIELDS and not ETCD_REVISIONS.isdisjoint(fields)
 
 
-def etcd_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes] | None:
+def _etcd_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes] | None:
     """The key and the value of an entry, or None if it is left out. Raises ValueError."""
     try:
         key, value = from_base64(fields.get("key")), from_base64(fields.get("value", ""))
     except ValueError:
         raise ValueError("an etcd export has its keys and values in base64") from None
+    report.ignore(fields.keys() - {"key", "value", "lease"})
     if fields.get("lease", ZERO) in (ZERO, "0"):
         return key, value
     # Without a TTL, a lock or a registration would stay forever.
@@ -88,7 +89,7 @@ def etcd_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes]
     return None
 
 
-def is_consul_entry(fields: Mapping[str, Any]) -> bool:
+def _is_consul_entry(fields: Mapping[str, Any]) -> bool:
     return (
         any(isinstance(fields.get(name), Number) for name in ("flags", *CONSUL_INDEXES))
         and {"key", "value"} <= fields.keys() <= CONSUL_ENTRY_FIELDS
@@ -96,16 +97,38 @@ def is_consul_entry(fields: Mapping[str, Any]) -> bool:
     )
 
 
-def consul_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes] | None:
+def _consul_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes] | None:
     """The key and the value of an entry, or None if it is left out. Raises ValueError."""
+    if not isinstance(fields.get("key"), str) or "value" not in fields:
+        raise ValueError("an entry of a Consul export needs a key, which is a string, and a value")
     key = fields["key"].encode()
     try:
         value = b"" if fields["value"] is None else from_base64(fields["value"])
     except ValueError:
-        raise ValueError("it has the fields of a Consul export, but its value is not base64") from None
+        subject = "it" if _is_consul_entry(fields) else "another record"
+        raise ValueError(f"{subject} has the fields of a Consul export, but this value is not base64") from None
+    report.ignore(fields.keys() - {"key", "value", "flags", "session"})
     if fields.get("session"):
         report.leave_out("locked by a Consul session, whose TTL is not in the export", key)
         return None
     if fields.get("flags", ZERO) != ZERO:
         report.note("Consul's flags were not loaded: a key in shardkv has no flags")
     return key, value
+
+
+class Store(NamedTuple):
+    """Another store, whose entries a file may have instead of plain records."""
+
+    name: str
+    fields: set[str]  # All fields that its entries can have.
+    # Returns the key and the value, or None if the entry is left out. Raises ValueError.
+    decode: Callable[[Mapping[str, Any], Report], tuple[bytes, bytes] | None]
+
+
+ETCD = Store("etcd", ETCD_ENTRY_FIELDS, _etcd_entry)
+CONSUL = Store("Consul", CONSUL_ENTRY_FIELDS, _consul_entry)
+
+
+def store_of(fields: Mapping[str, Any]) -> Store | None:
+    """The store that these fields identify. An entry with only a key and a value identifies none."""
+    return ETCD if _is_etcd_entry(fields) else CONSUL if _is_consul_entry(fields) else None

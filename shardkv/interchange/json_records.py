@@ -4,6 +4,9 @@
 
 `ttl` is in seconds, and absent if the key does not expire. Bytes that are not UTF-8 are written as
 {"base64": "…"}. A value that is not a string is stored as JSON, with every number as it was written.
+
+All records of a file have one format: this one, or that of another store (`exports.py`). In an array, any entry
+can identify the store. In JSON Lines the first one must, because a pipe is loaded while it is read.
 """
 
 from __future__ import annotations
@@ -11,13 +14,25 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
 from shardkv.interchange import exports
-from shardkv.interchange.exact_json import Number, Object, parse, serialize
-from shardkv.interchange.records import BadRecord, Columns, Record, Report, from_base64, parse_ttl, to_base64
+from shardkv.interchange.exact_json import Number, Object, fields_of, parse, serialize
+from shardkv.interchange.records import (
+    BadRecord,
+    Columns,
+    Record,
+    Report,
+    expiry_advice,
+    from_base64,
+    parse_ttl,
+    to_base64,
+)
 from shardkv.wire.util.bounded_json import MAX_BYTES
+
+MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
 
 Lines = Iterator[tuple[int, str]]
 
@@ -29,8 +44,8 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     """
     number, line = first
     if line.lstrip().startswith("["):
-        for position, item in enumerate(_document(first, lines), 1):
-            yield from _records(position, "record", item, columns, report)
+        items = _document(first, lines)
+        yield from _records(enumerate(items, 1), "record", _find_store(items, columns), columns, report)
         return
     try:
         head = _parse_line(number, line)
@@ -50,8 +65,7 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     if exports.is_etcd_export(head):
         yield from exports.etcd_records(_etcd_exports(objects), report)
     else:
-        for number, item in objects:
-            yield from _records(number, "line", item, columns, report)
+        yield from _records(objects, "line", _find_store([head], columns), columns, report)
 
 
 def _parse_line(number: int, line: str) -> Any:
@@ -84,48 +98,70 @@ def _etcd_exports(objects: Iterable[tuple[int, Any]]) -> Iterator[Object]:
         yield item
 
 
-def _records(number: int, unit: str, item: Any, columns: Columns, report: Report) -> list[Record]:
-    """The record in an object, or none if it is an entry of another store that is left out."""
-    try:
-        fields = _fields(item)
-        is_etcd = exports.is_etcd_entry(fields)
-        if (is_etcd or exports.is_consul_entry(fields)) and columns[:2] == ("key", "value"):
-            entry = (exports.etcd_entry if is_etcd else exports.consul_entry)(fields, report)
-            return [] if entry is None else [Record(number, *entry, None, unit)]
-        if not columns.are_chosen and (unknown := fields.keys() - {"key", "value", "ttl"}):
-            raise ValueError(
-                f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
-                "choose the fields with --key-column and --value-column. They are loaded as they are, so "
-                'write one that is in base64 as {"base64": "…"}'
-            )
-        key, value = fields.get(columns.key), fields.get(columns.value)
-        if key is None or value is None:
-            name = columns.key if key is None else columns.value
-            if name in fields:
-                raise ValueError(f"its {name} is null: write a string, or leave the record out")
-            raise ValueError(f"it has no {name}")
-        if isinstance(key, Object | list) and not _is_base64(key):
-            raise ValueError(
-                "the key is an object or an array, so this looks like a table stored by column: "
-                'write one object a line (in pandas, to_json(orient="records", lines=True))'
-            )
-        ttl = None if "ttl" in columns[:2] else fields.get("ttl")
-        return [Record(number, _bytes(key), _bytes(value), _ttl(ttl), unit)]
-    except ValueError as error:
-        raise BadRecord(number, str(error), unit) from None
+def _find_store(items: Iterable[Any], columns: Columns) -> exports.Store | None:
+    """The store of the first item that identifies one, or None if the items are plain records."""
+    if columns[:2] == ("key", "value"):
+        for item in items:
+            with suppress(ValueError):  # `_records` reports a bad item, with its position.
+                if store := exports.store_of(fields_of(item)):
+                    return store
+    return None
 
 
-def _fields(item: Any) -> dict[str, Any]:
-    """The members of a record by their names in lower case. Raises ValueError."""
-    if not isinstance(item, Object):
-        raise ValueError('expected an object like {"key": "a", "value": "1"}')
-    fields: dict[str, Any] = {}
-    for written, value in item.members:
-        name = written.strip().lower()
+def _records(
+    items: Iterable[tuple[int, Any]], unit: str, store: exports.Store | None, columns: Columns, report: Report
+) -> Iterator[Record]:
+    """Read all numbered items in one format: as entries of `store`, or else as plain records."""
+    used, may_be_export = {columns.key, columns.value, "ttl"}, columns[:2] == ("key", "value")
+    for number, item in items:
+        try:
+            fields = fields_of(item)
+            if store is not None:
+                if (entry := _store_entry(fields, store, columns, report)) is not None:
+                    yield Record(number, *entry, None, unit)
+                continue
+            if unknown := fields.keys() - used:
+                if may_be_export and (other := exports.store_of(fields)):
+                    raise ValueError(f"it is an entry of {other.name}, but the first line is not: {MIXED_HINT}")
+                if not columns.are_chosen:
+                    raise ValueError(
+                        f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
+                        "choose the fields with --key-column and --value-column. They are loaded as they are, "
+                        'so write one that is in base64 as {"base64": "…"}' + expiry_advice(unknown)
+                    )
+                report.ignore(unknown)
+            yield Record(number, *_plain_entry(fields, columns), unit)
+        except ValueError as error:
+            raise BadRecord(number, str(error), unit) from None
+
+
+def _store_entry(
+    fields: dict[str, Any], store: exports.Store, columns: Columns, report: Report
+) -> tuple[bytes, bytes] | None:
+    """The key and the value of another store's entry, or None if it is left out. Raises ValueError."""
+    found, unknown = exports.store_of(fields), fields.keys() - store.fields
+    if unknown and (found is not None or "ttl" in unknown or not columns.are_chosen):
+        name = "ttl" if "ttl" in unknown else min(unknown)[:40]
+        raise ValueError(f"the file has entries of {store.name}, which have no field {name!r}: {MIXED_HINT}")
+    if found is None:
+        report.note(f"the file has entries of {store.name}, so all of its records were decoded from base64")
+    return store.decode(fields, report)
+
+
+def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes, float | None]:
+    """The key, the value and the TTL of a plain record. Raises ValueError."""
+    key, value = fields.get(columns.key), fields.get(columns.value)
+    if key is None or value is None:
+        name = columns.key if key is None else columns.value
         if name in fields:
-            raise ValueError(f"two fields have the name {name[:40]!r}")
-        fields[name] = value
-    return fields
+            raise ValueError(f"its {name} is null: write a string, or leave the record out")
+        raise ValueError(f"it has no {name}")
+    if isinstance(key, Object | list) and not _is_base64(key):
+        raise ValueError(
+            "the key is an object or an array, so this looks like a table stored by column: "
+            'write one object a line (in pandas, to_json(orient="records", lines=True))'
+        )
+    return _bytes(key), _bytes(value), _ttl(None if "ttl" in columns[:2] else fields.get("ttl"))
 
 
 def _is_base64(value: Any) -> bool:

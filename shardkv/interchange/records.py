@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
+from collections.abc import Iterable
 from math import ceil
 from typing import NamedTuple
 
@@ -12,6 +13,9 @@ from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 
 # In a spreadsheet, 1.800 and 1,800 are either 1800 or 1.8, depending on the locale.
 AMBIGUOUS_NUMBER = re.compile(r"[1-9][0-9]{0,2}[.,][0-9]{3}")
+# The names that other stores give to an expiry, such as `expiration_ttl`, `expiresAt`, `pttl` and `lease`.
+EXPIRY_NAME = re.compile(r"expir|time.?to.?live|max.?age|valid.?until|(?<![a-z])(p?ttl|lease|exp(?![a-z]))")
+MAX_NAMED_FIELDS = 20
 
 
 class Record(NamedTuple):
@@ -57,6 +61,9 @@ class Report:
         self.examples: dict[str, bytes] = {}  # One key for each reason.
         self.gaps: list[str] = []  # Signs that the source itself lacks keys. They fail the command too.
         self.notes: list[str] = []  # Remarks for the user that do not fail the command.
+        # The names of ignored fields, and of those among them that look like an expiry.
+        self._ignored: set[str] = set()
+        self._expiries: set[str] = set()
 
     def leave_out(self, reason: str, key: bytes) -> None:
         """Count a key that was not loaded. `reason` is worded to follow a number, as in "3 of type list"."""
@@ -66,6 +73,38 @@ class Report:
     def note(self, text: str) -> None:
         if text not in self.notes:
             self.notes.append(text)
+
+    def ignore(self, names: Iterable[str]) -> None:
+        """Record that these fields or columns were not loaded."""
+        for name in names:
+            if name not in self._ignored and name not in self._expiries:
+                kept = self._expiries if EXPIRY_NAME.search(name) else self._ignored
+                if len(kept) <= MAX_NAMED_FIELDS:
+                    kept.add(name)
+
+    def take_notes(self, source: str) -> list[str]:
+        """Return the notes and the ignored fields of a source that has been read, and forget them."""
+        notes, self.notes = self.notes, []
+        if self._ignored:
+            notes.append(f"these fields of {source} were ignored: {_format_names(self._ignored)}")
+        if self._expiries:
+            notes.append(
+                f"warning: {source} may have an expiry in {_format_names(self._expiries)}, which was ignored. "
+                "Keys without `ttl` never expire: write the remaining seconds in `ttl`, and load the file again"
+            )
+        self._ignored, self._expiries = set(), set()
+        return notes
+
+
+def _format_names(names: set[str]) -> str:
+    shown = ", ".join(repr(name[:40]) for name in sorted(names)[:MAX_NAMED_FIELDS])
+    return f"{shown} and more" if len(names) > MAX_NAMED_FIELDS else shown
+
+
+def expiry_advice(names: Iterable[str]) -> str:
+    """A sentence to append to an error about unknown fields, if one of them looks like an expiry."""
+    name = min(filter(EXPIRY_NAME.search, names), default=None)
+    return f". That ignores {name[:40]!r}: keys expire only by `ttl`, in seconds from now" if name else ""
 
 
 def from_base64(text: object) -> bytes:

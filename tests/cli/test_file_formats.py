@@ -374,3 +374,67 @@ def test_the_near_relatives_of_exports_are_decoded(entries, columns):
         report = Report()
         assert read(text.encode(), columns=columns, report=report) == [(b"a", b"6", None), (b"b", b"", None)]
         assert list(report.examples.values()) == [b"c"]
+
+
+def as_lines(entries):
+    return "\n".join(map(json.dumps, entries)).encode()
+
+
+CONSUL_ENTRY, BARE_ENTRY = {"key": "a", "flags": 0, "value": "Ng=="}, {"key": "Yg==", "value": "Ng=="}
+ETCD_ENTRY = {"key": "YQ==", "mod_revision": 2, "value": "Ng=="}
+
+
+@pytest.mark.parametrize("columns", [Columns(), Columns.chosen("key", "value")])
+@pytest.mark.parametrize("entry", [CONSUL_ENTRY, ETCD_ENTRY])
+def test_all_records_of_a_file_are_read_in_one_format(entry, columns):
+    arrays = [json.dumps(entries).encode() for entries in ([entry, BARE_ENTRY], [BARE_ENTRY, entry])]
+    for text in (*arrays, as_lines([entry, BARE_ENTRY])):
+        report = Report()
+        assert [value for _, value, _ in read(text, columns=columns, report=report)] == [b"6", b"6"]
+        assert "all of its records were decoded" in report.notes[0]
+    for entries, reason in [
+        ([BARE_ENTRY, entry], "but the first line is not"),
+        ([entry, BARE_ENTRY | {"ttl": 5}], "no field 'ttl'"),
+        ([entry, BARE_ENTRY | {"value": "plain text"}], "base64"),
+        ([entry, {"value": "Ng=="}], "key"),
+        ([entry, ETCD_ENTRY if entry is CONSUL_ENTRY else CONSUL_ENTRY], "which have no field"),
+    ]:
+        with pytest.raises(BadRecord, match=f"line 2: .*{reason}"):
+            read(as_lines(entries), columns=columns)
+
+
+def notes_about(text, columns=None):
+    report = Report()
+    read(text, columns=columns, report=report)
+    notes = report.take_notes("it")
+    assert not report.take_notes("the next file")
+    return notes
+
+
+@pytest.mark.parametrize("expiry", ["expiration_ttl", "Expiration", "expiresAt", "pttl", "TTL_ms", "lease"])
+def test_ignored_fields_are_named_and_an_expiry_gets_a_warning(expiry):
+    entries = [{"key": "a", "value": "1", "ttl": 5}, {"key": "b", "value": "2", "release": 1, expiry: 60}]
+    table = f"key,value,release,{expiry}\nb,2,1,60\n".encode()
+    for text in (json.dumps(entries).encode(), as_lines(entries), table):
+        ignored, warning = notes_about(text, Columns.chosen("key", "value"))
+        assert ignored == "these fields of it were ignored: 'release'"
+        assert warning.startswith(f"warning: it may have an expiry in '{expiry.lower()}'")
+        with pytest.raises(BadRecord, match=f"That ignores '{expiry.lower()}'"):
+            read(text)
+
+
+def test_the_ignored_fields_of_exports_and_unnamed_columns_are_named():
+    for text, name in [
+        (as_lines([CONSUL_ENTRY | {"namespace": "team"}]), "namespace"),
+        (as_lines([ETCD_ENTRY]), "mod_revision"),
+        (as_lines([{"header": {}, "kvs": [ETCD_ENTRY | {"lease": 0}]}]), "mod_revision"),
+        (b",key,value,\n0,a,1,\n", "column 1"),
+    ]:
+        assert notes_about(text, Columns.chosen("key", None)) == [f"these fields of it were ignored: {name!r}"]
+    assert notes_about(as_lines([CONSUL_ENTRY])) == notes_about(b"key,,value,ttl\na,,1,5\n") == []
+
+
+def test_many_ignored_fields_do_not_hide_an_expiry():
+    entries = [BARE_ENTRY | {name: 1} for name in (*map(str, range(500)), "expires")]
+    ignored, warning = notes_about(as_lines(entries), Columns.chosen("key", None))
+    assert len(ignored) < 300 and ignored.endswith("and more") and "'expires'" in warning

@@ -130,8 +130,8 @@ def load(
                                                       user/1,Ada,60
 
     It also reads gzip, the output of `etcdctl get -w json` and `consul kv export`, and the replies of those
-    stores' HTTP APIs. With --key-column or --value-column, other columns are ignored, except `ttl` and
-    `encoding`.
+    stores' HTTP APIs. With --key-column or --value-column, other columns are ignored and named in a note,
+    except `ttl`, and `encoding` in CSV. All records of a file must have the same format.
 
     Each FILE is checked before anything is loaded; a pipe is not. Existing keys get the new value. `ttl` is in
     seconds, and optional.
@@ -202,6 +202,8 @@ def load(
                 files[position:] if position else (),
             )
             loaded += loading.load(clerk, KeyCounter("loaded", fraction=source_file.fraction_read))
+            for note in report.take_notes(source_file.name):  # A later file may fail.
+                _notify(note)
     _report_load(loaded, report, output)
 
 
