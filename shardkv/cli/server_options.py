@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Collection
+from datetime import date
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
@@ -19,20 +22,28 @@ def _read_config(context: click.Context, parameter: click.Parameter, path: Path 
     if path is None:
         return
     try:
-        settings = tomllib.loads(read_text(path))
+        settings = tomllib.loads(read_text(path), parse_float=str)  # The zone 1.10 must not become 1.1.
     except UnreadableText as error:
         raise click.BadParameter(str(error)) from None
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise click.BadParameter(f"{path} is not valid TOML: {error}") from None
     names = {option.lstrip("-"): param.name for param in context.command.params for option in param.opts}
-    unknown = sorted(set(settings) - set(names) | set(settings) & {"config"})
-    if unknown:
+    del names["config"]
+    if unknown := [name + _hint(name, settings[name], names) for name in sorted(settings.keys() - names)]:
         raise click.BadParameter(f"{path}: no such option: {', '.join(unknown)}")
     by_name = {param.name: param for param in context.command.params}
     context.default_map = {
         str(names[name]): _config_value(path, name, by_name[names[name]], value)
         for name, value in settings.items()
     }
+
+
+def _hint(name: str, value: Any, known: Collection[str]) -> str:
+    """Advice to append to an unknown name, if there is any."""
+    if isinstance(value, dict):
+        return " (write every option at the top level, without [sections] or dots)"
+    similar = get_close_matches(name.lower().replace("_", "-").removeprefix("shardkv-"), known, 1)
+    return f" (did you mean {similar[0]}?)" if similar else ""
 
 
 def _config_value(path: Path, name: str, option: click.Parameter, value: Any) -> Any:
@@ -46,8 +57,10 @@ def _config_value(path: Path, name: str, option: click.Parameter, value: Any) ->
     if is_flag:
         return value
     values = value if isinstance(value, list) else [value]
-    if not all(isinstance(item, str | int) and not isinstance(item, bool) for item in values):
-        raise click.BadParameter(f"{path}: {name} = {value!r}: give text, a whole number, or a list of those")
+    if not all(type(item) in (str, int, date) for item in values):
+        raise click.BadParameter(
+            f"{path}: {name} = {value!r}: give text in quotes, a number, or a list of those"
+        )
     if "\0" in "".join(map(str, values)):
         raise click.BadParameter(f"{path}: {name} contains a zero byte")
     return [str(item) for item in values] if option.multiple else ",".join(map(str, values))
@@ -86,7 +99,7 @@ log_format_option = click.option(
 )
 log_level_option = click.option(
     "--log-level",
-    type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"]),
+    type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"], case_sensitive=False),
     default="INFO",
     show_default=True,
     help="Lowest level of log lines.",
