@@ -1,0 +1,67 @@
+"""Scratch directories that do not pile up after crashes, which matters most where they are in memory.
+
+A process holds flock(2) on each of its directories, and the kernel releases that lock when the process dies. So
+a directory that can be locked is abandoned. Unlike a process id or an age, this also holds between containers
+that share the parent directory, and for a paused process.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from shardkv.wire.util.platform import lock_file, memory_directory
+
+# Earlier versions use only "shardkv-" and take no lock, so their directories must not match.
+PREFIX = "shardkv-scratch-"
+
+
+@contextmanager
+def scratch_directory(size_bytes: int) -> Iterator[Path]:
+    """A private directory for files of this size, in memory if there is room. Raises OSError."""
+    parent, descriptor = memory_directory(size_bytes) or tempfile.gettempdir(), None
+    _remove_abandoned_in(parent)
+    while descriptor is None:  # Until it is locked, another process may take the directory for abandoned.
+        path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
+        descriptor = _lock(path)
+    try:
+        yield path
+    finally:
+        _remove(path, descriptor)
+
+
+def remove_abandoned_scratch() -> None:
+    """Delete the scratch directories of this user's dead processes."""
+    with suppress(OSError):  # A read-only container may have no temporary directory.
+        _remove_abandoned_in(memory_directory(-1))  # It may be full.
+        _remove_abandoned_in(tempfile.gettempdir())
+
+
+def _remove_abandoned_in(parent: str | None) -> None:
+    for path in Path(parent).glob(f"{PREFIX}*") if parent else ():
+        with suppress(OSError):
+            if path.lstat().st_uid == os.geteuid() and (descriptor := _lock(path)) is not None:
+                _remove(path, descriptor)
+
+
+def _lock(path: Path) -> int | None:
+    """Lock a directory and return its descriptor, or None if it is locked or gone. Raises OSError."""
+    with suppress(BlockingIOError, FileNotFoundError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            lock_file(descriptor)
+            path.lstat()  # The previous holder of the lock may have deleted it.
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return descriptor
+    return None
+
+
+def _remove(path: Path, descriptor: int) -> None:
+    shutil.rmtree(path, ignore_errors=True)
+    os.close(descriptor)
