@@ -92,6 +92,7 @@ from shardkv.wire.security.secret_rotation import SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.platform import raise_open_file_limit
+from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel, resolve
 
 log = logging.getLogger(__name__)
@@ -424,6 +425,7 @@ def run(options: ProcessOptions) -> None:
     for secret in (options.secret_file, options.tls.key if options.tls is not None else None):
         if secret is not None:
             warn_if_open(secret)
+    remove_abandoned_scratch()
     # Allow more connections and SST files. The low soft limit only protects programs that use select(2).
     max_files = raise_open_file_limit() or UNLIMITED
     try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shutil
-import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -26,7 +25,8 @@ from shardkv.storage.checksums import HASH_BYTES
 from shardkv.storage.database import open_database
 from shardkv.storage.engine import Table
 from shardkv.storage.tables import VERIFY_PIECE_KEYS, check_ended, classify_error, read_to_end
-from shardkv.wire.util.platform import memory_directory, scratch_file, sync_file
+from shardkv.wire.util.platform import scratch_file, sync_file
+from shardkv.wire.util.scratch import scratch_directory
 
 
 class SstWriter:
@@ -65,22 +65,20 @@ def _opened(table: Table) -> Iterator[Rdict]:
     """A scratch database with only this table. Raises CorruptState, OSError.
 
     It is in memory if possible, because RocksDB syncs several files while it holds the GIL. The files are
-    deleted while they are open, so that a crash leaves none.
+    deleted while they are open, so that a crash rarely leaves any.
     """
-    directory = Path(tempfile.mkdtemp(prefix="shardkv-", dir=memory_directory(2 * len(table.data))))
     options = Options(raw_mode=True)
     options.set_max_file_opening_threads(1)
     options.set_manifest_preallocation_size(0)
-    try:
-        (directory / "table.sst").write_bytes(table.data)
-        with open_database(directory / "db", options) as database:
-            ingest_file(database, directory / "table.sst")
-            shutil.rmtree(directory)
-            yield database
-    except Exception as error:
-        raise classify_error(error, directory) from None
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
+    with scratch_directory(2 * len(table.data)) as directory:
+        try:
+            (directory / "table.sst").write_bytes(table.data)
+            with open_database(directory / "db", options) as database:
+                ingest_file(database, directory / "table.sst")
+                shutil.rmtree(directory)
+                yield database
+        except Exception as error:
+            raise classify_error(error, directory) from None
 
 
 def read_pairs(table: Table) -> Iterator[tuple[bytes, bytes]]:
