@@ -2,14 +2,14 @@
 
 import pytest
 
-from shardkv.server.migration.target import ShardCopy
+from shardkv.server.migration.copy_progress import CopyProgress
 from tests.sim import loop
 
 
 @pytest.mark.parametrize("bytes_on_disk", [100, 1000, 3000], ids=["compressed", "exact", "with old versions"])
 def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) -> None:
     async def remainders() -> list[object]:
-        copy, found = ShardCopy(0.0), []
+        copy, found = CopyProgress(0.0), []
         for chunks_left in range(10, 0, -1):
             copy.record_estimate(chunks_left * bytes_on_disk)
             copy.record_chunk(1000)
@@ -21,7 +21,7 @@ def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) ->
 
 def shares_copied(estimates: list[int]) -> list[float]:
     """The share that `--wait` shows after each chunk of 1,000 bytes."""
-    copy, found = ShardCopy(0.0), []
+    copy, found = CopyProgress(0.0), []
     for estimate in estimates:
         copy.record_estimate(estimate)
         copy.record_chunk(1000)
@@ -44,7 +44,7 @@ def test_an_estimate_that_hardly_falls_does_not_multiply_the_total() -> None:
 
 
 def test_an_estimate_that_falls_while_the_copy_waits_is_taken_as_it_is() -> None:
-    copy = ShardCopy(0.0)
+    copy = CopyProgress(0.0)
     copy.record_estimate(1000)
     copy.record_chunk(1)
     for estimate in 999, 900:

@@ -11,7 +11,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
-from shardkv.server.migration.target import ShardCopy
+from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from tests.cases import cases
@@ -25,7 +25,7 @@ def test_a_prefetched_reply_is_used_once_and_only_for_its_own_request() -> None:
         async def answer() -> bytes:
             return b"chunk"
 
-        copy, request = ShardCopy(0.0), pb.PullRequest(shard=1, epoch=2, attempt=1)
+        copy, request = ChunkPipeline(), pb.PullRequest(shard=1, epoch=2, attempt=1)
         copy.prefetch(request, answer())
         assert await copy.prefetched_reply(request) == b"chunk"
         assert await copy.prefetched_reply(request) is None
@@ -45,7 +45,7 @@ def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() ->
         async def logged(effect: bytes) -> bytes:
             return effect
 
-        copy, installed, ends = ShardCopy(0.0), Cursor(DATA), [Cursor(DATA, b"d%d" % n) for n in range(3)]
+        copy, installed, ends = ChunkPipeline(), Cursor(DATA), [Cursor(DATA, b"d%d" % n) for n in range(3)]
         for end in ends:
             copy.propose(end, logged(b"1"))
         await copy.wait_installed(max_in_flight=1)
@@ -61,21 +61,21 @@ def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() ->
 def test_a_copy_prefetches_in_a_long_journal_but_never_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """The request for the end closes the shard, and clients would wait while the chunk before it is logged."""
     migration = MigrationOptions(chunk_items=3, freeze_items=2)
-    left, ahead, pull, prefetch = dict[int, int](), list[int](), source.pull, ShardCopy.prefetch
+    left, ahead, pull, prefetch = dict[int, int](), list[int](), source.pull, ChunkPipeline.prefetch
 
     def pulled(*arguments: Any) -> pb.PullReply:
         reply = pull(*arguments)
         left[reply.next.position] = reply.left_changes
         return reply
 
-    def asked(self: ShardCopy, request: pb.PullRequest, asking: Any) -> None:
+    def asked(self: ChunkPipeline, request: pb.PullRequest, asking: Any) -> None:
         cursor = getattr(request, "from")
         if cursor.phase == JOURNAL:
             ahead.append(left[cursor.position])
         prefetch(self, request, asking)
 
     monkeypatch.setattr(source, "pull", pulled)
-    monkeypatch.setattr(ShardCopy, "prefetch", asked)
+    monkeypatch.setattr(ChunkPipeline, "prefetch", asked)
 
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2, migration=migration)
     async def scenario(world: World) -> None:

@@ -28,8 +28,11 @@ until the map returns the shard to it.
 
 - `service.py` serves the calls of the other group.
 - `source.py` builds the chunks, and decides when to freeze.
-- `target.py` pulls and installs the chunks.
+- `target.py` pulls and installs the chunks, and keeps the state of each copy in a `shard_copy.py::ShardCopy`.
+- `tables.py` decides when the chunks are tables, and checks them.
+- `pipeline.py` overlaps the pull of one chunk with the commits of earlier ones.
 - `pacing.py` decides how fast, according to the clients' load.
+- `copy_progress.py` estimates how much is left to copy.
 - `tasks.py` starts and stops the leader's tasks according to the shard descriptors.
 - `progress.py` tracks stalled migrations, and logs the start and end of each migration.
 - `ttls.py` adjusts the TTLs of migrating keys.

@@ -1,0 +1,62 @@
+"""What a target's leader keeps in memory while it copies a shard. A new leader starts without any of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.server.migration.copy_progress import CopyProgress
+from shardkv.server.migration.pipeline import ChunkPipeline
+from shardkv.shardctrler.shard_map import Group
+from shardkv.state.codec import cursor_from_pb, items_of
+from shardkv.state.commands import split_table
+from shardkv.state.ownership import Cursor
+
+
+class ShardCopy:
+    """The state of one incoming copy."""
+
+    def __init__(self, now: float) -> None:
+        self.progress, self.pipeline = CopyProgress(now), ChunkPipeline()
+        self.received_at = now  # When the latest reply of the source arrived.
+        self.pull_seconds = 0.0  # How long the latest pull took.
+        self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
+        self.awaits_tables = False  # Whether it waits until another copy has sent its tables.
+
+    def status(self) -> dict[str, object]:
+        """The fields that the copy adds to the status of its shard."""
+        return {**({"copying": "waiting for its turn"} if self.awaits_tables else {}), **self.progress.status()}
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """A page or a table, as the source has sent it."""
+
+    source: Group
+    request: pb.PullRequest
+    reply: pb.PullReply
+    table_data: bytes | memoryview  # The SST file, which is empty for a page.
+    keys: list[bytes]  # The keys that the target handles one by one: those of a page, or a table's with a TTL.
+    size: int  # The bytes before compression.
+    received_at: float
+
+    @classmethod
+    def parse(cls, source: Group, request: pb.PullRequest, body: bytes, received_at: float) -> Chunk:
+        """Parse the reply to a pull. Raises DecodeError, MalformedFrame."""
+        table_data, packed = split_table(body)
+        reply = pb.PullReply.FromString(packed)
+        keys = [*items_of(reply), *reply.table.timed]
+        return cls(source, request, reply, table_data, keys, reply.table_bytes or len(body), received_at)
+
+    @property
+    def start(self) -> Cursor:
+        """The cursor of the request. The descriptor's cursor may have changed during the call."""
+        return cursor_from_pb(getattr(self.request, "from"))
+
+    @property
+    def end(self) -> Cursor:
+        return cursor_from_pb(self.reply.next)
+
+    @property
+    def is_table(self) -> bool:
+        return self.reply.HasField("table")

@@ -1,0 +1,82 @@
+"""Decides when a target pulls a shard's data as tables (SST files), and checks the tables that arrive.
+
+Every copy begins with pages. If a reply shows that the shard is large, the entry of that page *announces*
+tables, so that each replica prepares its engine for them (`state/incoming_tables.py`). The copy then has the
+group's *turn* until its data has ended, or until it stalls. Other large shards wait meanwhile: concurrent
+copies would be no faster, and compactions would keep joining their ranges (`storage/ingest.py`).
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from shardkv.raft.replica import Replica
+from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.migration.pacing import Pacer
+from shardkv.server.migration.shard_copy import Chunk, ShardCopy
+from shardkv.state import layout
+from shardkv.state.codec import table_from_pb
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import DATA, ShardDescriptor
+from shardkv.wire.kv.features import Feature
+
+
+class TableReceiver:
+    """Gives the copies into one group their turns for tables, and sizes and checks those tables."""
+
+    def __init__(
+        self, replica: Replica, machine: ShardMachine, pacer: Pacer, options: MigrationOptions
+    ) -> None:
+        self._replica, self._machine, self._pacer, self._options = replica, machine, pacer, options
+        self.turn: tuple[ShardCopy, int] | None = None  # The copy that has the turn, and its attempt.
+
+    def should_announce(self, descriptor: ShardDescriptor, copy: ShardCopy, chunk: Chunk) -> bool:
+        """Whether the data after this chunk should come as tables, unlike the data so far."""
+        shard_bytes = max(copy.progress.total_bytes, copy.progress.remaining_bytes)
+        return (
+            self.turn != (copy, descriptor.attempt)
+            and not chunk.reply.frozen
+            and chunk.end.phase == DATA
+            and shard_bytes >= self._options.min_bytes_for_tables
+            and self._machine.level >= Feature.TABLES.level
+            and self._machine.engine.has_tables
+            and chunk.reply.has_tables
+        )
+
+    def take_turn(self, descriptor: ShardDescriptor, copy: ShardCopy) -> bool:
+        """Give the turn to this attempt of the copy. Returns False if another copy has it."""
+        self.end_turn(copy)  # It may have had the turn in an earlier attempt.
+        if self.turn is not None:
+            return False
+        self.turn = copy, descriptor.attempt
+        return True
+
+    def end_turn(self, copy: ShardCopy) -> None:
+        """Free the turn if this copy has it."""
+        if self.turn is not None and self.turn[0] is copy:
+            self.turn = None
+
+    def next_pages(self, descriptor: ShardDescriptor, copy: ShardCopy) -> int:
+        """How many pages the copy's next table may have, or 0 for a plain page."""
+        if self.turn != (copy, descriptor.attempt):
+            return 0
+        options = self._options
+        by_pull = copy.pulled_pages * options.table_seconds / copy.pull_seconds if copy.pull_seconds else inf
+        by_limit = self._pacer.max_bytes(options.table_seconds) / options.chunk_bytes
+        pages = int(min(options.table_pages, by_pull, by_limit))
+        return pages if pages > 1 else 0
+
+    async def accept(self, descriptor: ShardDescriptor, chunk: Chunk) -> bool:
+        """Wait until the chunk's table can be ingested, and add its hash. Returns False if it is invalid."""
+        engine, reply = self._machine.engine, chunk.reply
+        if not (chunk.request.table_pages and chunk.start.phase == DATA):
+            return False
+        if not reply.frozen:
+            await engine.wait_for_ingest(self._options.stuck_seconds)
+        table = table_from_pb(reply.table, chunk.table_data)
+        low, high = layout.data_range(descriptor.start, descriptor.end)
+        if not max(low, chunk.start.key) <= table.first <= table.last < min(high, chunk.end.key or high):
+            return False
+        with self._replica.guard_read():
+            reply.table.hash = await engine.check_table(table) or b""
+        return bool(reply.table.hash)
