@@ -4,12 +4,16 @@ A transaction that has lost a conflict reserves its keys at the leaders of their
 turn. The clerk then remembers these keys as *hot*, so that its next transactions on them join the queue instead
 of overtaking it. A key is no longer hot once a transaction has found nobody waiting for it.
 
+A wide transaction reserves ranges that cover its keys (`covers.py`). Its rivals rarely lose to it, so they do
+not queue, and it always requests a guard.
+
 Reservations only affect liveness. If a server is too old or denies one, the transaction backs off instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -22,9 +26,10 @@ from weakref import WeakValueDictionary
 from shardkv.client import forks
 from shardkv.client.errors import ShardKVError
 from shardkv.client.transport.router import Router
+from shardkv.client.txn.covers import pack_footprint
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Code, StartCall, Unreachable, parse_reply
-from shardkv.wire.kv.frames import FIRST_KEY, PUT
+from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.reservations import (
     METHOD,
     NO_TICKET,
@@ -33,13 +38,14 @@ from shardkv.wire.kv.reservations import (
     Action,
     Outcome,
     Request,
+    pack_checksums,
     pack_request,
     unpack_reply,
 )
-from shardkv.wire.kv.transactions import Body, pack_fields
+from shardkv.wire.kv.transactions import Body
 from shardkv.wire.util.tasks import resolve
 
-MAX_KEYS = 64  # A larger transaction reserves only this many keys, and this many ranges.
+MAX_KEYS = 64  # A transaction with more keys, or more ranges, is wide.
 MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
 # A server runs only 512 calls of a connection at a time. So further transactions wait inside the clerk.
 MAX_RESERVATIONS = 256
@@ -57,6 +63,8 @@ class Footprint(NamedTuple):
     # Whether the transaction made only one read call. The keys of a similar one are then known before it reads.
     is_one_read: bool = False
     lost_at: bytes = b""  # The key that had changed, if that is known.
+    # A wide transaction has only some of its keys and ranges in the fields above, and all of them here.
+    whole: Footprint | None = None
 
     @property
     def hot_keys(self) -> Iterator[bytes]:
@@ -71,12 +79,15 @@ def footprint_of(body: Body, lost_at: bytes = b"", is_one_read: bool = False) ->
     keys = list(
         islice(dict.fromkeys(chain(first, filter(reads.__contains__, writes), writes, reads)), MAX_KEYS)
     )
+    ranges = tuple((start, end) for start, end, _ in body.ranges)
+    is_wide = max(len(writes.keys() | reads.keys()), len(ranges)) > MAX_KEYS
     return Footprint(
         tuple(key for key in keys if key in writes),
         tuple(key for key in keys if key in reads),
-        tuple((start, end) for start, end, _ in body.ranges[:MAX_KEYS]),
+        ranges[:MAX_KEYS],
         is_one_read,
         lost_at,
+        Footprint(tuple(writes), tuple(reads), ranges) if is_wide else None,
     )
 
 
@@ -116,6 +127,7 @@ class ReservationClient:
         return next(filter(None, map(self.hot.get, keys)), None)
 
     def remember(self, footprint: Footprint) -> None:
+        footprint = footprint._replace(whole=None)  # The next transaction on one of the keys may be narrow.
         for key in footprint.hot_keys:
             self.hot.pop(key, None)
             self.hot[key] = footprint
@@ -144,7 +156,8 @@ class Reservation:
         self._replies: list[asyncio.Future[bytes | Unreachable]] = []
         self._is_guarded = self._is_contended = self.has_left = False
         self._slots: list[asyncio.Semaphore] = []  # It has acquired each of these.
-        self._attempt_began = inf
+        self._attempt_began = self._commit_began = inf
+        self._may_cover = True  # Servers before 0.8 deny a cover that spans several of a user's prefixes.
         self.footprint = Footprint((), ())
         self.has_turn = False  # It stays True after a turn has run out.
         self.has_waited = False  # Whether others were ahead of it in the last `wait`.
@@ -161,8 +174,9 @@ class Reservation:
         This takes at most half of `timeout`, which leaves time to try without a turn. If the last attempt took
         longer than a turn, it returns False at once, because the next would only delay the others.
         """
-        is_slow = self._loop.time() - self._attempt_began > TURN_SECONDS
-        self.footprint, self._is_guarded, self.body = footprint, guard, None
+        is_slow = min(self._loop.time(), self._commit_began) - self._attempt_began > TURN_SECONDS
+        self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
+        self._is_guarded, self.body = guard or self.footprint.whole is not None, None
         self.has_turn = self.has_waited = False
         try:
             if not is_slow and timeout > 0:
@@ -170,7 +184,7 @@ class Reservation:
                     async with asyncio.timeout(timeout / 2):
                         self.has_turn = await self._wait(timeout)
         finally:
-            self._attempt_began = self._loop.time()
+            self._attempt_began, self._commit_began = self._loop.time(), inf
             if self.has_waited:
                 self.on_conflict(footprint)
             if not self.has_turn:
@@ -179,12 +193,12 @@ class Reservation:
 
     async def begin_commit(self, body: Body) -> None:
         """Call this just before the body is committed in the turn."""
-        self.body = body
-        await self.open_guard()
+        self.body, self._commit_began = body, self._loop.time()
+        await self.open_guard(body)
         if any(key in self._client.unfinished_writes for _, key, _ in body.writes):
             # The commit will wait for an earlier write of this clerk, which therefore must not wait for it.
             for other in list(self._client.active):
-                if other._is_for_commit and not other.has_turn and other._writes_any(self.footprint.writes):
+                if other._is_for_commit and not other.has_turn and other._writes_any(self._writes):
                     other.leave()
             if self._is_guarded:
                 await self._request(Action.JOIN, self._parts())
@@ -195,13 +209,22 @@ class Reservation:
             self.body is not None and self._writes_any(key for _, key, _ in body.writes)
         )
 
-    def _writes_any(self, keys: Iterable[bytes]) -> bool:
-        return not set(self.footprint.writes).isdisjoint(keys)
+    @property
+    def _writes(self) -> tuple[bytes, ...]:
+        return (self.footprint.whole or self.footprint).writes
 
-    async def open_guard(self) -> None:
-        """Let the transaction's commit pass its own guard, if it has one."""
+    def _writes_any(self, keys: Iterable[bytes]) -> bool:
+        return not set(keys).isdisjoint(self._writes)
+
+    async def open_guard(self, body: Body | None = None) -> None:
+        """Let the transaction's commit pass its own guard, if it has one.
+
+        That normally lets all transactions pass. But a wide commit takes so long to send that one of them would
+        arrive first, so the leaders get the checksums of its `body`.
+        """
         if self._is_guarded and self.has_turn:
-            await self._request(Action.COMMIT, dict.fromkeys(self._addresses, b""))
+            checksums = pack_checksums(body.writes) if body is not None and self.footprint.whole else b""
+            await self._request(Action.COMMIT, dict.fromkeys(self._addresses, checksums))
 
     def leave(self) -> None:
         """Leave all queues. If a message is lost, the leader drops the waiter when its turn has run out."""
@@ -239,7 +262,8 @@ class Reservation:
                 self._slots.append(slots)
             client.active[self] = None
         unreachable: list[Gid] = []
-        while not (self.has_left or client.is_closed) and (parts := self._parts()):
+        parts = self._parts()
+        while parts and not (self.has_left or client.is_closed):
             if any(self._loop.time() < client.rejects_until.get(gid, 0.0) for gid in parts):
                 self.is_rejected = True
                 break
@@ -261,22 +285,24 @@ class Reservation:
             if unreachable and was_unreachable:
                 client.router.refresh()
                 await asyncio.sleep(RETRY_SECONDS)
+            if unreachable or self.footprint.whole is None:  # Splitting a wide footprint is costly.
+                parts = self._parts()
         return False
 
     def _parts(self) -> dict[Gid, bytes]:
         """Split the footprint by group. A stale map does no harm, except that the turn may be of no use."""
-        lookup, (writes, reads, ranges, _, _) = self._client.router.lookup, self.footprint
-        gids = {
-            key: lookup(key or FIRST_KEY)[1] for key in chain(writes, reads, (start for start, _ in ranges))
-        }
-        return {
-            gid: pack_fields(
-                [(key, None) for key in reads if gids[key] == gid],
-                [(start, end, b"") for start, end in ranges if gids[start] == gid],
-                [(PUT, key, b"") for key in writes if gids[key] == gid],
-            )
-            for gid in sorted(set(gids.values()) - {NO_GROUP})
-        }
+        lookup, footprint = self._client.router.lookup, self.footprint
+        whole = footprint.whole or footprint
+        shares = defaultdict[Gid, tuple[list[bytes], list[bytes], list[tuple[bytes, bytes]]]](
+            lambda: ([], [], [])
+        )
+        for key in whole.writes:
+            shares[lookup(key)[1]][0].append(key)
+        for key in whole.reads:
+            shares[lookup(key)[1]][1].append(key)
+        for start, end in whole.ranges:
+            shares[lookup(start or FIRST_KEY)[1]][2].append((start, end))
+        return {gid: pack_footprint(*shares[gid]) for gid in sorted(shares.keys() - {NO_GROUP})}
 
     async def _request(self, action: Action, parts: dict[Gid, bytes]) -> dict[Gid, Outcome | None]:
         """Send a request to each group at once. The outcome is None if no leader has replied."""
@@ -301,6 +327,9 @@ class Reservation:
             return outcome
         address = self._addresses.pop(gid)
         if code is Code.BUSY:
+            return Outcome.DROPPED
+        if code is Code.DENIED and self.footprint.whole is not None:
+            self._may_cover = False
             return Outcome.DROPPED
         if code in (Code.BAD_REQUEST, Code.DENIED):  # The server is too old, or the user may only read.
             client.rejects_until[gid] = self._loop.time() + RECHECK_SECONDS

@@ -556,6 +556,17 @@ def test_a_user_may_reserve_only_keys_that_it_may_write(authorizer: AccessContro
     assert may_reserve("app"), "a request to leave has no keys"
 
 
+def test_the_covers_of_a_wide_reservation_are_cut_at_the_users_prefixes(authorizer: AccessControl) -> None:
+    covers = (b"a", b"app/m", reservations.READ_COVER), (b"app/x", b"", reservations.WRITE_COVER)
+    request = reservations.Request(reservations.Action.GUARD, bytes(16), 0, pack(Body(ranges=covers)))
+    payload = reservations.pack_request(request)
+    assert authorizer.rejection(caller("app"), "kv.reserve", payload) is None
+    assert authorizer.admit(caller("rw"), "kv.reserve", payload) == payload
+    admitted = reservations.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
+    cut = (b"app/", b"app/m", reservations.READ_COVER), (b"app/x", b"app0", reservations.WRITE_COVER)
+    assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", reservations.WRITE_COVER))))
+
+
 def test_a_watcher_gets_a_segment_only_if_it_may_read_all_of_it(authorizer: AccessControl) -> None:
     mine, both, other = ((b"app/", b"app0"),), ((b"app/", b"app0"), (b"other", b"other0")), ((b"x", b""),)
     asked = pack_poll(

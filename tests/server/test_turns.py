@@ -43,7 +43,7 @@ async def crowd(call, workers=WORKERS, commits=4 * WORKERS):
     return done / (world_time() - began), max_overtakes
 
 
-@pytest.mark.parametrize("seed", cases(range(7), fast=1))
+@pytest.mark.parametrize("seed", cases(range(9), fast=1))
 def test_turns_are_fair_and_serializable_with_each_fault(seed):
     assert contention.run_seed(seed)["commits"] >= 18
 

@@ -1,8 +1,9 @@
 """Checks that transactions on hot keys take turns: `python -m tests.sim.contention --seeds N`.
 
 Workers run transactions of several kinds on four keys, beside plain reads and writes. Meanwhile a leader
-changes, a shard migrates, or a waiter dies, freezes or runs a slow function. No call may fail or be overtaken
-too often, a lost waiter may delay the others only briefly, and the history must be strictly serializable.
+changes, a shard migrates, a waiter dies, freezes or runs a slow function, a client has many slow callers, or a
+wide transaction competes with narrow ones. No call may fail or be overtaken too often, a lost waiter or a slow
+client may delay the others only briefly, and the history must be strictly serializable.
 """
 
 from __future__ import annotations
@@ -27,6 +28,9 @@ TWO_GROUPS = [b"0/ada", b"0/bob", b"\xf0/cyd", b"\xf0/dee"]
 KINDS = ("get", "multi_get", "get_entry", "scan", "reverse scan", "atomic", "execute")
 LEADER_FAULTS = ("crash", "transfer", "move")
 WAITER_FAULTS = ("dies", "freezes", "is slow")
+CLIENT_FAULTS = ("has slow callers", "is wide")
+SLOW_SECONDS = (0.1, 0.3, 0.45, 0.6, 2.0)  # Some functions end within their turn, and some do not.
+WIDE_KINDS = ("reads", "rewrites", "overwrites", "scans")
 MAX_OVERTAKES = 3  # This many commits per worker may overtake a call.
 LOST_WAITER_SECONDS = 1.0
 
@@ -39,7 +43,7 @@ class Contention:
         self.history = []
         self.commit_times = []
         self.runs = self.max_overtakes = self.plain_calls = 0
-        self.longest_plain_call = 0.0
+        self.longest_call = self.longest_plain_call = 0.0
         self.is_over = False
 
     async def transact(self, clerk, before_commit=None):
@@ -78,8 +82,9 @@ class Contention:
 
     async def work(self, clerk, commits):
         while len(self.commit_times) < commits or not self.is_over:
-            before = len(self.commit_times)
+            before, called = len(self.commit_times), world_time()
             await self.transact(clerk)
+            self.longest_call = max(self.longest_call, world_time() - called)
             self.max_overtakes = max(self.max_overtakes, len(self.commit_times) - before)
             self.commit_times.append(world_time())
 
@@ -138,10 +143,34 @@ class Contention:
             elif fault == "move":
                 await world.move(shard.id, 3 - shard.gid)
                 await world.settle()
+            elif fault == "has slow callers":
+                await self.run_slow_callers([world.clerk()], self.rng.choice(SLOW_SECONDS))
+            elif fault == "is wide":
+                prefixes = self.rng.choice([[b"0/wide/"], [b"0/wide/", b"\xf0/wide/"]])
+                await run_wide(world, self.rng, accounts_in(prefixes, 400), self.rng.choice(WIDE_KINDS))
             else:
                 await self.lose_waiter(fault)
             await self.wait_for_commits(workers)
         self.is_over = True
+
+    async def run_slow_callers(self, clerks, seconds, callers=16, duration=2.5):
+        """Run callers whose function takes `seconds`. Their clerks have lost before, so they queue at once."""
+
+        async def call(clerk, delay):
+            await asyncio.sleep(delay)
+            while True:
+                with suppress(TransactionConflict):
+                    await self.transact(clerk, lambda tx: asyncio.sleep(seconds))
+
+        await asyncio.gather(*(self.transact(clerk) for clerk in clerks * 3))
+        tasks = [
+            asyncio.create_task(call(clerks[number % len(clerks)], self.rng.uniform(0, 0.3)))
+            for number in range(callers)
+        ]
+        await asyncio.sleep(duration)
+        for task in tasks:
+            assert task.cancel()
+        await asyncio.wait(tasks)
 
     async def lose_waiter(self, fault):
         """Strike a transaction in its turn, or at a random moment of its call."""
@@ -172,6 +201,57 @@ class Contention:
         await clerk.close()
 
 
+def accounts_in(prefixes, count):
+    return [prefixes[number % len(prefixes)] + b"%05d" % number for number in range(count)]
+
+
+async def run_wide(world, rng, accounts, kind, max_attempts=4):
+    """Commit a transaction on all accounts, while transfers between them keep arriving from other clerks."""
+    clerk, others, attempts = world.clerk(timeout=5.0), [world.clerk() for _ in range(8)], 0
+    await asyncio.gather(*(clerk.put(key, b"0") for key in accounts))
+
+    async def transfer(tx, source, target):
+        await tx.multi_get([source, target])
+        await tx.incr(source, -1)
+        await tx.incr(target)
+
+    async def keep_transferring(other):
+        while not is_over:
+            await other.transact(transfer, *rng.sample(accounts, 2))
+            await asyncio.sleep(rng.uniform(0, 0.01))
+
+    async def wide(tx):
+        nonlocal attempts
+        attempts += 1
+        if kind == "scans":
+            values = {}
+            for prefix in sorted({key[:-1] for key in accounts}):
+                values |= await tx.scan(prefix=prefix)
+        else:
+            values = await tx.multi_get(accounts)
+        await asyncio.sleep(0.05)
+        tx[accounts[0] + b"/total"] = b"%d" % sum(map(int, values.values()))
+        for key in accounts if kind == "rewrites" else ():
+            tx[key] = b"%d" % -int(values[key])
+
+    is_over, transfers = False, asyncio.gather(*map(keep_transferring, others))
+    await asyncio.sleep(0.05)
+    began = world_time()
+    if kind == "overwrites":
+        builder = clerk.atomic()
+        for key in accounts:
+            builder.put(key, b"0")
+        assert await builder.commit()
+    else:
+        await clerk.transact(wide)
+        assert await clerk.get(accounts[0] + b"/total") == b"0"
+    assert attempts <= max_attempts, f"a wide transaction that {kind} took {attempts} attempts"
+    assert world_time() - began < 1.5, f"a wide transaction that {kind} took {world_time() - began:.2f} s"
+    is_over = True
+    await transfers
+    assert sum(map(int, (await clerk.multi_get(accounts)).values())) == 0
+
+
 async def started_world(seed, replicas=3):
     world = World(seed, Settings(controllers=1, replicas=replicas, shards=2))
     await world.start_all()
@@ -182,18 +262,25 @@ async def started_world(seed, replicas=3):
 
 async def scenario(seed):
     rng, world = Random(seed), await started_world(seed)
-    faults = ("none", *LEADER_FAULTS, *WAITER_FAULTS)
+    faults = ("none", *LEADER_FAULTS, *WAITER_FAULTS, *CLIENT_FAULTS)
     fault, workers = faults[seed % len(faults)], rng.choice([6, 8])
     keys, kinds = rng.choice([ONE_GROUP, TWO_GROUPS, TWO_GROUPS]), rng.choice([KINDS, [rng.choice(KINDS[:5])]])
     plain_pauses = rng.choice([(), (), (0.05,), (0.0,)])
+    clerk_count, usual_call = rng.choice([workers, workers, 3]), 0.0
+    if fault == "has slow callers":
+        alone = Contention(world, rng, [key + b"/alone" for key in keys], kinds)
+        usual_call = (await alone.run(workers, 3 * workers, "none", clerk_count, plain_pauses)).longest_call
+        keys = [key + b"/beside" for key in keys]
     run = Contention(world, rng, keys, kinds)
-    await run.run(workers, 3 * workers, fault, rng.choice([workers, workers, 3]), plain_pauses)
+    await run.run(workers, 3 * workers, fault, clerk_count, plain_pauses)
     # In one group, a transaction that reads nothing is a plain write: it never waits, so it overtakes freely.
     is_uniform = len(kinds) == 1
     limit = MAX_OVERTAKES * workers * (1 if is_uniform and fault not in LEADER_FAULTS else 4)
     assert run.max_overtakes <= limit, f"a call was overtaken by {run.max_overtakes} commits ({fault})"
     if fault not in LEADER_FAULTS:
         delay = max(run.longest_gap, run.longest_plain_call)
+        if fault == "has slow callers":
+            delay = max(delay, run.longest_call - usual_call)
         assert delay < LOST_WAITER_SECONDS, f"a waiter that {fault} has delayed the others by {delay:.2f} s"
     await asyncio.sleep(LOST_WAITER_SECONDS)
     assert not any(len(process.server.turns) for gid in (1, 2) for process in world.of(gid) if process.server)

@@ -21,6 +21,7 @@ from random import Random
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import Handler, Unreachable
+from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.stream import MIN_PONG_TIMEOUT_SECONDS, PING_SECONDS
 from tests.sim.loop import Host
 
@@ -206,6 +207,7 @@ class SimNetwork:
             try:
                 if (work := self.work_seconds.get(target)) is not None:
                     await asyncio.sleep(self._queue(target, work(method, payload)))
+                CONNECTION.set(source)
                 result = await process.handler(method, payload)
             finally:
                 del self._serving[number]

@@ -3,22 +3,34 @@
     request    action u8 | waiter id | ticket u64 | footprint, unless the action is COMMIT or LEAVE
     reply      outcome u8 | ticket u64
 
-A *footprint* is a transaction's body without its values. `shardkv/server/writes/turns.py` has the protocol.
-This module is pure.
+A *footprint* is a transaction's body without its values. It must fit into one operation, so a wide transaction
+names only some of its keys, and adds *covers*: ranges that contain all of them. A cover has a tag in place of
+its fingerprint. Servers before 0.8 ignore the tag, and take every cover for a range that is read.
+
+In place of a footprint, COMMIT may have the checksums of the transaction's writes, by which the leader
+recognizes the commit. Servers before 0.8 ignore them.
+
+`shardkv/server/writes/turns.py` has the protocol. This module is pure.
 """
 
 from __future__ import annotations
 
 import struct
+from array import array
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
+from zlib import crc32
 
-from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.frames import EXPIRE, WITH_TTL, MalformedFrame
+from shardkv.wire.kv.transactions import MAX_KEYS
 
 METHOD = "kv.reserve"
 REQUEST = struct.Struct("<B16sQ")
 REPLY = struct.Struct("<BQ")
 NO_TICKET, MAX_TICKET = 0, 1 << 62
+READ_COVER, WRITE_COVER = b"r", b"w"
+CHECKSUMS_TAG = bytes(6)  # No footprint begins like this, because it would have no keys.
 
 # The leader drops a waiter this long after its last reply, so a turn lasts this long at most.
 TURN_SECONDS = 0.5
@@ -58,6 +70,23 @@ def unpack_request(data: bytes) -> Request:
         raise MalformedFrame("a request for a reservation has an unknown format")
     action, waiter, ticket = REQUEST.unpack_from(data)
     return Request(Action(action), waiter, min(ticket, MAX_TICKET), data[REQUEST.size :])
+
+
+def write_checksum(kind: int, key: bytes, value: bytes) -> int:
+    """The checksum of one write. It leaves out a value with a TTL, which a leader may round."""
+    return crc32(b"" if kind in (WITH_TTL, EXPIRE) else value, crc32(key))
+
+
+def pack_checksums(writes: Iterable[tuple[int, bytes, bytes]]) -> bytes:
+    return CHECKSUMS_TAG + array("I", [write_checksum(*write) for write in writes]).tobytes()
+
+
+def unpack_checksums(data: bytes) -> frozenset[int]:
+    """Unpack the output of `pack_checksums`. Raises MalformedFrame."""
+    count, rest = divmod(len(data) - len(CHECKSUMS_TAG), 4)
+    if not data.startswith(CHECKSUMS_TAG) or rest or count > MAX_KEYS:
+        raise MalformedFrame("the checksums of a transaction's writes have an unknown format")
+    return frozenset(array("I", data[len(CHECKSUMS_TAG) :]))
 
 
 def pack_reply(outcome: Outcome, ticket: int) -> bytes:

@@ -21,6 +21,8 @@ MAX_SKIPPED = 16  # The maximum number of busy items that one eviction skips.
 
 OWNER: ContextVar[str] = ContextVar("OWNER", default="")
 """The owner of the request that a server is handling."""
+CONNECTION: ContextVar[Hashable] = ContextVar("CONNECTION", default=None)
+"""What identifies the connection of the request that a server is handling, if it came over one."""
 
 
 class FairPool(Generic[T]):

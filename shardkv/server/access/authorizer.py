@@ -26,6 +26,7 @@ from shardkv.server.access.payloads import (
     parse,
     reads_all,
     restrict_changes_request,
+    restrict_reservation,
     snapshot_request,
 )
 from shardkv.server.access.quotas import QuotaEnforcer
@@ -305,6 +306,8 @@ class AccessControl:
                 return payload
             flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
             return flags + self._visibility(caller).pack()
+        if method == "kv.reserve" and (restricted := self._restricted_user(caller)) is not None:
+            return restrict_reservation(restricted, payload)
         if method == "kv.watch":
             return self._mark_denied_watches(caller, payload)
         if method == "kv.snapshot":

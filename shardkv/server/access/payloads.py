@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access.accounts import User
+from shardkv.shardctrler.access.accounts import User, prefix_end
 from shardkv.shardctrler.visibility import KeyVisibility
 from shardkv.wire.kv import frames, reservations
 from shardkv.wire.kv.frames import (
@@ -21,7 +22,7 @@ from shardkv.wire.kv.frames import (
     unpack_range,
 )
 from shardkv.wire.kv.snapshots import SnapshotRequest
-from shardkv.wire.kv.transactions import KINDS_WITH_BODY, ResolveAction, packed_body_of, unpack
+from shardkv.wire.kv.transactions import KINDS_WITH_BODY, ResolveAction, pack, packed_body_of, unpack
 
 # The resolve actions that decide a transaction's participant.
 DECISIONS = (bytes([ResolveAction.COMMIT]), bytes([ResolveAction.ABORT]))
@@ -72,10 +73,31 @@ def _forbids_body(user: User, packed: bytes) -> bool:
     return not (all(user.may_scan(start, end) for start, end, _ in body.ranges) and user.may_access(body.keys))
 
 
+def restrict_reservation(user: User, payload: bytes) -> bytes:
+    """Cut the covers of a wide transaction down to the user's prefixes, which its clerk does not know."""
+    try:
+        request = reservations.unpack_request(payload)
+        body = unpack(request.footprint)
+    except MalformedFrame:
+        return payload
+    ranges = [each for each in body.ranges if not each[2]]
+    if len(ranges) == len(body.ranges):
+        return payload
+    covers, outer = [each for each in body.ranges if each[2]], None
+    for prefix in sorted(user.prefixes):
+        if outer is None or not prefix.startswith(outer):
+            outer, above = prefix, prefix_end(prefix)
+            for start, end, tag in covers:
+                first, after = max(start, prefix), min(end or above, above or end)
+                if first < after or not after:
+                    ranges.append((first, after, tag))
+    return reservations.pack_request(request._replace(footprint=pack(replace(body, ranges=tuple(ranges)))))
+
+
 def forbids_reservation(user: User, payload: bytes) -> bool:
     """Whether a request would reserve a key outside the user's prefixes."""
     try:
-        return _forbids_body(user, reservations.unpack_request(payload).footprint)
+        return _forbids_body(user, reservations.unpack_request(restrict_reservation(user, payload)).footprint)
     except MalformedFrame:
         return False  # It reserves nothing: it has no footprint, or the server will reject it.
 

@@ -22,11 +22,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from itertools import chain
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from shardkv.state.txn.lock_table import LockTable, Range
 from shardkv.wire.kv import frames
@@ -44,6 +44,7 @@ from shardkv.wire.kv.transactions import (
     KINDS_WITH_BODY,
     PREPARES,
     TWO_PHASE_KINDS,
+    Body,
     ParticipantStatus,
     ResolveAction,
     pack_resolve,
@@ -73,6 +74,11 @@ class Footprint(NamedTuple):
     reads: list[bytes]
     ranges: list[Range]
 
+    @classmethod
+    def of(cls, body: Body) -> Footprint:
+        ranges = [(start, end) for start, end, _ in body.ranges]
+        return cls([key for _, key, _ in body.writes], [key for key, _ in body.expected], ranges)
+
     @property
     def size(self) -> int:
         return sum(len(key) + KEY_OVERHEAD_BYTES for key in chain(self.writes, self.reads, *self.ranges))
@@ -83,14 +89,18 @@ def footprint(frame_kind: int, kind: int, key: bytes, value: bytes) -> Footprint
     needs. Raises MalformedFrame.
     """
     if kind in KINDS_WITH_BODY:
-        body = unpack(packed_body_of(kind, value))
-        ranges = [(start, end) for start, end, _ in body.ranges]
-        return Footprint([key for _, key, _ in body.writes], [key for key, _ in body.expected], ranges)
+        return Footprint.of(unpack(packed_body_of(kind, value)))
     if kind == RANGE_BACK:  # Its key is the exclusive end of the range: the locked key plus a zero byte.
         return Footprint([], [key[:-1]], [])
     if frame_kind == READ:
         return Footprint([], [key], [])
     return Footprint([key], [], [])
+
+
+class Guard(Protocol):
+    """What protects a transaction in its turn (`turns.py`)."""
+
+    def stops(self, prepared: Body) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -111,7 +121,7 @@ class Waiters:
         self._now = asyncio.get_running_loop().time
         self._waiters = OrderedDict[WaiterId, Waiter]()  # The least recently rejected one is first.
         self._reserved = LockTable()
-        self.guards = LockTable()  # The keys that `turns.py` has reserved for transactions.
+        self.guards: Collection[Guard] = ()
         self.on_release: Callable[[], None] = lambda: None  # It is called when a reservation has ended.
         self._reserved_bytes = 0
         self._next_expiry = inf
@@ -242,8 +252,8 @@ class Waiters:
     def _abort_for(self, kind: int, prepare: bytes) -> bytes | None:
         """The query-or-abort that replaces a prepare, or None if the prepare may vote."""
         try:
-            needs = footprint(frames.WRITE, kind, b"", prepare)
-            if self.allows(needs) and self.guards.allows(*needs):
+            body = unpack(packed_body_of(kind, prepare))
+            if self.allows(Footprint.of(body)) and not any(guard.stops(body) for guard in self.guards):
                 return None
             return pack_resolve(ResolveAction.QUERY_OR_ABORT, unpack_prepare(prepare).issued_ms)
         except MalformedFrame:
