@@ -21,6 +21,7 @@ import hashlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from random import Random
 
@@ -33,6 +34,7 @@ from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, inside
 from shardkv.state import commands
 from shardkv.state.codec import table_to_pb
+from shardkv.state.table_sizing import TableSizer
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
@@ -65,7 +67,8 @@ class RestoreOptions:
     chunk_pairs: int = 4096
     # This many pages may be in flight to one group. It must be less than `restore_steps.CHUNK_WINDOW`.
     max_chunks_in_flight: int = 8
-    # A table ends once it has this many bytes or pairs. For a smaller shard, an ingest would not pay.
+    # A table ends once it has this many bytes or pairs, or earlier if commits are slow (`TableSizer`). For a
+    # smaller shard, an ingest would not pay.
     table_bytes: int = 4 << 20
     table_pairs: int = 32768
     # This many tables may be in flight to one group.
@@ -418,6 +421,7 @@ class Chunk:
     pairs: int
     size: int
     table_data: bytes | memoryview = b""
+    pages: int = 1
 
 
 def _page_chunk(pairs: list[Pair], size: int, is_ttls: bool = False) -> Chunk:
@@ -434,7 +438,7 @@ async def _table_chunk(pages: list[Page]) -> Chunk:
         table = writer.finish()
     assert table is not None, "no page is empty"
     count, size = sum(len(pairs) for pairs, _ in pages), sum(size for _, size in pages)
-    return Chunk(pb.RestoreChunk(table=table_to_pb(table)), count, size, table.data)
+    return Chunk(pb.RestoreChunk(table=table_to_pb(table)), count, size, table.data, len(pages))
 
 
 PairsIn = Callable[[bytes, bytes], Iterable[Pair]]
@@ -494,11 +498,12 @@ class Installer:
         """Send a chunk, and then release its slot. `previous` sends the chunk before it."""
         payload = commands.with_table(chunk.table_data, chunk.message.SerializeToString())
         timeout = OPTIONS.table_timeout_seconds if chunk.table_data else OPTIONS.call_timeout_seconds
-        reply = await locked.target.chunk(payload, timeout)
+        send = partial(locked.target.chunk, payload, timeout)
+        reply = await (locked.target.table_sizer.measure(chunk.pages, send) if chunk.table_data else send())
         if reply.outcome == Reply.TOO_FAR and chunk.table_data and previous is not None:
             locked.is_out_of_order = True
             await previous
-            reply = await locked.target.chunk(payload, timeout)
+            reply = await send()
         # Release 0.2 treats TTL records as keys outside the shard.
         if chunk.message.ttls and reply.outcome == Reply.MALFORMED:
             raise BackupError(
@@ -517,10 +522,10 @@ async def _chunks(locked: LockedShard, data_in: PairsIn, ttls_in: PairsIn) -> As
     """The chunks of a shard: its data, either all as tables or all as pages, and then its TTL records."""
     pages = chunks_of(data_in(locked.start, locked.end))
     taken, is_large = _take_table(pages) if locked.accepts_tables else ([], False)
-    while is_large and taken:
+    pages = chain(taken, pages)
+    while is_large and (taken := _take_table(islice(pages, locked.target.table_sizer.pages))[0]):
         yield await _table_chunk(taken)
-        taken, _ = _take_table(pages)
-    for page in chain(taken, pages):
+    for page in pages:
         yield _page_chunk(*page)
     for page in chunks_of(ttls_in(locked.start, locked.end)):
         yield _page_chunk(*page, is_ttls=True)
@@ -540,7 +545,7 @@ class GroupClient:
 
     def __init__(self, dialer: Dialer, gid: Gid, addresses: Sequence[str]) -> None:
         assert addresses, "a group must have an address"
-        self.gid = gid
+        self.gid, self.table_sizer = gid, TableSizer()
         self._dialer, self._addresses = dialer, tuple(addresses)
         self._leader = LeaderTracker(addresses[0], Random())
 

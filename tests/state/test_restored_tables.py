@@ -154,7 +154,7 @@ def test_tables_that_overtake_each_other_replace_an_interrupted_restore_and_keep
 
         dialer = Scripted(delay_some, world._dialer)
         assert (await restore(world, dialer=dialer, left={NEW[-1][0]: 60_000}))[0] == len(NEW)
-        assert len(ingested) == 8 and len(chunks) > 9, "some tables were resent"
+        assert 8 <= len(ingested) < len(chunks) - 1, "some tables were resent"
         assert await everything(world) == dict(NEW)
         await asyncio.sleep(120)
         assert await everything(world) == dict(NEW[:-1])

@@ -11,6 +11,7 @@ from shardkv.shardctrler.shard_map import Group
 from shardkv.state.codec import cursor_from_pb, items_of
 from shardkv.state.commands import split_table
 from shardkv.state.ownership import Cursor
+from shardkv.state.table_sizing import TableSizer
 
 
 class ShardCopy:
@@ -18,6 +19,7 @@ class ShardCopy:
 
     def __init__(self, now: float) -> None:
         self.progress, self.pipeline = CopyProgress(now), ChunkPipeline()
+        self.table_sizer = TableSizer()
         self.received_at = now  # When the latest reply of the source arrived.
         self.pull_seconds = 0.0  # How long the latest pull took.
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.

@@ -64,7 +64,8 @@ class TableReceiver:
         by_pull = copy.pulled_pages * options.table_seconds / copy.pull_seconds if copy.pull_seconds else inf
         by_limit = self._pacer.max_bytes(options.table_seconds) / options.chunk_bytes
         pages = int(min(options.table_pages, by_pull, by_limit))
-        return pages if pages > 1 else 0
+        # If only the commits are slow, even a single page comes as a table, because that is compressed.
+        return min(pages, copy.table_sizer.pages) if pages > 1 else 0
 
     async def accept(self, descriptor: ShardDescriptor, chunk: Chunk) -> bool:
         """Wait until the chunk's table can be ingested, and add its hash. Returns False if it is invalid."""

@@ -1,0 +1,45 @@
+"""Sizes the tables of a migration or a restore by how fast the receiving group commits them.
+
+A table is one log entry, and every later entry of the group waits for it. So it should be as large as the group
+can commit in a short time, which depends on the group's slowest link or disk. As in TCP's slow start, the first
+table is small. As in BBR, each commit then measures a delivery rate: what was in flight when the table was
+sent, divided by the time that it took.
+
+The unit is the page, of which tables are joined. The caller applies its own maximum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+# A table should take about this long to commit. A page of 512 KiB takes nearly as long at 10 Mbit/s.
+COMMIT_SECONDS = 0.5
+# A table has at most this many times the pages of the last committed one, because buffers make a narrow link
+# look fast for a small entry.
+MAX_GROWTH = 4
+
+
+class TableSizer:
+    """The size of the next table for one group."""
+
+    def __init__(self) -> None:
+        self.pages = 1
+        self._pages_in_flight = 0
+
+    async def measure(self, pages: int, commit: Callable[[], Awaitable[T]]) -> T:
+        """Commit a table of this many pages with `commit`, and size the next tables by its duration."""
+        now = asyncio.get_running_loop().time
+        self._pages_in_flight += pages
+        began, delivered = now(), self._pages_in_flight
+        try:
+            result = await commit()
+        finally:
+            self._pages_in_flight -= pages
+        seconds = now() - began
+        by_rate = int(delivered * COMMIT_SECONDS / seconds) if seconds else MAX_GROWTH * pages
+        self.pages = max(1, min(by_rate, MAX_GROWTH * pages))
+        return result
