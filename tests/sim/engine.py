@@ -11,18 +11,20 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.machine import STATE_FILE, pack_state, unpack_state
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
-from shardkv.raft.snapshot import BytesSource
-from shardkv.storage.engine import Table
+from shardkv.raft.snapshot import BytesSource, SnapshotSink
+from shardkv.storage.engine import Range, Table
 from shardkv.storage.memory import PAIR_LENGTHS, MemoryEngine, pack_pairs
+from shardkv.storage.prefetch import Prefetcher
 from tests.sim.disk import SimDirectory, SimDisk
 from tests.sim.durability import read_state
+from tests.sim.slow_reads import ReadSpeed, SimBlockCache
 
 IMAGE_FILE = "image"
 CRC_BYTES = 4
@@ -79,10 +81,38 @@ def recover_image(disk: SimDisk) -> None:
 class SimEngine(MemoryEngine):
     has_tables = True
 
-    def __init__(self, directory: SimDirectory, rng: Random, counts: Counter[str]) -> None:
-        self._rng, self._counts = rng, counts
+    def __init__(self, directory: SimDirectory, rng: Random, counts: Counter[str], speed: ReadSpeed) -> None:
+        self._rng, self._counts, self._speed = rng, counts, speed
         super().__init__(directory)
         self._image = self.applied, self.dump()
+        self._reset_cache()
+
+    def _reset_cache(self) -> None:
+        self._cache = SimBlockCache(self._speed, self._pairs.get)
+        self.prefetcher = Prefetcher(self._cache, self._speed.now)
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.multi_get([key])[0] if self._speed.seconds else self._pairs.get(key)
+
+    def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        values = super().multi_get(keys)
+        if self._speed.seconds:
+            began = self._speed.now()
+            for key in keys:
+                self._cache.load_now(key)
+            self.prefetcher.observe(self._speed.now() - began, values)
+        return values
+
+    def write(
+        self, deleted: Sequence[Range], changes: dict[bytes, bytes | None], applied: SnapshotMeta
+    ) -> None:
+        super().write(deleted, changes, applied)
+        if self._speed.seconds:
+            self._cache.add(changes)  # They are in a memtable.
+
+    def install(self, meta: SnapshotMeta, sink: SnapshotSink) -> None:
+        super().install(meta, sink)
+        self._reset_cache()
 
     async def open_snapshot(self) -> BytesSource:
         """Encode the same state in different bytes each time, as RocksDB does on different replicas."""

@@ -15,6 +15,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.durability import DurabilityChecker
 from tests.sim.loop import Host
 from tests.sim.network import NetworkFaults, SimTransport
+from tests.sim.slow_reads import ReadSpeed
 
 CONTROLLER = 0  # This stands for the controller wherever a group ID is expected.
 
@@ -39,6 +40,7 @@ class Process:
     disk_bytes: int = 0  # If this is set, the disk has this size, and the state and the backlog fill it.
     skew_ms: int = 0  # The error of the process's wall clock.
     rate: float = 1.0  # The speed of the process's clocks.
+    reads: ReadSpeed = field(default_factory=ReadSpeed)
 
     @property
     def raft(self) -> Replica:

@@ -32,6 +32,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import shard_load as work_of_shards
+from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop, stalling
 from tests.sim.crowd import Crowd
 from tests.sim.expiring import Expiring
@@ -45,6 +46,7 @@ from tests.sim.network import NetworkFaults, three_sites
 from tests.sim.pipelines import Pipelines
 from tests.sim.processes import Settings
 from tests.sim.replacing import replace_everyone
+from tests.sim.slow_reads import vary_read_speeds
 from tests.sim.snapshotting import Snapshotting
 from tests.sim.starving import check_no_starvation
 from tests.sim.transacting import Transacting
@@ -165,6 +167,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     lone_clerks = start_lone_clerks(world, Random(seed), work, pipelines, 4) if has_lone_clerks else []
     crowd = Crowd(world, 0 if has_lone_clerks or _trickles(world.settings) else 8, period=1.5)
     mortal = _start_crashing_clerk(world, transacting)
+    slow_reads = asyncio.create_task(vary_read_speeds(world, Random(seed))) if seed % 5 < 2 else None
     for _ in range(steps):
         await asyncio.sleep(rng.uniform(0, rng.choice([0.1, 1.0])))
         if world.settings.auto and rng.random() < 0.2:
@@ -185,6 +188,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         work.pause_factor = pipelines.pause_factor = transacting.pause_factor = expiring.pause_factor = (
             watching.pause_factor
         ) = holding.pause_factor = rest
+    await cancel_and_wait(slow_reads)
     await faults.stop()
     acts = 0
     if world.settings.auto:
@@ -254,6 +258,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     outcome.counts["moves of a shard"] = world.invariants.moves
     outcome.counts["deaths at a sync"] = world.deaths
     outcome.counts.update(world.tables)
+    for process in world.processes.values():
+        outcome.counts.update(process.reads.counts)
     await world.close()
     return outcome
 

@@ -197,7 +197,7 @@ class World(Inspection):
         )
 
         def clock_ms() -> int:
-            return START_MS + process.skew_ms + int(world_time() * 1000)
+            return START_MS + process.skew_ms + int(process.reads.now() * 1000)
 
         def machine() -> ControllerMachine | ShardMachine:
             if process.gid == CONTROLLER:
@@ -205,9 +205,8 @@ class World(Inspection):
                 controller.recover()
                 made: ControllerMachine | ShardMachine = controller
             else:
-                made = ShardMachine(
-                    process.gid, SimEngine(directory, rng, self.tables), self.settings.session_ttl_ms
-                )
+                engine = SimEngine(directory, rng, self.tables, process.reads)
+                made = ShardMachine(process.gid, engine, self.settings.session_ttl_ms)
             self.invariants.watch(process.gid, made)
             return made
 

@@ -21,6 +21,7 @@ from shardkv.state import layout
 from shardkv.state.expiry import ttl_at
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.read_sets import items_of_section
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, RANGE_BACK, MalformedFrame, Section, SectionStatus, Status
@@ -114,6 +115,8 @@ class SnapshotStore:
         self.evicted = 0  # Snapshots closed by a limit since the process started, for metrics.
         self._pinned_memory_bytes = 0  # The memory that views held at the last check.
         self._timer: asyncio.TimerHandle | None = None
+        # A view may still miss the cache after a prefetch. This lets one such frame run per loop iteration.
+        self._slow_reads = asyncio.Lock()
         machine.on_snapshot_opened, machine.on_snapshot_closed = self._on_opened, self.close
 
     def _on_opened(self, id: bytes, ranges: KeyRanges, user_tag: int) -> None:
@@ -209,12 +212,20 @@ class SnapshotStore:
     async def _read_section(self, section: Section) -> bytes:
         """Execute the operations for the time of one page, and leave the others to the clerk's next frame."""
         await asyncio.sleep(0)  # Let the writes that arrived together with this frame go first.
+        if self._machine.engine.prefetcher.is_active:
+            # This loads the newest values, which are in the view's blocks unless they were rewritten since.
+            items = items_of_section(section, False, 0, frames.SLICE_PAIRS)
+            await self._machine.engine.prefetcher.prefetch(items, pages.SCAN_PAGE_BYTES)
+            async with self._slow_reads:
+                await asyncio.sleep(0)
         snapshot = self.open.get(section.session)
         if snapshot is None:
             raise ViewGone("this replica does not have the snapshot")
         snapshot.used_at = self._loop.time()
         statuses, values, size = bytearray(), list[bytes](), 0
         timer = TimeSlice(self._replica.wall_ms)
+        prefetcher = self._machine.engine.prefetcher
+        began = prefetcher.clock()
         with self._replica.guard_read():
             for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
                 status, result = snapshot.read(kind, key, value, timer)
@@ -223,6 +234,8 @@ class SnapshotStore:
                 size += len(result)
                 if kind != GET or size >= pages.SCAN_PAGE_BYTES or timer.is_up():
                     break
+        if kind == GET:
+            prefetcher.observe(prefetcher.clock() - began, values)
         skipped = len(section.keys) - len(values)
         return frames.pack_results(
             bytes(statuses) + bytes([Status.NOT_ANSWERED]) * skipped, values + [b""] * skipped
