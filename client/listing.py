@@ -18,7 +18,13 @@ class ListPager:
     """Pages through the keys directly below a prefix, and the names of its subtrees."""
 
     def __init__(
-        self, prefix: Key, delimiter: Key, after: Key | None, limit: int | None, start: bytes = b""
+        self,
+        prefix: Key,
+        delimiter: Key,
+        after: Key | None,
+        limit: int | None,
+        start: bytes = b"",
+        keys_per_result: int = KEYS_PER_RESULT,
     ) -> None:
         """`start` continues where another pager has stopped. Raises ValueError or TypeError."""
         self._prefix, self._delimiter = to_bytes(prefix), to_bytes(delimiter)
@@ -28,11 +34,16 @@ class ListPager:
         # The range that is still to be read. An empty `end` is unbounded.
         self.start, self.end = max(self._prefix, self._last, start), after_prefix(self._prefix)
         self.is_finished = b"" < self.end <= self.start
-        self._page_end, self._page_keys = self.end, KEYS_PER_RESULT
+        self._page_end, self._keys_per_result, self._last_results = self.end, keys_per_result, 1
 
     @property
     def wants_page(self) -> bool:
         return not self.is_finished and self._remaining > 0
+
+    @property
+    def page_keys(self) -> int:
+        """The number of keys to read for the next page."""
+        return min(min(self._last_results, self._remaining) * self._keys_per_result, SCAN_PAGE_PAIRS)
 
     def next_request(self) -> Request | None:
         return self.request() if self.wants_page else None
@@ -40,14 +51,17 @@ class ListPager:
     def request(self, span: tuple[bytes, bytes] | None = None) -> Request:
         """The request for the next page. `span` limits it to the first part of the remaining range."""
         start, self._page_end = span or (self.start, self.end)
-        keys = min(self._page_keys, self._remaining * KEYS_PER_RESULT, SCAN_PAGE_PAIRS)
-        return RANGE, start, frames.pack_range(self._page_end, keys, KEYS_ONLY)
+        return RANGE, start, frames.pack_range(self._page_end, self.page_keys, KEYS_ONLY)
 
     def on_page(self, page: bytes) -> list[bytes]:
         """Advance past a page, and return its new results."""
         is_last, cursor, pairs = frames.unpack_page(page)
-        self.start, results = self._page_end if is_last else cursor, list[bytes]()
-        for key, _ in pairs:
+        return self.on_keys([key for key, _ in pairs], None if is_last else cursor)
+
+    def on_keys(self, keys: list[bytes], cursor: bytes | None) -> list[bytes]:
+        """Like `on_page`, for a page's keys. The next page begins at `cursor`, which is None after the last."""
+        self.start, results = self._page_end if cursor is None else cursor, list[bytes]()
+        for key in keys:
             if (name := self._subtree_of(key) or key) > self._last:
                 if len(results) == self._remaining:
                     self.start = key
@@ -58,7 +72,7 @@ class ListPager:
             self.start = after_prefix(subtree)
         self.is_finished = not self.start or b"" < self.end <= self.start
         self._remaining -= len(results)
-        self._page_keys = KEYS_PER_RESULT * max(len(results), 1)
+        self._last_results = max(len(results), 1)
         return results
 
     def _subtree_of(self, key: bytes) -> bytes:

@@ -28,6 +28,7 @@ from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator
 from shardkv.client.operations import Consistency
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
+from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 
 P = ParamSpec("P")
@@ -107,6 +108,16 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         raise TypeError(
             f"within takes a transaction, atomic builder, batch or snapshot of this clerk, not {target!r}"
         )
+
+    async def transact(
+        self,
+        function: Callable[Concatenate[AsyncNamespaceTransaction[KeyT, ValueT], P], Awaitable[T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        """Like `AsyncShardClerk.transact`, but the function gets the namespace's view of the transaction."""
+        return await self.transactional()(function)(*args, **kwargs)
 
     def transactional(
         self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
@@ -538,6 +549,32 @@ class AsyncNamespaceTransaction(AsyncTransactionViewBase[KeyT, ValueT]):
         wanted = self._translator.full_keys(keys)
         return self._translator.entries(wanted, await self._tx.get_entries(wanted.values()))
 
+    @overload
+    async def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+    ) -> list[tuple[KeyT, ValueT]]: ...
+
+    @overload
+    async def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+    ) -> list[KeyT]: ...
+
     async def scan(
         self,
         start: Key | None = None,
@@ -547,8 +584,9 @@ class AsyncNamespaceTransaction(AsyncTransactionViewBase[KeyT, ValueT]):
         prefix: Key | None = None,
         after: Key | None = None,
         reverse: bool = False,
-    ) -> list[tuple[KeyT, ValueT]]:
-        """Return up to `limit` pairs of the namespace in key order. See `AsyncTransaction.scan`."""
+        keys_only: bool = False,
+    ) -> list[Any]:
+        """Return up to `limit` pairs or keys of the namespace in key order. See `AsyncTransaction.scan`."""
         translator = self._translator
         pairs = await self._tx.scan(
             *translator.full_range(start, end, prefix),
@@ -556,7 +594,14 @@ class AsyncNamespaceTransaction(AsyncTransactionViewBase[KeyT, ValueT]):
             after=translator.full_after(after),
             reverse=reverse,
         )
-        return [translator.pair(*pair) for pair in pairs]
+        return [translator.key(key) if keys_only else translator.pair(key, value) for key, value in pairs]
+
+    async def list_keys(
+        self, prefix: Key = b"", *, delimiter: Key = "/", after: Key | None = None, limit: int | None = None
+    ) -> list[KeyT]:
+        """Return one level of a key hierarchy. See `AsyncTransaction.list_keys`."""
+        full, options = self._translator.full_listing(prefix, delimiter, after)
+        return [self._translator.key(key) for key in await self._tx.list_keys(full, limit=limit, **options)]
 
     async def _read(self, full_key: bytes) -> bytes | None:
         return await self._tx.get(full_key)
@@ -571,7 +616,13 @@ class AsyncNamespaceAtomic(Generic[KeyT, ValueT]):
 
     def expect(self, key: Key, value: ValueT) -> Self:
         """Commit only if `key` holds the encoding of `value`, byte for byte."""
-        self._atomic.expect(self._translator.full_key(key), self._translator.encode(value))
+        try:
+            data = self._translator.encode(value)
+        except Exception as error:
+            if value is None:  # A codec such as JSON can encode None, which is then an ordinary value.
+                raise TypeError(EXPECTED_NONE) from error
+            raise
+        self._atomic.expect(self._translator.full_key(key), data)
         return self
 
     def expect_absent(self, key: Key) -> Self:

@@ -18,7 +18,7 @@ from contextlib import nullcontext, suppress
 from functools import partial, wraps
 from itertools import count
 from math import inf
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client._async.driver import try_acquire
 from shardkv.client._async.snapshots import AsyncSnapshots
@@ -38,6 +38,7 @@ from shardkv.client.errors import (
     ValueTooLarge,
     claim_of,
 )
+from shardkv.client.listing import ListPager
 from shardkv.client.operations import READ_TRAFFIC, InSeveralGroups, OutcomeQuery, TransactionOperation
 from shardkv.client.requests import K, Key, Ttl, check_key, check_keys, pack_increment, scan_range, with_ttl
 from shardkv.client.snapshots.calls import NO_SNAPSHOT, SnapshotsUnsupported
@@ -69,6 +70,8 @@ T = TypeVar("T")
 
 # The errors that mean that a transaction was rejected, and applied nothing.
 REJECTIONS = (BadRequest, CounterOverflow, NotANumber, ValueTooLarge)
+# A transaction transfers and validates each pair that it reads, so its listings read ahead very little.
+LISTED_KEYS_PER_RESULT = 2
 OPTIMISTIC_READS = 3  # After this many conflicts, `read_atomic` takes a snapshot.
 MAX_TURN_WAIT_SECONDS = 1.0  # The longest wait for the local lock of a contended key (`AsyncTurn`).
 NO_TURN = nullcontext()
@@ -427,6 +430,32 @@ class AsyncTransaction(AsyncTransactionBase):
                 self._buffer.record_entry(key, entry)
         return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
 
+    @overload
+    async def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+    ) -> list[Pair]: ...
+
+    @overload
+    async def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+    ) -> list[bytes]: ...
+
     async def scan(
         self,
         start: Key | None = None,
@@ -436,12 +465,13 @@ class AsyncTransaction(AsyncTransactionBase):
         prefix: Key | None = None,
         after: Key | None = None,
         reverse: bool = False,
-    ) -> list[Pair]:
+        keys_only: bool = False,
+    ) -> list[Pair] | list[bytes]:
         """Return up to `limit` pairs with start <= key < end, or whose keys begin with `prefix`, in key order.
 
         `reverse` starts at the largest key. `after` continues a listing after that key, or below it with
         `reverse`. The commit fails if a key in the range that was read has changed, appeared or disappeared by
-        then.
+        then. `keys_only` returns keys instead of pairs, but the values are still read and validated.
         """
         self._check_open()
         bounds = scan_range(start, end, prefix, after, reverse)
@@ -450,7 +480,23 @@ class AsyncTransaction(AsyncTransactionBase):
         while (request := range_read.next_request()) is not None:
             _, page = await self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
             range_read.on_page(page)
-        return range_read.pairs
+        return [key for key, _ in range_read.pairs] if keys_only else range_read.pairs
+
+    async def list_keys(
+        self, prefix: Key = b"", *, delimiter: Key = "/", after: Key | None = None, limit: int | None = None
+    ) -> list[bytes]:
+        """Return one level of a key hierarchy, like the clerk's `list_keys`, with the transaction's own writes.
+
+        It uses `scan`, and skips all but the first keys of a large subtree. The commit fails if the listing
+        would differ by then, or if one of the scanned keys has changed.
+        """
+        self._check_open()
+        pages, names = ListPager(prefix, delimiter, after, limit, b"", LISTED_KEYS_PER_RESULT), list[bytes]()
+        while pages.wants_page:
+            wanted = pages.page_keys
+            keys = await self.scan(pages.start, pages.end, wanted, keys_only=True)
+            names += pages.on_keys(keys, keys[-1] + b"\0" if len(keys) == wanted else None)
+        return names
 
     async def count(
         self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None

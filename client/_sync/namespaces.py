@@ -30,6 +30,7 @@ from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import NamespaceBatch, TransactionViewBase, Translator
 from shardkv.client.operations import Consistency
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
+from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 
 P = ParamSpec("P")
@@ -107,6 +108,16 @@ class Namespace(Generic[KeyT, ValueT]):
         raise TypeError(
             f"within takes a transaction, atomic builder, batch or snapshot of this clerk, not {target!r}"
         )
+
+    def transact(
+        self,
+        function: Callable[Concatenate[NamespaceTransaction[KeyT, ValueT], P], T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        """Like `ShardClerk.transact`, but the function gets the namespace's view of the transaction."""
+        return self.transactional()(function)(*args, **kwargs)
 
     def transactional(
         self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
@@ -526,6 +537,32 @@ class NamespaceTransaction(TransactionViewBase[KeyT, ValueT]):
         wanted = self._translator.full_keys(keys)
         return self._translator.entries(wanted, self._tx.get_entries(wanted.values()))
 
+    @overload
+    def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[False] = ...,
+    ) -> list[tuple[KeyT, ValueT]]: ...
+
+    @overload
+    def scan(
+        self,
+        start: Key | None = ...,
+        end: Key | None = ...,
+        limit: int | None = ...,
+        *,
+        prefix: Key | None = ...,
+        after: Key | None = ...,
+        reverse: bool = ...,
+        keys_only: Literal[True],
+    ) -> list[KeyT]: ...
+
     def scan(
         self,
         start: Key | None = None,
@@ -535,8 +572,9 @@ class NamespaceTransaction(TransactionViewBase[KeyT, ValueT]):
         prefix: Key | None = None,
         after: Key | None = None,
         reverse: bool = False,
-    ) -> list[tuple[KeyT, ValueT]]:
-        """Return up to `limit` pairs of the namespace in key order. See `Transaction.scan`."""
+        keys_only: bool = False,
+    ) -> list[Any]:
+        """Return up to `limit` pairs or keys of the namespace in key order. See `Transaction.scan`."""
         translator = self._translator
         pairs = self._tx.scan(
             *translator.full_range(start, end, prefix),
@@ -544,7 +582,14 @@ class NamespaceTransaction(TransactionViewBase[KeyT, ValueT]):
             after=translator.full_after(after),
             reverse=reverse,
         )
-        return [translator.pair(*pair) for pair in pairs]
+        return [translator.key(key) if keys_only else translator.pair(key, value) for key, value in pairs]
+
+    def list_keys(
+        self, prefix: Key = b"", *, delimiter: Key = "/", after: Key | None = None, limit: int | None = None
+    ) -> list[KeyT]:
+        """Return one level of a key hierarchy. See `Transaction.list_keys`."""
+        full, options = self._translator.full_listing(prefix, delimiter, after)
+        return [self._translator.key(key) for key in self._tx.list_keys(full, limit=limit, **options)]
 
     def _read(self, full_key: bytes) -> bytes | None:
         return self._tx.get(full_key)
@@ -559,7 +604,13 @@ class NamespaceAtomic(Generic[KeyT, ValueT]):
 
     def expect(self, key: Key, value: ValueT) -> Self:
         """Commit only if `key` holds the encoding of `value`, byte for byte."""
-        self._atomic.expect(self._translator.full_key(key), self._translator.encode(value))
+        try:
+            data = self._translator.encode(value)
+        except Exception as error:
+            if value is None:  # A codec such as JSON can encode None, which is then an ordinary value.
+                raise TypeError(EXPECTED_NONE) from error
+            raise
+        self._atomic.expect(self._translator.full_key(key), data)
         return self
 
     def expect_absent(self, key: Key) -> Self:

@@ -24,6 +24,7 @@ from shardkv.wire.util.text import plural
 MAX_SIZE_IN_VALUES = 16  # The size limit of a transaction, as a multiple of the size limit of a value.
 # A status and its detail. With CAS_FAILED, the detail is the key that was not as expected.
 Outcome = tuple[int, bytes]
+EXPECTED_NONE = "expect takes a value, not None: call `expect_absent(key)` if the key must not exist"
 
 
 class AtomicBuilder:
@@ -47,6 +48,8 @@ class AtomicBuilder:
 
     def expect(self, key: Key, value: Key) -> Self:
         """Commit only if `key` has `value`."""
+        if value is None:
+            raise TypeError(EXPECTED_NONE)
         self._expected.append((check_key(key, self._limits), fingerprint(check_value(value, self._limits))))
         return self
 

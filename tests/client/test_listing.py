@@ -6,10 +6,12 @@ from random import Random
 
 import pytest
 
+from shardkv import TransactionConflict
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.listing import KEYS_PER_RESULT, ListPager
 from shardkv.wire.kv import frames
 from tests.cluster.grpc_world import Context, follower, service_at
+from tests.server.four_shards import against_one_group
 from tests.sim.world import in_world
 
 
@@ -62,6 +64,49 @@ def test_bad_arguments_are_rejected():
         ListPager("a", "", None, None)
     with pytest.raises(ValueError, match="limit"):
         ListPager("a", "/", None, -1)
+
+
+@against_one_group
+async def test_a_transaction_lists_its_own_writes_and_commits_only_if_the_listing_still_holds(group, clerk):
+    rng, keys, conflicts = Random(1), set(), 0
+
+    def word(fewest, most):
+        return bytes(rng.choices(b"\0/a\xff", k=rng.randint(fewest, most)))
+
+    for _ in range(150):
+        prefix, after, limit = word(0, 1), word(0, 2), rng.choice([None, None, 0, 1, 3])
+        added, removed, other = {word(1, 4) for _ in range(3)}, word(1, 3), word(1, 3)
+        try:
+            async with clerk.transaction() as tx:
+                for key in added:
+                    tx[key] = ""
+                del tx[removed]
+                names = await tx.list_keys(prefix, after=after, limit=limit)
+                assert names == expected((keys | added) - {removed}, prefix, b"/", after)[:limit]
+                await (clerk.delete(other) if other in keys else clerk.put(other, ""))
+                keys ^= {other}
+        except TransactionConflict:
+            conflicts += 1
+        else:
+            keys = (keys | added) - {removed}
+            assert names == expected(keys, prefix, b"/", after)[:limit]
+    assert 10 < conflicts < 140
+
+
+@against_one_group
+async def test_a_transaction_skips_a_large_subtree(group, clerk):
+    await asyncio.gather(
+        *(clerk.put(f"n/big/{number:03}", "1") for number in range(300)), clerk.put("n/z", "1")
+    )
+
+    async def function(tx):
+        names = await tx.list_keys()
+        await clerk.append("n/big/150", "1")  # This is no conflict.
+        tx["seen"] = b"1"
+        return names, await tx.scan(prefix="big/", limit=2, reverse=True, keys_only=True)
+
+    assert await clerk.namespace("n/").transact(function) == (["big/", "z"], ["big/299", "big/298"])
+    assert await clerk.multi_get(["n/big/150", "n/seen"]) == {"n/big/150": b"11", "n/seen": b"1"}
 
 
 @in_world(shards=1)

@@ -25,10 +25,20 @@ from shardkv import (
     TransactionConflict,
 )
 from shardkv.client.namespaces import Translator
+from tests.server.four_shards import against_one_group
 from tests.sim.world import World, in_world
 
 HOUR = timedelta(hours=1)
 LOW, HIGH = b"\x01", b"\xfe"  # In the simulator, these prefixes lie in different groups.
+
+
+@against_one_group
+async def test_expecting_none_advises_expect_absent_unless_the_codec_can_store_it(group, clerk) -> None:
+    for view in (clerk, clerk.namespace("n/"), clerk.namespace("n/", codec=TEXT)):
+        with pytest.raises(TypeError, match="expect_absent"):
+            view.atomic().expect("key", None)
+    await clerk.put("n/key", "null")
+    assert await clerk.namespace("n/", codec=JSON).atomic().expect("key", None).commit()
 
 
 @pytest.mark.processes

@@ -109,6 +109,7 @@ WITH_TIMEOUT_PER_PAGE: dict[str, Call] = {
     "clerk.scan": lambda c, t: first(c.scan(timeout=t)),
     "clerk.list_keys": lambda c, t: first(c.list_keys(timeout=t)),
     "clerk.scan_entries": lambda c, t: first(c.scan_entries(timeout=t)),
+    "tx.list_keys": in_transaction(lambda tx: tx.list_keys()),
     "clerk.ttls": lambda c, t: first(c.ttls(timeout=t)),
     "clerk.mirror": lambda c, t: c.mirror(LOW, timeout=t),
 }

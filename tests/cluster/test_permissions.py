@@ -130,6 +130,7 @@ CLERK = (
     (READ, "transaction", ("get_entry", KEY), ("get_entries", [KEY, FAR])),
     (READ, "transaction", ("scan", START, END)),
     (READ, "transaction", ("count", START, END)),
+    (READ, "transaction", ("list_keys", PREFIX)),
     (READ, "transaction", ("multi_get", [KEY, FAR])),
     (WRITE, "transaction", ("incr", KEY)),
     (READ, "transaction", ("get", KEY), ("saw_one_moment",)),

@@ -24,6 +24,7 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import get_overloads
 
 import click
 from google.protobuf.descriptor import FieldDescriptor
@@ -196,6 +197,8 @@ def _signature(name: str, function: object) -> Iterator[str]:
         default = "" if each.default is each.empty else f"default {default}"
         yield f"{name} takes {each.name} {f'at {place}' if by_place else 'by name'} {default}"
     yield f"{name} returns {'' if found.return_annotation is found.empty else found.return_annotation}"
+    for overload in get_overloads(function) if inspect.isfunction(function) else ():
+        yield f"{name} returns {inspect.signature(overload).return_annotation}"
     yield f"{name} is {'awaited' if inspect.iscoroutinefunction(function) else 'called'}"
 
 
