@@ -82,6 +82,7 @@ from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
 from shardkv.wire.kv.transactions import PREPARES
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.dialer import TcpDialer, rtt_lookup_of, start_call_of, withdraw_unsent_of
+from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -165,6 +166,7 @@ class ClerkCore:
         self._next_part_deadline = inf
         self._loading: asyncio.Task[None] | None = None
         self.direct: DirectPath[Any] | None = None  # The blocking driver sets this.
+        self._closing: asyncio.Task[None] | None = None
         self._forks = forks.generation
         self._closed = False
 
@@ -249,6 +251,11 @@ class ClerkCore:
         if self._closed or forks.generation != self._forks:  # A parent's connections stay open.
             return
         self._closed = True
+        # If the caller's cancellation stopped this halfway, the leases would be renewed for ever.
+        self._closing = self.loop.create_task(self._close())
+        await shielded(self._closing)
+
+    async def _close(self) -> None:
         if self.direct is not None:
             await self.direct.close()
         for manager in (self._watches, *self._queued_watches):

@@ -5,8 +5,11 @@ validates them. Transactions that contend for keys take turns (`client/txn/reser
 
 A function that may be retried must have no other side effects. If it raises an exception, the clerk first
 validates its reads. If they were not consistent, the clerk drops the exception and runs the function again.
-Otherwise the exception reaches the caller. Once a commit may have been sent, only the servers' reply that it
-has failed leads to another run.
+Otherwise the exception reaches the caller.
+
+A signal handler can raise an exception anywhere, as the time limits of Celery and RQ do. If that interrupts one
+of the transaction's waits, it reaches the caller. Once a commit may have been sent, only the servers' reply
+that it has failed leads to another run.
 """
 
 from __future__ import annotations
@@ -25,16 +28,20 @@ from shardkv.client._async.snapshots import AsyncSnapshots
 from shardkv.client.entries import Entry, EntryReader, to_entry
 from shardkv.client.errors import (
     BadRequest,
+    Busy,
     Claim,
     CounterOverflow,
     DeadlineExceeded,
+    ForkedClerk,
     KeyTooLarge,
+    LockLost,
     NotANumber,
     OutcomeUnknown,
     PermissionDenied,
     ShardKVError,
     TransactionConflict,
     TransactionTooLarge,
+    Unavailable,
     ValueTooLarge,
     claim_of,
 )
@@ -43,6 +50,7 @@ from shardkv.client.operations import READ_TRAFFIC, InSeveralGroups, OutcomeQuer
 from shardkv.client.requests import K, Key, Ttl, check_key, check_keys, pack_increment, scan_range, with_ttl
 from shardkv.client.snapshots.calls import NO_SNAPSHOT, SnapshotsUnsupported
 from shardkv.client.txn.atomic import AtomicBuilder, Outcome, check_body
+from shardkv.client.txn.blocks import ends_block
 from shardkv.client.txn.buffer import (
     DEFAULT_ATTEMPTS,
     AsyncTransactionBase,
@@ -53,6 +61,7 @@ from shardkv.client.txn.buffer import (
     check_function,
     conflict_backoff,
 )
+from shardkv.client.txn.interruptions import WaitGuard
 from shardkv.client.txn.reservations import (
     MAX_KEYS,
     Footprint,
@@ -70,6 +79,10 @@ T = TypeVar("T")
 
 # The errors that mean that a transaction was rejected, and applied nothing.
 REJECTIONS = (BadRequest, CounterOverflow, NotANumber, ValueTooLarge)
+# These errors reach the caller at once, without a validation of the function's reads.
+FINAL_ERRORS = (Busy, DeadlineExceeded, ForkedClerk, LockLost, TransactionTooLarge, Unavailable)
+# The errors that an async clerk may raise only because it has not learned the servers' limits yet.
+SIZE_ERRORS = (KeyTooLarge, TransactionTooLarge, ValueTooLarge)
 # A transaction transfers and validates each pair that it reads, so its listings read ahead very little.
 LISTED_KEYS_PER_RESULT = 2
 OPTIMISTIC_READS = 3  # After this many conflicts, `read_atomic` takes a snapshot.
@@ -206,21 +219,19 @@ class AsyncTransactions(AsyncSnapshots):
                         tx.turn = AsyncTurn(self._contention_locks, local_key, self._remaining(deadline))
                     async with tx.turn or NO_TURN, tx:
                         return await function(tx)
-                except TransactionConflict as conflict:
-                    if attempt >= attempts or tx._may_have_committed:
+                except Exception as error:
+                    if attempt >= attempts or not tx._is_safe_to_rerun:
                         raise
-                    lost_at = conflict.key or b""
-                except (KeyTooLarge, ValueTooLarge, TransactionTooLarge):
-                    if attempt >= attempts or not await self._allows_more(*assumed, tx._call_timeout()):
+                    if isinstance(error, TransactionConflict):
+                        lost_at = error.key or b""
+                    elif isinstance(error, SIZE_ERRORS) and await self._allows_more(
+                        *assumed, tx._call_timeout()
+                    ):
+                        pass
+                    elif isinstance(error, FINAL_ERRORS) or await tx.saw_one_moment():
                         raise
-                except ShardKVError:
-                    raise
-                except Exception:
-                    # A signal handler can raise during the commit. The reads would then seem inconsistent,
-                    # because the commit itself has changed them.
-                    if attempt >= attempts or tx._may_have_committed or await tx.saw_one_moment():
-                        raise
-                    lost_at = b""
+                    else:
+                        lost_at = b""
                 if lost_at is None or not await tx._wait_to_rerun(lost_at):
                     local_key = lost_at if lost_at and tx._reservation and tx._reservation.is_rejected else None
                     delay = conflict_backoff(attempt, self._rng)
@@ -230,8 +241,7 @@ class AsyncTransactions(AsyncSnapshots):
                         f"the transaction was not done before the timeout: it had {attempt} conflicts with "
                         "other writes"
                     )
-                reservation, tx = tx._reservation, self.transaction(timeout=timeout)
-                tx._reservation = reservation
+                tx = tx._next_attempt()
         finally:
             if tx._reservation is not None:
                 await tx._notify(tx._reservation.leave)
@@ -349,7 +359,9 @@ class AsyncTransaction(AsyncTransactionBase):
         self._final_deadline = inf  # No call of the transaction lasts beyond this.
         self._may_rerun = False  # Whether the clerk runs the function again after a conflict.
         self._may_queue = True
-        self._reservation: Reservation | None = None  # The attempts of one function share it.
+        # The attempts of one function share these two.
+        self._reservation: Reservation | None = None
+        self._wait_guard = WaitGuard()
         self._read_calls = 0
         self._has_read_in_turn = self._has_yielded = False
         self._read_ahead: dict[bytes, bytes | None] = {}  # Values that were fetched, but not yet used.
@@ -358,6 +370,7 @@ class AsyncTransaction(AsyncTransactionBase):
         self._begin()
         return self
 
+    @ends_block
     async def __aexit__(self, kind: object, *rest: object) -> None:
         try:
             self._end(kind is not None)
@@ -387,11 +400,12 @@ class AsyncTransaction(AsyncTransactionBase):
         self._check_open()
         encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
         if wanted := [key for key in dict.fromkeys(encoded_keys.values()) if self._buffer.needs_value(key)]:
-            timeout = await self._wait_to_read(wanted)
-            if self._has_read_in_turn:
-                values = await self._read_in_turn(wanted, timeout)
-            else:
-                values = await self._clerk.multi_get(wanted, timeout=timeout)
+            with self._wait_guard:
+                timeout = await self._wait_to_read(wanted)
+                if self._has_read_in_turn:
+                    values = await self._read_in_turn(wanted, timeout)
+                else:
+                    values = await self._clerk.multi_get(wanted, timeout=timeout)
             for key, value in values.items():
                 self._buffer.record_value(key, value)
         return {key: self._buffer.value(data) for key, data in encoded_keys.items()}
@@ -425,7 +439,9 @@ class AsyncTransaction(AsyncTransactionBase):
         self._check_open()
         encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
         if wanted := [key for key in dict.fromkeys(encoded_keys.values()) if self._buffer.needs_entry(key)]:
-            found = await self._clerk._read_entries(wanted, FOR_TRANSACTION, await self._wait_to_read(wanted))
+            with self._wait_guard:
+                timeout = await self._wait_to_read(wanted)
+                found = await self._clerk._read_entries(wanted, FOR_TRANSACTION, timeout)
             for key, entry in found.items():
                 self._buffer.record_entry(key, entry)
         return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
@@ -476,10 +492,11 @@ class AsyncTransaction(AsyncTransactionBase):
         self._check_open()
         bounds = scan_range(start, end, prefix, after, reverse)
         range_read = self._buffer.read_range(*bounds, limit, reverse)
-        deadline = self._clerk._deadline(max(0.0, await self._wait_to_read(list(bounds))))
-        while (request := range_read.next_request()) is not None:
-            _, page = await self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
-            range_read.on_page(page)
+        with self._wait_guard:
+            deadline = self._clerk._deadline(max(0.0, await self._wait_to_read(list(bounds))))
+            while (request := range_read.next_request()) is not None:
+                _, page = await self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
+                range_read.on_page(page)
         return [key for key, _ in range_read.pairs] if keys_only else range_read.pairs
 
     async def list_keys(
@@ -519,6 +536,16 @@ class AsyncTransaction(AsyncTransactionBase):
             return status == Status.OK
         except ShardKVError:
             return True  # The validation failed too, so the block's own exception is the more useful one.
+
+    @property
+    def _is_safe_to_rerun(self) -> bool:
+        """Whether another run would neither repeat the writes nor hide an exception that came from outside."""
+        return not self._may_have_committed and not self._wait_guard.was_interrupted
+
+    def _next_attempt(self) -> AsyncTransaction:
+        tx = self._clerk.transaction(timeout=self._timeout)
+        tx._reservation, tx._wait_guard = self._reservation, self._wait_guard
+        return tx
 
     def _call_deadline(self) -> float:
         """Return the deadline of a call that begins now."""
@@ -589,7 +616,10 @@ class AsyncTransaction(AsyncTransactionBase):
             await self._clerk._at_reservations(partial(call_on_loop, method))
 
     def _own_reservation(self) -> Reservation:
-        self._reservation = self._reservation or Reservation(self._clerk._reservations)
+        if self._reservation is None:
+            reservation = Reservation(self._clerk._reservations)
+            self._wait_guard.adopt(reservation, self._clerk._reservations.loop)
+            self._reservation = reservation
         return self._reservation
 
     def _footprint(self, lost_at: bytes | None = None) -> Footprint:
@@ -605,18 +635,23 @@ class AsyncTransaction(AsyncTransactionBase):
         if self._buffer.is_single_read and not self._buffer.has_writes:
             self._committed = True
             return
-        try:
+        with self._wait_guard:
             body, deadline = self._checked_body(), self._call_deadline()
             if self._reservation is not None or self._clerk._reservations.hot:
                 await self._wait_to_commit(body, deadline)
-            timeout = self._clerk._remaining(deadline)
-            self._may_have_committed = True
-            self._record_outcome(
-                await self._clerk._transact(body, timeout, may_use_snapshot=self._may_use_snapshot)
-            )
+        timeout = self._clerk._remaining(deadline)
+        self._may_have_committed = True
+        try:
+            outcome = await self._clerk._transact(body, timeout, may_use_snapshot=self._may_use_snapshot)
         except OutcomeUnknown as error:
             self._claim = error.claim
             raise
+        except (*REJECTIONS, *SIZE_ERRORS):
+            # One group may reject a write before another reports a changed read, so a rerun may succeed.
+            self._committed = self._may_have_committed = False
+            self._buffer.record_rejection()
+            raise
+        self._record_outcome(outcome)
 
 
 class AsyncTurn:
@@ -632,8 +667,8 @@ class AsyncTurn:
     ) -> None:
         """With a `key`, entering the block waits for the turn at that key."""
         self._turns, self._first_key, self._timeout = turns, key, timeout
-        self._key: bytes | None = None
-        self._lock: asyncio.Lock | None = None  # The lock while it is held, otherwise None.
+        self._lock: asyncio.Lock | None = None  # The key counts as contended while this refers to its lock.
+        self._is_held = False
 
     async def __aenter__(self) -> None:
         if self._first_key is not None:
@@ -648,17 +683,15 @@ class AsyncTurn:
 
     async def take(self, key: bytes, timeout: float) -> None:
         """Wait for the turn at `key` for at most half of `timeout`, which leaves time to try without it."""
-        self._key, lock = key, self._turns.enter(key)
-        if await try_acquire(lock, max(0.0, min(MAX_TURN_WAIT_SECONDS, timeout / 2))):
-            self._lock = lock
+        self._lock = self._turns.lock_for(key)
+        self._is_held = await try_acquire(self._lock, max(0.0, min(MAX_TURN_WAIT_SECONDS, timeout / 2)))
 
     async def before_reading(self, keys: Iterable[bytes], timeout: float) -> None:
         """Wait for a turn if one of these keys is contended."""
-        if self._key is None and (contended := self._turns.first_contended(keys)) is not None:
+        if self._lock is None and (contended := self._turns.first_contended(keys)) is not None:
             await self.take(contended, timeout)
 
     def leave(self) -> None:
-        if self._lock is not None:
+        if self._lock is not None and self._is_held:
             self._lock.release()
-        if self._key is not None:
-            self._turns.leave(self._key)
+        self._lock, self._is_held = None, False

@@ -163,10 +163,10 @@ class Driver(ClerkBase):
         if self._closed or _is_stopped or is_finalizing():  # The connections close with the process.
             return None
         forks.detect()
+        # The flag is set last, so that the clerk can be closed again if a signal interrupts this.
+        closing = LoopCall(self._loop, self._last_core.close).start() if self._is_connected else None
         self._closed = True
-        if not self._is_connected:
-            return None
-        return LoopCall(self._loop, self._last_core.close).start()
+        return closing
 
     def limits(self, *, timeout: float | None = None) -> Limits:
         """Return the size limits of keys and values: those given to the constructor, or else the servers'."""
@@ -254,11 +254,15 @@ class Driver(ClerkBase):
         """Submit a write that involves several keys, and wait for its result."""
         self._check_caller()
         waiter = ThreadWaiter(self._relay)
-        self._enqueue(make_operation(self._deadline(timeout), waiter), WRITE_TRAFFIC)
+        operation = make_operation(self._deadline(timeout), waiter)
         try:
+            self._enqueue(operation, WRITE_TRAFFIC)
             return waiter.wait()
-        except OutcomeUnknown as error:
-            self._add_user_to_claim(error)
+        except ShardKVError as error:
+            if error is not waiter.error:  # The caller would take it for proof that nothing was applied.
+                raise OutcomeUnknown(f"a signal handler has interrupted the commit: {error}") from error
+            if isinstance(error, OutcomeUnknown):
+                self._add_user_to_claim(error)
             raise
 
     # ---- Passing operations to the background thread
@@ -315,8 +319,8 @@ class Driver(ClerkBase):
         """
         thread = get_ident()
         self._waking.append(thread)
-        self._woken = True
         try:
+            self._woken = True
             self._loop.call_soon_threadsafe(self._drain_submitted)
         except BaseException:  # A signal handler has raised, but other threads rely on this wake-up.
             self._woken = False  # Reset the flag first, because another signal may follow.

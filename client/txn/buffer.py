@@ -10,15 +10,14 @@ clerk share this module. The calls that contact servers are in `client/_async/tr
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import threading
 from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
 from typing import Any, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from shardkv.client import forks
 from shardkv.client.coordination.locks import LockBase
@@ -46,6 +45,7 @@ from shardkv.client.requests import (
     quoted,
     with_ttl,
 )
+from shardkv.client.txn.blocks import Block, current_owner
 from shardkv.client.txn.participants import split_to_fit
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv import frames
@@ -86,21 +86,8 @@ from shardkv.wire.kv.transactions import (
 from shardkv.wire.kv.ttl import MIN_TTL_MS, pack_ttl, pack_with_ttl
 from shardkv.wire.util import backoff
 
-_open_owners: set[object] = set()  # The tasks and threads that have an open transaction.
-# These owners do not exist in a forked child, and the child's new threads may get the same ids.
-forks.in_child(_open_owners.clear)
 
-
-def _current_owner() -> object:
-    """Return the running task, or the thread's id if there is no task."""
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:
-        task = None
-    return task or threading.get_ident()
-
-
-class AsyncTransactionBase:
+class AsyncTransactionBase(Block):
     """The methods of a transaction that do not contact a server."""
 
     def __init__(self, limits: Limits) -> None:
@@ -163,15 +150,14 @@ class AsyncTransactionBase:
     def _begin(self) -> None:
         """Open the transaction for this thread or task. Raises TransactionClosed or TransactionMisused."""
         forks.detect()
-        caller = _current_owner()
+        caller = current_owner()
         if self._owner is not None:
             raise TransactionClosed("a transaction can be opened only once: ask the clerk for a new one")
-        if caller in _open_owners:
+        if not self._try_open_block(caller):
             raise TransactionMisused(
                 "this thread or task already has an open transaction: end it before you begin another one"
             )
         self._owner, self._forks = caller, forks.generation
-        _open_owners.add(caller)
 
     def _check_open(self) -> None:
         """Check that the current thread or task has this transaction open.
@@ -184,7 +170,7 @@ class AsyncTransactionBase:
             raise TransactionClosed("the transaction has ended: read and write inside its `with` block")
         if self._forks != forks.generation:
             raise ForkedClerk("the parent process opened this transaction: begin a new one in the child")
-        if self._owner != _current_owner():
+        if self._owner != current_owner():
             raise TransactionMisused(
                 "another thread or task has opened the transaction: use `get_many` for parallel reads"
             )
@@ -193,7 +179,7 @@ class AsyncTransactionBase:
         """Leave the block. If the block raised an exception, no error of the transaction replaces it."""
         is_inherited = self._forks != forks.generation
         if not is_inherited:
-            _open_owners.discard(self._owner)
+            self._close_block(self._owner)
         try:
             if has_failed:
                 self._committed = False  # Nothing is sent.
@@ -279,7 +265,8 @@ class TransactionBuffer:
         self._entries: dict[bytes, WireEntry | None] = {}  # Keys in `_read` whose TTL was read too.
         # The keys of required locks. Only their values are validated, because a renewal changes the deadline.
         self.required: set[bytes] = set()
-        self._second_reads = 0  # The number of entries that were read after their values.
+        # The reads that have added no key or page: entries after their values, and a rejected commit.
+        self._second_reads = 0
         # Each key's writes, starting with its last put or delete.
         self._writes: dict[bytes, list[tuple[int, bytes]]] = {}
 
@@ -302,6 +289,10 @@ class TransactionBuffer:
         self._second_reads += key in self._read
         self._read.setdefault(key, self._scanned.get(key, entry.value if entry else None))
         self._entries[key] = entry
+
+    def record_rejection(self) -> None:
+        """Record that the servers have rejected a write. That may depend on the key's value, like a read."""
+        self._second_reads += 1
 
     def entry(self, key: bytes) -> WireEntry | None:
         """Return the entry as the transaction sees it. Raises the same errors as `value`."""
@@ -582,33 +573,25 @@ CONFLICT_BACKOFF_SECONDS = (0.002, 0.1)  # The first and the longest backoff aft
 
 
 class ContentionLocks(Generic[L]):
-    """A reference-counted local lock for each contended key. The locks are for threads or for tasks."""
+    """A local lock for each contended key, for threads or for tasks. It exists while a caller refers to it.
+
+    Two threads may race to create different locks for one key, which only costs another conflict.
+    """
 
     def __init__(self, make_lock: Callable[[], L]) -> None:
         self._make_lock = make_lock
-        self._locks: dict[bytes, tuple[L, int]] = {}  # Each lock comes with the number of its users.
-        # It is reentrant, because a signal handler may run a transaction while its thread holds the guard.
-        self._guard = threading.RLock()
+        self._locks = WeakValueDictionary[bytes, L]()
 
     @property
     def are_used(self) -> bool:
         return bool(self._locks)
 
-    def enter(self, key: bytes) -> L:
-        with self._guard:
-            lock, users = self._locks.get(key) or (self._make_lock(), 0)
-            self._locks[key] = lock, users + 1
-            return lock
+    def lock_for(self, key: bytes) -> L:
+        return self._locks.setdefault(key, self._make_lock())
 
     def first_contended(self, keys: Iterable[bytes]) -> bytes | None:
         """Return the first of these keys that is contended, if any."""
         return next((key for key in keys if key in self._locks), None) if self._locks else None
-
-    def leave(self, key: bytes) -> None:
-        with self._guard:
-            lock, users = self._locks.pop(key)
-            if users > 1:
-                self._locks[key] = lock, users - 1
 
 
 def conflict_backoff(attempt: int, rng: Random) -> float:

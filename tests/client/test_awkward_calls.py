@@ -114,13 +114,11 @@ def test_a_signal_handler_runs_a_transaction_while_its_thread_queues_for_one() -
     def interrupted() -> threading.Lock:
         if signals:
             key = signals.pop()
-            queues.enter(key)
-            queues.leave(key)
+            queues.lock_for(key)
         return threading.Lock()
 
     queues = buffer.ContentionLocks(interrupted)
-    assert ends(lambda: queues.enter(b"key")) and not signals
-    queues.leave(b"key")
+    assert ends(lambda: queues.lock_for(b"key")) and not signals
     assert queues.first_contended([b"key"]) is None
 
 

@@ -89,11 +89,11 @@ SCENARIOS = {
             while not stop.is_set():
                 done.append(clerk.incr(key))
         def hold():
-            with clerk._contention_locks._guard, clerk.lock(key + "/lock"):
+            with clerk._contention_locks.lock_for(b"contended"), clerk.lock(key + "/lock"):
                 holding.set()
                 stop.wait()
         def work():
-            with clerk._contention_locks.enter(b"contended"):
+            with clerk._contention_locks.lock_for(b"contended"):
                 first_calls = [threading.Thread(target=count, args=(5,)) for _ in range(4)]
                 [thread.start() for thread in first_calls]
                 [thread.join() for thread in first_calls]

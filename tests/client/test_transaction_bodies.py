@@ -292,7 +292,7 @@ async def test_callers_that_contend_for_a_key_queue_fairly(group: OneGroup, cler
         tx[A] = str(value + 1)
 
     first = asyncio.gather(*(clerk.transact(bump) for _ in range(20)))
-    while sum(users for _, users in clerk._contention_locks._locks.values()) < 10:
+    while sum(len(lock._waiters or ()) for lock in clerk._contention_locks._locks.values()) < 9:
         await asyncio.sleep(0.00001)
     await asyncio.gather(first, *(clerk.transact(bump) for _ in range(40)))
     assert await clerk.get(A) == b"60" and runs < 90, "only the first callers run twice"

@@ -1,0 +1,37 @@
+"""Handles the exceptions that interrupt a transaction from outside, such as those of a signal handler."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from weakref import finalize
+
+from shardkv.client import forks
+from shardkv.client.errors import ShardKVError
+from shardkv.client.txn.reservations import Reservation
+
+
+class WaitGuard:
+    """A context manager around each wait of a transaction. All attempts of one function share it.
+
+    The clerk's waits raise only ShardKVError. Any other exception has come from outside, so no inconsistent
+    read has caused it, and a rerun must not hide it.
+    """
+
+    was_interrupted = False  # Whether such an exception has ended the last wait.
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
+        self.was_interrupted = kind is not None and not issubclass(kind, ShardKVError)
+
+    def adopt(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
+        """Make the reservation leave its queues once no attempt exists, even if the clean-up is interrupted."""
+        finalize(self, _leave_soon, reservation, loop, forks.generation).atexit = False
+
+
+def _leave_soon(reservation: Reservation, loop: asyncio.AbstractEventLoop, generation: int) -> None:
+    if not reservation.has_left and generation == forks.generation:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(reservation.leave)

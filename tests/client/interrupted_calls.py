@@ -1,0 +1,197 @@
+"""One use of each public call that waits, for the tests that interrupt them.
+
+The module is written for the async clerk, and `blocking()` derives the version for the blocking one. Every
+write that could be applied twice adds 1 to LOW, or to both LOW and HIGH.
+"""
+
+import re
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+from scripts.unasync import WORDS
+from shardkv.client import JSON, Claim
+
+LOW, HIGH = b"\x01", b"\xfe"  # With two groups, each has one of these keys.
+KEYS = [LOW, HIGH]
+NOTE, LOCK = b"\x01note", b"\x01lock"
+
+
+class Calls:
+    """Each public method is one use. `other` is a second clerk, whose calls run inside `uninterrupted`."""
+
+    def __init__(self, clerk, other, uninterrupted=nullcontext):
+        self._clerk, self._other, self._uninterrupted = clerk, other, uninterrupted
+        self._runs = 0
+
+    # ---- Writes
+
+    async def put(self):
+        await self._clerk.put(NOTE, "1", ttl=60)
+
+    async def append(self):
+        await self._clerk.append(LOW, "1")  # Twice would make 11 of 0.
+
+    async def delete(self):
+        await self._clerk.delete(NOTE)
+
+    async def cas(self):
+        await self._clerk.cas(LOW, "0", "1")
+
+    async def put_if_absent(self):
+        await self._clerk.put_if_absent(NOTE, "1")
+
+    async def incr(self):
+        await self._clerk.incr(LOW)
+
+    async def expire(self):
+        await self._clerk.expire(NOTE, 60)
+
+    async def delete_range(self):
+        await self._clerk.delete_range(NOTE, NOTE + b"\1")
+
+    async def delete_prefix(self):
+        await self._clerk.delete_prefix(NOTE)
+
+    async def batch(self):
+        async with self._clerk.batch() as batch:
+            batch.incr(LOW)
+            batch.put(NOTE, "1")
+
+    # ---- Transactions
+
+    async def atomic(self):
+        await self._clerk.atomic().add(LOW).add(HIGH).commit()
+
+    async def atomic_execute(self):
+        await self._clerk.atomic().add(LOW).add(HIGH).execute()
+
+    async def transaction(self):
+        async with self._clerk.transaction() as self._tx:  # The variable outlives the block.
+            await self._add(self._tx)
+
+    async def transact(self):
+        await self._clerk.transact(self._add)
+
+    async def transactional(self):
+        """The first attempt has inconsistent reads, and loses a conflict. The second one runs in its turn."""
+
+        @self._clerk.transactional()
+        async def contend(tx):
+            self._runs += 1
+            await tx.get(NOTE)
+            await self._add(tx)
+            if self._runs == 1:
+                with self._uninterrupted():
+                    await self._other.incr(NOTE)
+                await tx.get(LOW + b"a")
+                await tx.get_entry(LOW + b"b")
+                await tx.list_keys(LOW + b"c")
+
+        await contend()
+
+    async def namespace(self):
+        async def add(tx):
+            await tx.incr(LOW)
+            await tx.incr(HIGH)
+
+        await self._clerk.namespace(b"", codec=JSON).transact(add)
+
+    async def settle(self):
+        await self._clerk.settle(Claim(bytes(range(16)), 1, LOW, self._clerk._core.clocks.highest_ms))
+
+    async def _add(self, tx):
+        for key, value in (await tx.get_many(KEYS)).items():
+            tx[key] = str(int(value) + 1)
+
+    # ---- Reads
+
+    async def get(self):
+        await self._clerk.get(LOW)
+
+    async def ttl(self):
+        await self._clerk.ttl(LOW)
+
+    async def get_entry(self):
+        await self._clerk.get_entry(LOW)
+
+    async def multi_get(self):
+        await self._clerk.multi_get(KEYS)
+
+    async def read_atomic(self):
+        await self._clerk.read_atomic(KEYS)
+
+    async def count(self):
+        await self._clerk.count(prefix=LOW)
+
+    async def scan(self):
+        return [pair async for pair in self._clerk.scan(prefix=LOW, limit=1)]
+
+    async def scan_entries(self):
+        return [pair async for pair in self._clerk.scan_entries(prefix=LOW, limit=1)]
+
+    async def list_keys(self):
+        return [key async for key in self._clerk.list_keys(LOW, limit=1)]
+
+    async def ttls(self):
+        return [pair async for pair in self._clerk.ttls(prefix=LOCK)]
+
+    async def limits(self):
+        await self._clerk.limits()
+
+    async def snapshot(self):
+        async with self._clerk.snapshot(prefix=LOW) as self._snapshot:
+            await self._snapshot.get(LOW)
+            await self._snapshot.count()
+            return [pair async for pair in self._snapshot.scan(limit=1)]
+
+    # ---- Locks and watches
+
+    async def lock(self):
+        self._lock = self._clerk.lock(LOCK)
+        async with self._lock:
+            pass
+
+    async def semaphore(self):
+        self._lock = self._clerk.semaphore(LOCK, 2)
+        async with self._lock:
+            pass
+
+    async def register(self):
+        self._lock = self._clerk.register(LOCK, "here")
+        async with self._lock:
+            await self._lock.update("there")
+
+    async def holder(self):
+        await self._clerk.holder(NOTE + b"!")
+
+    async def watch(self):
+        with self._clerk.watch(LOW) as events:
+            await events.next(timeout=60)
+
+    async def mirror(self):
+        with await self._clerk.mirror(LOW) as mirror:
+            return mirror[LOW]
+
+
+NAMES = [name for name in vars(Calls) if not name.startswith("_")]
+AT_MOST_ONCE = ({0}, {1})  # The results of `take_counters` that are right.
+ADD_TO_LOW = {"append", "batch", "cas", "incr"}
+ADD_TO_BOTH = {"atomic", "atomic_execute", "transaction", "transact", "transactional", "namespace"}
+
+
+async def take_counters(tx, name):
+    """Return what the call has added, and reset that. The clerk orders this behind its earlier writes."""
+    values = await tx.get_many(KEYS if name in ADD_TO_BOTH else [LOW])
+    if name in ADD_TO_BOTH | ADD_TO_LOW:
+        for key in values:
+            tx[key] = "0"
+    return {int(value) for value in values.values()}
+
+
+def blocking():
+    source = Path(__file__).read_text().partition("\ndef blocking")[0]
+    for word, other in WORDS:
+        source = re.sub(word, other, source)
+    exec(compile(source, __file__, "exec"), names := {})
+    return SimpleNamespace(**names)
