@@ -21,6 +21,7 @@ from typing import cast
 from shardkv.client import AsyncShardClerk
 from tests.chaos.blocking import BlockingCaller
 from tests.chaos.grpc_channel import RealChannel
+from tests.chaos.time_limits import TimeLimitedCaller
 from tests.check.linearizability import NotLinearizable, Operation, check
 from tests.check.serializability import Appended, NotSerializable, check_appends
 from tests.sim.grpc_callers import GrpcCallers
@@ -69,12 +70,15 @@ class Calls:
         self._lone: list[BlockingCaller] = []
         self._grpc_seed = rng.getrandbits(32)
         self._grpc_final: Mapping[bytes, bytes | None] = {}
+        self._limited_final: Mapping[bytes, bytes | None] = {}
 
     async def begin(self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str]) -> None:
         self._channel = RealChannel(replicas)
         keys = [key[:2] + b"grpc" for key in self._work.keys[::4]]  # No other workload deletes or checks these.
         self._grpc = GrpcCallers(self._grpc_seed, keys, self._channel.call)
         self._grpc.start(GRPC_CALLERS)
+        self._limited = TimeLimitedCaller([key[:2] + b"limited" for key in (keys[0], keys[-1])])
+        await self._limited.start(clerks[0]._controllers)
         for clerk in clerks:
             self._work.start(clerk, CALLERS)
             for _ in range(TRANSACTING):
@@ -94,6 +98,7 @@ class Calls:
         await self._work.stop()
         await self._transacting.stop()
         await self._grpc.stop()
+        await self._limited.stop()
         await self._channel.close()
         for caller in self._lone:
             await caller.close()
@@ -102,6 +107,7 @@ class Calls:
         await self._work.read_all(clerk)
         self._final = await clerk.multi_get(self._transacting.keys)
         self._grpc_final = await clerk.multi_get(self._grpc.keys)
+        self._limited_final = await clerk.multi_get(self._limited.keys)
 
     def verify(self) -> bool:
         history = self._work.history
@@ -116,6 +122,7 @@ class Calls:
         silence = max((b - a for a, b in pairwise(answered)), default=inf)
         print(f"{silence:8.2f}  s: the longest in which nobody got a reply", flush=True)
         is_truthful = self._verify_grpc()
+        is_truthful &= bool(self._limited_final) and self._limited.verify(self._limited_final)
         KEPT.write_bytes(pickle.dumps(History(history, self._transacting.history, self._final)))
         try:
             checked = subprocess.run([sys.executable, "-m", __name__, KEPT], timeout=CHECK_SECONDS, check=False)
