@@ -28,6 +28,7 @@ from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
+from shardkv.wire.util.time_slice import TimeSlice
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,8 @@ class ViewOptions:
     max_checks: int = 4
     # A view or check without requests is closed after this long.
     idle_seconds: float = 120.0
-    # A page of a view has this size, which takes the event loop about a millisecond.
+    # A page of a view has this size, which takes the event loop about a millisecond. It has less
+    # if the disk is slow, as has a step of a digest.
     page_bytes: int = 256 << 10
     # One step of a digest covers at most this many pairs, and takes a millisecond or two.
     step_pairs: int = 500
@@ -130,7 +132,7 @@ class Views:
             config_num=shared.config_num,
             clock_ms=shared.clock_ms,
             incarnation=shared.incarnation,
-            page=_page(shared.view, request.cursor),
+            page=_page(shared.view, request.cursor, TimeSlice(self._machine.now_ms)),
         )
 
     def _new(self, check: bytes) -> int:
@@ -151,11 +153,11 @@ class Views:
             self._close(number)
 
 
-def _page(view: View, cursor: bytes) -> bytes:
+def _page(view: View, cursor: bytes, time: TimeSlice) -> bytes:
     pairs: list[tuple[bytes, bytes]] = []
     size = 0
     for key, value in view.scan(cursor):
-        if size >= OPTIONS.page_bytes:
+        if size >= OPTIONS.page_bytes or time.is_up():
             return frames.pack_page(False, key, pairs)
         pairs.append((key, value))
         size += len(key) + len(value)
@@ -262,11 +264,11 @@ class Checks:
         try:
             while True:
                 pairs: list[tuple[bytes, bytes]] = []
-                size = 0
+                size, time = 0, TimeSlice(self._machine.now_ms)
                 for key, value in islice(view.scan(cursor), OPTIONS.step_pairs):
                     pairs.append((key, value))
                     size += len(key) + len(value)
-                    if size >= OPTIONS.step_bytes:
+                    if size >= OPTIONS.step_bytes or time.is_up():
                         break
                 if not pairs:
                     check.complete = True

@@ -23,7 +23,7 @@ from typing import Any
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from shardkv.storage.engine import Range
-from shardkv.storage.tables import check_ended, live_tables, read_to_end, tables_in
+from shardkv.storage.tables import check_ended, live_tables, open_iterator, read_to_end, tables_in
 from shardkv.wire.util.bounded_json import parse_json
 
 # While a step runs, RocksDB sizes new tables so that pushing one down a level rewrites at most this much.
@@ -247,7 +247,7 @@ def _fits(
     """Whether the output fits on the disk. It is no larger than the input or the live pairs in its range."""
     if input_bytes <= free_bytes:
         return True
-    iterator, live = database.iter(), 0
+    iterator, live = open_iterator(database), 0
     iterator.seek(span[0])
     with closing(read_to_end(iterator)) as pairs:
         for key, value in pairs:

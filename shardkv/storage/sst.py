@@ -24,9 +24,11 @@ from shardkv.raft.errors import StorageError
 from shardkv.storage.checksums import HASH_BYTES
 from shardkv.storage.database import open_database
 from shardkv.storage.engine import Table
-from shardkv.storage.tables import VERIFY_PIECE_KEYS, check_ended, classify_error, read_to_end
+from shardkv.storage.tables import check_ended, classify_error, read_to_end
 from shardkv.wire.util.platform import scratch_file, sync_file
 from shardkv.wire.util.scratch import scratch_directory
+
+VERIFY_PIECE_KEYS = 2000  # A table in memory is checked in pieces of this size, of half a millisecond each.
 
 
 class SstWriter:

@@ -35,8 +35,10 @@ log = logging.getLogger(__name__)
 
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")
-# Verification reads this many keys at a time, which holds the GIL for half a millisecond.
-VERIFY_PIECE_KEYS = 2000
+VERIFY_PIECE_SECONDS = 0.0005  # Verification holds the GIL for this long at a time.
+# When an iterator misses the cache, it reads this much instead of one block of 4 KiB. That costs 20 µs if the
+# operating system has the file cached. RocksDB reads ahead only forwards.
+READ_AHEAD_BYTES = 128 << 10
 
 WITHOUT_WAL = WriteOptions()  # The Raft log replaces RocksDB's own log.
 WITHOUT_WAL.disable_wal = True
@@ -73,6 +75,17 @@ def tables_in(database: Rdict, start: bytes, end: bytes) -> set[str]:
     }
 
 
+def open_iterator(database: Rdict, end: bytes | None = None, max_tombstones: int = 0) -> Any:
+    """An iterator that stops before `end`, or after so many consecutive tombstones. 0 means no limit."""
+    read_options = ReadOptions()
+    read_options.set_verify_checksums(True)
+    read_options.set_readahead_size(READ_AHEAD_BYTES)
+    read_options.set_max_skippable_internal_keys(max_tombstones)
+    if end is not None:
+        read_options.set_iterate_upper_bound(end)
+    return database.iter(read_options)
+
+
 def verify_blocks(path: Path, options: RocksOptions, throttle: Throttle = no_throttle) -> SnapshotMeta:
     """Read every key of the database at `path`, which must not be written meanwhile. Returns the applied entry.
 
@@ -95,19 +108,14 @@ def verify_range(database: Rdict, start: bytes, end: bytes | None, throttle: Thr
     The database may be written meanwhile. The work is done in small pieces, each followed by a sleep of the
     same length, so that other threads can run.
     """
-    read_options = ReadOptions()
-    read_options.set_verify_checksums(True)
-    if end is not None:
-        read_options.set_iterate_upper_bound(end)
-    iterator = database.iter(read_options)
+    iterator = open_iterator(database, end)
     iterator.seek(start)
     valid, move = iterator.valid, iterator.next
     while valid():
         throttle(0)
         began = time.perf_counter()
-        for _ in range(VERIFY_PIECE_KEYS):
-            if not valid():
-                break
+        move()
+        while valid() and time.perf_counter() - began < VERIFY_PIECE_SECONDS:
             move()
         time.sleep(min(0.01, time.perf_counter() - began))
     check_ended(iterator)

@@ -99,7 +99,7 @@ def sessions_are_not_in_the_snapshot(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_journal_is_not_replayed(patch: pytest.MonkeyPatch) -> None:
-    def replay(engine, row, cursor, reply, size, limit):  # type: ignore[no-untyped-def]
+    def replay(engine, row, cursor, reply, size, limit, time):  # type: ignore[no-untyped-def]
         return Cursor(JOURNAL, b"", row.journal_length), size
 
     patch.setattr(source, "_read_journal", replay)

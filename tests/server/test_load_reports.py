@@ -7,7 +7,7 @@ import os
 from array import array
 from collections.abc import Iterator
 from contextlib import nullcontext
-from itertools import cycle, pairwise
+from itertools import count, cycle, pairwise
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -82,6 +82,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
         loads={n: ShardWork() for n in descriptors},
         engine=Engine(),
         gid=1,
+        now_ms=lambda: 0,
     )
     replica: Any = SimpleNamespace(term=1, node=SimpleNamespace(space=Space.ENOUGH), is_leader=True)
     controller: Any = None
@@ -107,6 +108,17 @@ def test_a_new_leader_reports_nothing_final_before_it_has_measured_all_sizes() -
         window = reporter._start_window(float(at), window.stats)
     settled = [size for is_settled, size in found if is_settled]
     assert len(settled) >= 10 and set(settled) == {500 * 100 * MB}
+
+
+def test_on_a_slow_disk_the_shards_are_measured_over_several_reports() -> None:
+    reporter, machine, _ = reporter_of(10)
+    machine.now_ms = count(0, 5).__next__
+    window, found = reporter._start_window(0.0, {}), []
+    for at in range(1, 4):
+        report = reporter._report(window, float(at))
+        found.append((report.settled, report.size // (100 * MB)))
+        window = reporter._start_window(float(at), window.stats)
+    assert found == [(False, 4), (False, 8), (True, 10)]
 
 
 def test_a_new_leader_does_not_report_a_shard_as_tiny_before_its_data_is_in_tables() -> None:

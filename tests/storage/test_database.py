@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import sys
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from rocksdict import Rdict
 
 import shardkv.storage
@@ -84,6 +87,20 @@ def test_the_tables_of_a_move_have_filters(tmp_path: Path) -> None:
         assert table is not None
         engine.ingest(table, b"e", 0)
         assert filter_bytes(engine) >= 1000 * 10 / 8
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the reads of a thread")
+@pytest.mark.parametrize("kind", ["scan", "keys", "view"])
+def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> None:
+    def reads() -> int:
+        return int(re.findall(r"syscr: (\d+)", Path("/proc/thread-self/io").read_text())[0])
+
+    with closing(RocksEngine(tmp_path)) as engine:
+        engine.write([], {b"d%04d" % n: os.urandom(4000) for n in range(500)}, META)
+    with closing(RocksEngine(tmp_path)) as engine:
+        before = reads()
+        found = engine.view().scan(b"d") if kind == "view" else getattr(engine, kind)(b"d", b"e")
+        assert len(list(found)) == 500 and 0 < reads() - before < 30
 
 
 def test_only_one_function_opens_databases() -> None:

@@ -89,9 +89,8 @@ def test_a_client_read_skips_many_tombstones_in_short_pieces(tmp_path: Path, mon
     # Prevent the early flush, which would remove the tombstones.
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 1 << 30)
     engine, crossed = RocksEngine(tmp_path / "db"), list[int]()
-    below = engine._iterator_below
     monkeypatch.setattr(
-        engine, "_iterator_below", lambda end, limit: crossed.append(limit) or below(end, limit)
+        rocks, "open_iterator", lambda *given: crossed.append(given[2]) or tables.open_iterator(*given)
     )
     names = [name % n for n in range(60_000)]
     put(engine, dict.fromkeys(names, b""))
@@ -121,9 +120,8 @@ def test_a_size_estimate_skips_many_tombstones_in_short_pieces(tmp_path: Path, m
     put(engine, dict.fromkeys(names, b""))
     put(engine, dict.fromkeys(names) | {b"dlast/%03d" % n: bytes(1000) for n in range(1000)})
     asyncio.run(engine.flush())
-    below = engine._iterator_below
     monkeypatch.setattr(
-        engine, "_iterator_below", lambda end, limit: crossed.append(limit) or below(end, limit)
+        rocks, "open_iterator", lambda *given: crossed.append(given[2]) or tables.open_iterator(*given)
     )
     found = [engine.estimate_bytes(b"dlast", b"e") for _ in range(100)]
     assert set(crossed) == {tombstones.MIN_RUN_TOMBSTONES, tombstones.OPTIONS.piece_tombstones}, (

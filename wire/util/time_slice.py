@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable
 
 SLICE_MS = 5
+# This suits work that is costly to continue later, as with another log entry.
+LONG_SLICE_MS = 20
 MAX_STRIDE = 16  # While steps are fast, the clock is read once per this many, because it costs as much as one.
 
 
 class TimeSlice:
     """One slice of work, which begins now. With the default clock, it never ends."""
 
-    __slots__ = ("_began_ms", "_last_ms", "_now_ms", "_skips", "_stride", "is_over")
+    __slots__ = ("_began_ms", "_last_ms", "_length_ms", "_now_ms", "_skips", "_stride", "is_over")
 
-    def __init__(self, now_ms: Callable[[], int] = lambda: 0) -> None:
-        self._now_ms = now_ms
+    def __init__(self, now_ms: Callable[[], int] = lambda: 0, length_ms: int = SLICE_MS) -> None:
+        self._now_ms, self._length_ms = now_ms, length_ms
         self._began_ms = self._last_ms = now_ms()
         self._stride = self._skips = 1
         self.is_over = False
@@ -28,9 +30,13 @@ class TimeSlice:
         if self._skips:
             self._skips -= 1
             return self.is_over
+        return self.has_elapsed()
+
+    def has_elapsed(self) -> bool:
+        """Like `is_up`, but it always reads the clock. Call this after each step that may be long."""
         now_ms = self._now_ms()
         self._stride = min(2 * self._stride, MAX_STRIDE) if now_ms == self._last_ms else 1
         self._skips, self._last_ms = self._stride - 1, now_ms
         # A clock that was set back ends the slice too.
-        self.is_over = self.is_over or not 0 <= now_ms - self._began_ms < SLICE_MS
+        self.is_over = self.is_over or not 0 <= now_ms - self._began_ms < self._length_ms
         return self.is_over

@@ -22,12 +22,14 @@ class MigrationService:
         self, replica: Replica, machine: ShardMachine, tasks: LeaderTasks, options: MigrationOptions
     ) -> None:
         self._replica, self._machine, self._tasks, self._options = replica, machine, tasks, options
-        self._freeze_policy = source.FreezePolicy(options)
+        self._freeze_policy = source.FreezePolicy(options, replica.wall_ms)
         self._freezes: dict[tuple[int, int, int], asyncio.Task[bytes]] = {}
 
     async def pull(self, payload: bytes) -> bytes:
         """At the source: serve a pull, after freezing the shard if it is time to."""
         request = pb.PullRequest.FromString(payload)
+        with self._replica.guard_read():
+            await source.prefetch_journal(self._machine, request, self._options)
         with self._replica.guard_read():
             descriptor = source.pullable_descriptor(self._machine, request)
             is_due = descriptor is not None and self._freeze_policy.should_freeze(

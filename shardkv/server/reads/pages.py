@@ -28,7 +28,6 @@ from shardkv.wire.util.time_slice import TimeSlice
 # The limits of one page of a scan.
 SCAN_PAGE_BYTES = 1 << 20
 SCAN_PAGE_PAIRS = 4096
-PageTimer = TimeSlice
 
 
 class RangeReads(Protocol):

@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from shardkv.raft.errors import Busy
-from shardkv.server.reads.pages import PageTimer, read_page, wire_entries
+from shardkv.server.reads.pages import read_page, wire_entries
 from shardkv.server.reads.validation import LogAfter, validate_reads
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
@@ -56,6 +56,7 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.small_frames import pack_single_result
 from shardkv.wire.kv.ttl import pack_ttl
 from shardkv.wire.rpc.fairness import OWNER, FairLock
+from shardkv.wire.util.time_slice import TimeSlice
 
 # The limits of the reply to one frame. Both single values and the pairs of pages count as pairs.
 REPLY_BYTES = 4 << 20
@@ -84,6 +85,7 @@ class _Budget:
     is_stale: bool = False  # A stale read ignores the locks of transactions.
     deadline: float = inf  # The callers' deadline, by the event loop's clock.
     started_at: float = 0.0  # When the frame started its turn, or 0 if it has not.
+    range_time: Callable[[], TimeSlice] = TimeSlice  # See `Reader._range_time`.
     log_after: LogAfter = lambda index: None
     upgrade_is_imminent: Callable[[], bool] = lambda: False  # See `LevelUpgrader.will_upgrade_soon`.
     extra_read_bytes: int = 0  # Bytes that the current operation has read, but that are not in its result.
@@ -131,6 +133,7 @@ class Reader:
         self._long_frames = FairLock()  # Only one long frame runs at a time.
         self._last_turn_seconds = 0.0  # How long the last long frame ran.
         self._ran_full_slice = False  # Whether a full slice has run in this iteration of the event loop.
+        self._ranges: TimeSlice | None = None
 
     async def read(self, frame: bytes, is_stale: bool = False, deadline: float = inf) -> bytes:
         """The reply to a plain read frame (see `check_frame`), including rejections. Raises Busy if it would be
@@ -138,6 +141,7 @@ class Reader:
         """
         budget = _Budget(
             is_stale=is_stale,
+            range_time=self._range_time,
             log_after=self._log_after,
             upgrade_is_imminent=self._upgrade_is_imminent,
             deadline=deadline,
@@ -244,6 +248,13 @@ class Reader:
         await asyncio.sleep(0)
         budget.begin_slice()
 
+    def _range_time(self) -> TimeSlice:
+        """The time for all range reads in this iteration of the event loop. Each may have to seek on disk."""
+        if self._ranges is None:
+            self._ranges = TimeSlice(self._now_ms)
+            asyncio.get_running_loop().call_soon(setattr, self, "_ranges", None)
+        return self._ranges
+
     def _on_next_iteration(self) -> None:
         self._ran_full_slice = False
 
@@ -338,15 +349,16 @@ def _read_one(
             return Status.OK, pack_entry(WireEntry(found, ttl_ms, is_lock, stamp))
         remaining_ms = machine.expiry.ttl_ms(key)
         return Status.OK, b"" if remaining_ms is None else pack_ttl(remaining_ms)
-    time = PageTimer(now_ms)
+    time, shared_time = TimeSlice(now_ms), budget.range_time()
     try:
         if kind == COMPARE:
             status, result, budget.extra_read_bytes = validate_reads(machine, value, budget.log_after)
+            budget.spend_pairs(budget.slice_pairs if shared_time.has_elapsed() else 0)
             return status, result
         page, scanned = read_page(machine, descriptor, kind, key, value, budget.reply_bytes, time)
     except MalformedFrame:
         return Status.BAD_OPERATION, b""
-    budget.spend_pairs(budget.slice_pairs if time.is_over else scanned)
+    budget.spend_pairs(budget.slice_pairs if shared_time.has_elapsed() else scanned)
     return Status.OK, page
 
 

@@ -39,6 +39,7 @@ from shardkv.wire.kv.transactions import (
     unpack,
     unpack_comparison,
 )
+from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
 LogAfter = Callable[[Index], Sequence[Entry] | None]
 """Returns the entries that were applied after an index, or None if some of them are no longer available."""
@@ -109,8 +110,10 @@ def validate_reads(machine: ShardMachine, request: bytes, log_after: LogAfter) -
             scanned += len(item) + len(value)
             yield item[1:], value
 
+    time = TimeSlice(machine.now_ms, LONG_SLICE_MS)
     for at, read in served:
-        if scanned >= MAX_VALIDATION_BYTES:
+        # A second round cannot be continued, so a slow disk must not fail it. The first has cached its keys.
+        if scanned >= MAX_VALIDATION_BYTES or (since == NO_LOG_POSITION and time.is_up()):
             if since != NO_LOG_POSITION:
                 return Status.OK, RETRY_RESULT, scanned
             elsewhere.append(at)

@@ -33,6 +33,7 @@ from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
 log = logging.getLogger(__name__)
 
@@ -255,8 +256,12 @@ class LoadReporter:
             for n in range(min(OPTIONS.max_measured_shards, len(listed)))
         ]
         self._rotation += OPTIONS.max_measured_shards
+        time = TimeSlice(machine.now_ms, LONG_SLICE_MS)
         for shard in measured:
             self._measure(descriptors[shard], window.stats[shard])
+            if time.has_elapsed():
+                break
+        has_all_sizes = all(window.stats[shard].sst_bytes >= 0 for shard in new)
         peers = self._migration_peers()
         if peers is not None and window.peers is not None:
             peers |= window.peers
@@ -266,8 +271,8 @@ class LoadReporter:
             gid=machine.gid,
             num=window.num,
             window_ms=max(1, round((now - window.started_at) * 1000)),
-            settled=peers == frozenset() and len(new) <= OPTIONS.max_unmeasured_shards,
-            partners=sorted(peers or ()) if len(new) <= OPTIONS.max_unmeasured_shards else (),
+            settled=peers == frozenset() and has_all_sizes,
+            partners=sorted(peers or ()) if has_all_sizes else (),
             waiting=sorted(
                 {
                     event.peer.gid

@@ -29,6 +29,7 @@ from shardkv.state.ownership import State
 from shardkv.storage.engine import Range
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.time_slice import TimeSlice
 
 STEP_PAIRS, STEP_BYTES = 400, 256 << 10  # One step scans at most this much; more would delay clients.
 LARGE_BYTES = 32 << 20  # A shard of this size is scanned between the rounds, so that it delays no other.
@@ -300,12 +301,12 @@ class ShardSizes:
             self._interim.pop(scan.shard, None)
             return True
         max_keys, max_size = scan.keys + STEP_PAIRS, scan.size + STEP_BYTES
-        keys, size, key = scan.keys, scan.size, None
+        keys, size, key, time = scan.keys, scan.size, None, TimeSlice(self._machine.now_ms)
         with suppress(TooManyTombstones):
             for key, value in self._machine.engine.scan(scan.cursor, scan.span[1], in_pieces=True):
                 keys += 1
                 size += len(key) - 1 + len(value)
-                if keys >= max_keys or size >= max_size:
+                if keys >= max_keys or size >= max_size or time.is_up():
                     break
             else:
                 scan.keys, scan.size, self._complete[scan.shard] = keys, size, scan

@@ -1,0 +1,166 @@
+"""Reads that cannot leave the event loop end their slices by time, and give the same results on a slow disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+from unittest import mock
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup.source import open_view
+from shardkv.client import AsyncShardClerk
+from shardkv.raft.replica import Replica
+from shardkv.server.migration import source
+from shardkv.server.migration.options import MigrationOptions
+from shardkv.state.codec import cursor_to_pb, items_of
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import JOURNAL, Cursor
+from shardkv.storage.memory import MemoryEngine, MemoryView
+from shardkv.wire.kv.frames import PUT
+from shardkv.wire.util.time_slice import LONG_SLICE_MS, SLICE_MS
+from tests.sim.world import World, in_world
+from tests.state.test_journal import Source, write
+
+PAIRS = {b"!%03d" % n: b"%d" % n for n in range(300)}
+
+
+class SlowReads:
+    """Advances the replicas' wall clocks by 1 ms for each client key that is read, except by log entries."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.total_ms = self.longest_ms = self._iteration_ms = 0
+        self._is_applying = False
+        wall_ms, apply, get = Replica.wall_ms, ShardMachine.apply, MemoryEngine.get
+
+        def apply_quickly(machine, entries):
+            self._is_applying = True
+            replies = apply(machine, entries)
+            self._is_applying = False
+            return replies
+
+        def slow(scan):
+            return lambda *given, **named: (self._read(item) for item in scan(*given, **named))
+
+        patch.setattr(Replica, "wall_ms", lambda replica: wall_ms(replica) + self.total_ms)
+        patch.setattr(ShardMachine, "apply", apply_quickly)
+        patch.setattr(MemoryEngine, "get", lambda engine, key: get(engine, self._read(key)))
+        patch.setattr(MemoryEngine, "estimate_bytes", lambda *_: 0)  # RocksDB needs no scan for this.
+        patch.setattr(MemoryView, "scan", slow(MemoryView.scan))
+        for name in ("scan", "scan_back", "keys"):
+            patch.setattr(MemoryEngine, name, slow(getattr(MemoryEngine, name)))
+
+    def _read(self, item):
+        if not self._is_applying and (item if isinstance(item, bytes) else item[0]).startswith(b"d"):
+            if not self._iteration_ms:
+                asyncio.get_running_loop().call_soon(setattr, self, "_iteration_ms", 0)
+            self.total_ms, self._iteration_ms = self.total_ms + 1, self._iteration_ms + 1
+            self.longest_ms = max(self.longest_ms, self._iteration_ms)
+        return item
+
+
+async def scans(world: World, clerk: AsyncShardClerk) -> None:
+    assert [pair async for pair in clerk.scan()] == list(PAIRS.items())
+    assert [pair async for pair in clerk.scan(reverse=True)] == list(PAIRS.items())[::-1]
+    assert [key async for key in clerk.scan(keys_only=True)] == list(PAIRS)
+    assert await clerk.count() == len(PAIRS)
+
+
+async def many_short_scans(world: World, clerk: AsyncShardClerk) -> None:
+    async def first(start: bytes) -> list[tuple[bytes, bytes]]:
+        return [pair async for pair in clerk.scan(start, None, 1)]
+
+    assert await asyncio.gather(*map(first, PAIRS)) == [[pair] for pair in PAIRS.items()]
+
+
+async def validation(world: World, clerk: AsyncShardClerk) -> None:
+    for last, is_valid in (b"299", True), (b"other", False):
+        atomic = clerk.atomic()
+        for key, value in (PAIRS | {b"!299": last}).items():
+            atomic.expect(key, value)
+        assert bool(await atomic.commit()) == is_valid
+
+
+async def digests(world: World, clerk: AsyncShardClerk) -> None:
+    await world.check_groups()
+
+
+async def backup(world: World, clerk: AsyncShardClerk) -> None:
+    view = await open_view(world._dialer, [(await world.leader(1)).address], world.rng)
+    found = {key[1:]: value async for page in view.pages() for key, value in page if key.startswith(b"d")}
+    assert found == PAIRS
+
+
+async def sizes(world: World, clerk: AsyncShardClerk) -> None:
+    measured = (await world.leader(1)).group._sizes
+    while sum(size.keys for size in measured.all().values()) != len(PAIRS):
+        await asyncio.sleep(0.1)
+
+
+async def move(world: World, clerk: AsyncShardClerk) -> None:
+    await world.start_group(2)
+    await world.join(2)
+    await world.leave(1)
+    await world.settle()
+    assert dict([pair async for pair in clerk.scan()]) == PAIRS
+
+
+@pytest.mark.parametrize(
+    ("read", "max_ms"),
+    [
+        *((read, SLICE_MS) for read in (scans, many_short_scans, digests, backup, sizes)),
+        (validation, LONG_SLICE_MS),
+        (move, LONG_SLICE_MS),
+    ],
+)
+def test_the_event_loop_keeps_running(
+    read: Callable[[World, AsyncShardClerk], Awaitable[None]], max_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SlowReads(monkeypatch)
+
+    @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        await asyncio.gather(*map(clerk.put, PAIRS, PAIRS.values()))
+        await read(world, clerk)
+        # A page also reads the key at which the next one begins.
+        assert disk.total_ms >= len(PAIRS) and disk.longest_ms <= max_ms + 2
+
+    scenario()
+
+
+def journal_request(position: int) -> pb.PullRequest:
+    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True)
+    getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", position)))
+    return request
+
+
+def with_journal() -> tuple[ShardMachine, list[bytes]]:
+    group, keys = Source(), [b"a%02d" % n for n in range(50)]
+    group.apply([write(n, PUT, key, b"new") for n, key in enumerate(keys, 1)])
+    return group.machine, [b"d" + key for key in keys]
+
+
+def test_a_journal_that_is_slow_to_read_comes_in_short_pages_before_the_freeze() -> None:
+    (machine, items), options, position, pages = with_journal(), MigrationOptions(), 0, []
+    machine.now_ms, descriptor = count().__next__, machine.ownership.descriptors[1]
+    for now_ms, is_due in (lambda: 0, True), (machine.now_ms, False):
+        policy = source.FreezePolicy(options, now_ms)
+        assert policy.should_freeze(descriptor, journal_request(0), machine.engine) == is_due
+    while position < descriptor.journal_length:
+        reply = source.pull(machine, journal_request(position), options)
+        position = reply.next.position
+        pages.append(list(items_of(reply)))
+    assert max(map(len, pages)) <= LONG_SLICE_MS and set(items) <= {item for page in pages for item in page}
+
+
+def test_the_items_of_the_journal_are_prefetched_while_the_disk_is_slow() -> None:
+    machine, items = with_journal()
+    prefetcher = machine.engine.prefetcher = mock.AsyncMock(is_active=False)
+    asyncio.run(source.prefetch_journal(machine, journal_request(0), MigrationOptions()))
+    prefetcher.prefetch.assert_not_called()
+    prefetcher.is_active = True
+    asyncio.run(source.prefetch_journal(machine, journal_request(0), MigrationOptions()))
+    assert set(items) <= set(prefetcher.prefetch.call_args.args[0])
