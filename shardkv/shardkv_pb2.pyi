@@ -394,7 +394,7 @@ class PullRequest(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes")
+    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers")
     READY_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
@@ -418,6 +418,7 @@ class PullReply(_message.Message):
     TABLE_FIELD_NUMBER: _ClassVar[int]
     HAS_TABLES_FIELD_NUMBER: _ClassVar[int]
     TABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOG_READERS_FIELD_NUMBER: _ClassVar[int]
     ready: bool
     items: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Item]
     next: Cursor
@@ -441,7 +442,8 @@ class PullReply(_message.Message):
     table: Table
     has_tables: bool
     table_bytes: int
-    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ...) -> None: ...
+    has_log_readers: bool
+    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ...) -> None: ...
 
 class ServesRequest(_message.Message):
     __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen")
@@ -504,14 +506,26 @@ class ViewReply(_message.Message):
     def __init__(self, id: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., config_num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., page: _Optional[bytes] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class LogRequest(_message.Message):
-    __slots__ = ("after", "wait_ms", "barrier")
+    __slots__ = ("after", "wait_ms", "barrier", "lease")
     AFTER_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     BARRIER_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     after: int
     wait_ms: int
     barrier: bool
-    def __init__(self, after: _Optional[int] = ..., wait_ms: _Optional[int] = ..., barrier: bool = ...) -> None: ...
+    lease: ArchiverLease
+    def __init__(self, after: _Optional[int] = ..., wait_ms: _Optional[int] = ..., barrier: bool = ..., lease: _Optional[_Union[ArchiverLease, _Mapping]] = ...) -> None: ...
+
+class ArchiverLease(_message.Message):
+    __slots__ = ("archiver", "incarnation", "archived_index")
+    ARCHIVER_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    archiver: int
+    incarnation: int
+    archived_index: int
+    def __init__(self, archiver: _Optional[int] = ..., incarnation: _Optional[int] = ..., archived_index: _Optional[int] = ...) -> None: ...
 
 class LoggedEntry(_message.Message):
     __slots__ = ("index", "term", "kind", "data")
