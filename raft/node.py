@@ -28,6 +28,7 @@ from shardkv.raft.protocol.log import Log, payload_bytes
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
     NO_NODE,
+    AppendReply,
     Entry,
     Envelope,
     Index,
@@ -305,6 +306,13 @@ class Node:
                 self.on_message_rejected(fault.sender, str(fault))
             except Stopped:
                 pass  # `_call_core` has reported the fault to the host and to `on_fault`.
+
+    def report_arriving(self, sender: NodeId, term: Term) -> bool:
+        """See `Raft.report_arriving`. Returns False if the message is of an older term, and so is useless."""
+        with suppress(Stopped):
+            self.check_running()
+            self._call_core(self.core.report_arriving, sender, term, force_pump=False)
+        return term >= self.core.term
 
     def on_message_rejected(self, sender: NodeId, reason: str) -> None:
         """Count and log a rejected message. `sender` is 0 if the message is too corrupt to identify it."""
@@ -605,6 +613,9 @@ class Node:
             case InstallSnapshotReply() as reply:
                 if envelope.sender in self._senders:
                     self._senders[envelope.sender].on_reply(reply)
+            case AppendReply(is_receipt=True):
+                if envelope.sender in self._senders:
+                    self._senders[envelope.sender].on_receipt()
             case InstallSnapshot():
                 self.receiving_from = envelope.sender
                 # If the queue is full, drop the chunk. The sender will retransmit it.

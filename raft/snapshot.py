@@ -97,7 +97,7 @@ def next_chunk_size(size: int, delay: float) -> int:
     """Return the next chunk's size, after a chunk of `size` took `delay` seconds longer than the minimum RTT.
 
     With a long RTT, small chunks would waste most of the time waiting. On a narrow link, a large chunk would
-    outlast the reply timeout, and would be retransmitted until nothing else gets through.
+    delay all other messages, and a follower before 0.8 sends no receipts that prevent its retransmission.
     """
     if delay < GROW_BELOW_SECONDS:
         return 2 * size
@@ -123,6 +123,11 @@ class SnapshotSender:
         """Deliver a reply from the follower. If too many are queued, it is dropped, as if it were lost."""
         if reply.stream == self._stream and not self._replies.full():
             self._replies.put_nowait(reply)
+
+    def on_receipt(self) -> None:
+        """Restart the reply timeout, because the chunk or a message ahead of it is still arriving."""
+        if self._waiting is not None and not self._waiting.expired() and not self._aborted:
+            self._waiting.reschedule(asyncio.get_running_loop().time() + self._options.reply_timeout_seconds)
 
     def abort(self) -> None:
         """End the stream at once, because the follower was removed or is unreachable, or we no longer lead."""

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import attrgetter
 from struct import Struct
 from struct import error as StructError
@@ -19,11 +20,13 @@ from typing import Any
 
 import google_crc32c
 
+from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol import messages as m
 from shardkv.raft.protocol.message_checks import find_defect
-from shardkv.raft.protocol.messages import NO_NODE, Entry, EntryKind, Envelope, NodeId
+from shardkv.raft.protocol.messages import NO_NODE, Entry, EntryKind, Envelope, NodeId, Term
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.server_stream import ServerStream
+from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Caller, NodeLogin
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.security.tls import Tls, TlsFiles, client_context_factory
@@ -60,6 +63,8 @@ class TcpTransport:
         self._incarnations: Mapping[NodeId, int] = {}
         self.on_unreachable: Callable[[NodeId], None] = lambda node: None
         self.on_messages: Callable[[Sequence[Envelope]], None] = lambda envelopes: None
+        # This reports more bytes of a large batch. It returns whether the batch is still of use.
+        self.on_arriving: Callable[[NodeId, Term], bool] = lambda sender, term: True
         self.on_rejected: Callable[[NodeId, str], None] = lambda sender, reason: log.warning(
             "refused: %s", reason
         )
@@ -67,6 +72,7 @@ class TcpTransport:
         # These inbound streams come from senders that are not in our log.
         self._reply_streams: dict[NodeId, ServerStream] = {}
         self._closing: set[asyncio.Task[None]] = set()
+        self._bypasses = Bypasses[ServerStream](time.monotonic)
         self._connect(peers)
 
     def _connect(self, peers: Mapping[NodeId, str]) -> None:
@@ -81,7 +87,7 @@ class TcpTransport:
                 self._connections[node] = Connection(
                     address,
                     lambda: self._cluster,
-                    lambda node=node: self.on_unreachable(node),  # type: ignore[misc]
+                    partial(self._on_break, node),
                     self._tls,
                     self._login,
                     (self._group, node) if self._login is not None else None,
@@ -91,9 +97,14 @@ class TcpTransport:
                 # longer than an election may.
                 self._connections[node].keep_open()
 
+    def _on_break(self, node: NodeId) -> None:
+        self._bypasses.on_new_stream(node)
+        self.on_unreachable(node)
+
     def log_in_again(self) -> None:
         """See `Connection.log_in_again`."""
-        for connection in self._connections.values():
+        for node, connection in self._connections.items():
+            self._bypasses.on_new_stream(node)
             connection.log_in_again()
 
     def _disconnect(self, node: NodeId) -> None:
@@ -112,21 +123,26 @@ class TcpTransport:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         by_peer: dict[NodeId, list[Envelope]] = {}
         for envelope in envelopes:
-            by_peer.setdefault(envelope.to, []).append(envelope)
+            if self._bypasses.open and (bypass := self._bypasses.route(envelope)) and bypass.is_open:
+                bypass.send_message(RAFT_METHOD, self._pack([envelope]))
+            else:
+                by_peer.setdefault(envelope.to, []).append(envelope)
         for node, batch in by_peer.items():
             connection, stream = self._connections.get(node), self._reply_streams.get(node)
-            if connection is None and stream is None:
-                continue  # The peer was removed, or has never sent anything, so drop the messages.
-            to_incarnation = batch[0].to_incarnation or self._incarnations.get(node, 0)
-            packed = encode_batch(
-                self._cluster, self._group, self._address, batch, self._incarnation, to_incarnation
-            )
-            if self._sealing is not None:
-                packed = self._sealing[0](packed)
             if connection is not None:
+                packed = self._pack(batch)
+                if len(packed) > SMALL_PAYLOAD_BYTES and (heartbeat := self._bypasses.announcement(batch[-1])):
+                    connection.send_message(RAFT_METHOD, self._pack([heartbeat]))
                 connection.send_message(RAFT_METHOD, packed, can_wait=_is_quiescent_heartbeat(batch))
-            elif stream is not None:
-                stream.send_message(RAFT_METHOD, packed)
+            elif stream is not None:  # Otherwise the peer was removed, or has never sent anything.
+                stream.send_message(RAFT_METHOD, self._pack(batch))
+
+    def _pack(self, batch: Sequence[Envelope]) -> bytes:
+        to_incarnation = batch[0].to_incarnation or self._incarnations.get(batch[0].to, 0)
+        packed = encode_batch(
+            self._cluster, self._group, self._address, batch, self._incarnation, to_incarnation
+        )
+        return packed if self._sealing is None else self._sealing[0](packed)
 
     def on_one_way_rpc(self, method: str, payload: bytes, stream: ServerStream) -> None:
         """Handle a one-way RPC on an inbound stream."""
@@ -149,7 +165,12 @@ class TcpTransport:
             return []
         if sender not in self._connections:
             self._remember_reply_stream(sender, stream)
+        self._bypasses.on_batch(envelopes, stream)
+        stream.on_arriving = partial(self._on_arriving, sender, envelopes[-1].term)
         return envelopes
+
+    def _on_arriving(self, sender: NodeId, term: Term, method: str) -> bool:
+        return method != RAFT_METHOD or self.on_arriving(sender, term)
 
     def _on_dialled_stream(self, node: NodeId, payload: bytes) -> None:
         """Handle a batch on a stream that we dialled. The peer replies there until its log lists us."""
@@ -267,10 +288,13 @@ KINDS = {kind.value: kind for kind in EntryKind}
 # The first byte of an AppendReply is 0 for a rejection, 1 for a success, and this value for a success with a
 # lease promise. Version 0.2 reads any value but 0 as a success.
 SUCCESS_WITH_LEASE_PROMISE = 3
+RECEIPT = 5  # This first byte marks a receipt, which versions before 0.8 read as a success without a promise.
 
 
 def _reply_to_fields(reply: m.AppendReply) -> tuple[Any, ...]:
     success, seq = SUCCESS_WITH_LEASE_PROMISE if reply.lease_promised else reply.success, reply.read_seq
+    if reply.is_receipt:
+        success = RECEIPT
     return success, reply.match_index, seq | QUIESCENT_FLAG if reply.quiescent else seq, *_reply_fields(reply)
 
 
@@ -278,14 +302,25 @@ def _reply_from_fields(
     outcome: int, match: int, seq: int, rejected: int, term: int, index: int, low: bool, lost: bool
 ) -> m.AppendReply:
     lease_promised, quiescent = outcome == SUCCESS_WITH_LEASE_PROMISE, bool(seq & QUIESCENT_FLAG)
+    seq &= ~READ_SEQ_FLAGS
     return m.AppendReply(
-        outcome != 0, match, seq & ~READ_SEQ_FLAGS, rejected, term, index, low, lost, lease_promised, quiescent
+        outcome != 0,
+        match,
+        seq,
+        rejected,
+        term,
+        index,
+        low,
+        lost,
+        lease_promised,
+        quiescent,
+        outcome == RECEIPT,
     )
 
 
 # An AppendReply packs its flags into other fields, so it gets its own conversions. The fields from
 # `rejected_index` to `state_lost` are sent as they are.
-_reply_fields = attrgetter(*[field.name for field in fields(m.AppendReply)][3:-2])
+_reply_fields = attrgetter(*[field.name for field in fields(m.AppendReply)][3:-3])
 APPEND_REPLY = LAYOUTS[m.AppendReply][0]
 FIELDS[APPEND_REPLY], FIXED_SIZE_KINDS[APPEND_REPLY] = (
     _reply_to_fields,

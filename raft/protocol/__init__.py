@@ -9,6 +9,7 @@ dissertation, "Consensus: Bridging Theory and Practice".
 - `elections.py` implements leader election and pre-vote.
 - `replication.py` implements log replication, CheckQuorum, leadership transfer and quiescence. `progress.py`
   adds flow control.
+- `receipts.py` keeps a leader in office while a large message delays its heartbeats.
 - `reads.py` implements ReadIndex and leader leases.
 - `membership.py` implements quorums, learners and joint consensus.
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from shardkv.raft.errors import Busy, NotLeader, Transferring
-from shardkv.raft.protocol import elections, reads, replication
+from shardkv.raft.protocol import elections, reads, receipts, replication
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.membership import Membership, MembershipHistory, next_membership
 from shardkv.raft.protocol.message_checks import check_against_state
@@ -253,6 +253,10 @@ class Raft(RaftState):
             case _:
                 pass
 
+    def report_arriving(self, sender: NodeId, term: Term) -> None:
+        """Record that more bytes have arrived of a large message, which `sender` sent in `term`."""
+        receipts.on_arriving(self, sender, term)
+
     def step_down(self) -> None:
         """Become a follower, because this replica's disk is not the one registered with the group."""
         if not isinstance(self.role, Follower):
@@ -276,7 +280,10 @@ class Raft(RaftState):
             case AppendEntries():
                 replication.on_append_entries(self, sender, message)
             case AppendReply():
-                replication.on_append_reply(self, sender, message)
+                if message.is_receipt:
+                    receipts.on_receipt(self, envelope)
+                else:
+                    replication.on_append_reply(self, sender, message)
             case RequestVote():
                 elections.on_request_vote(self, sender, envelope.term, message)
             case RequestVoteReply():

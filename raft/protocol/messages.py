@@ -148,6 +148,7 @@ class AppendReply:
     # `success`.
     lease_promised: bool = False
     quiescent: bool = False  # This echoes the flag of the append.
+    is_receipt: bool = False  # This only reports that a large message is still arriving (`receipts.py`).
 
 
 @immutable

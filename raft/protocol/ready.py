@@ -79,7 +79,7 @@ class Ready:
     reads: tuple[tuple[int, Index], ...] = ()
     failed_reads: tuple[int, ...] = ()  # These reads failed because leadership was lost, or no leader is known.
     snapshots_needed: tuple[NodeId, ...] = ()  # The driver should stream a snapshot to these followers.
-    # The received snapshot chunks and chunk replies that have passed the term rule.
+    # The received snapshot chunks, chunk replies and receipts that have passed the term rule.
     snapshot_messages: tuple[Envelope, ...] = ()
 
 

@@ -337,6 +337,10 @@ class ElectionTimer:
         self._since_leader_contact = 0
 
     @property
+    def ticks_since_leader_contact(self) -> int:
+        return self._since_leader_contact
+
+    @property
     def has_leader_contact(self) -> bool:
         """Whether a leader's message arrived within the minimum election timeout."""
         return self._since_leader_contact < self._min_timeout + self._extension

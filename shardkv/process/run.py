@@ -191,6 +191,7 @@ async def serve(options: ProcessOptions) -> None:
             tasks.append(asyncio.create_task(keep_preferred_leader(replica, options.preferred_leader)))
         transport.on_rejected = replica.node.on_message_rejected
         transport.on_messages = replica.node.receive
+        transport.on_arriving = replica.node.report_arriving
         machine = replica.machine
         if isinstance(machine, ShardMachine):
             # The engine's background work may find corruption on another thread.

@@ -19,6 +19,7 @@ from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
 from shardkv.wire.rpc.stream import (
+    ARRIVAL_REPORT_SECONDS,
     CALL,
     HAS_CONNECTION_QUOTA,
     MAX_PING_SECONDS,
@@ -132,6 +133,10 @@ class ServerStream(Stream):
         self._has_announced_quota = False
         self._throttle_timer: asyncio.TimerHandle | None = None
         self._busy_rejections = 0  # The number of calls in the current read that were rejected with BUSY.
+        # The handler of an authorized message may set this hook, which then gets the method of each large
+        # message while that is arriving. If it returns False, the stream is closed to discard the message.
+        self.on_arriving: Callable[[str], bool] | None = None
+        self._next_arrival_report_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -141,11 +146,24 @@ class ServerStream(Stream):
         self._inbound.transport = transport
 
     def data_received(self, data: bytes) -> None:
-        self.keepalive.last_received_at = self._loop.time()
+        now = self.keepalive.last_received_at = self._loop.time()
         self._parser.feed(data)
         # While reading is paused, data that the transport had already read stays in the parser.
         if self._reading:
             self._process_records()
+            if now >= self._next_arrival_report_at and len(self._parser) and self._reading:
+                self._next_arrival_report_at = now + ARRIVAL_REPORT_SECONDS
+                self._report_arrival()
+
+    def _report_arrival(self) -> None:
+        """Report that more bytes of an incomplete record have arrived, to the client and to `on_arriving`."""
+        if self._transport is None:
+            return
+        self._send_unasked_pong()
+        method = self._parser.large_message_method()
+        if method is not None and self.on_arriving is not None and not self.on_arriving(method):
+            log.info("closed a stream from %s: the message that is arriving is obsolete", self._inbound.address)
+            self.abort()
 
     def _process_records(self) -> None:
         """Process records up to this stream's limits. The others stay in the parser until `_resume_reading`."""

@@ -10,7 +10,7 @@ to a `CALL` has the call's number, so replies may arrive in any order. Records t
 slow to read are sent in one write.
 
 An end that receives nothing sends a `PING`, and the other end replies with a `PONG`. So both detect a dead
-peer.
+peer. An end that is in the middle of receiving a record sends `PONG`s unasked, because the pings are behind it.
 
 A stream of another version or cluster is rejected with a reason. Malformed bytes close the stream, and affect
 no other one. `dialer.py` has the client's end, and `server_stream.py` the server's.
@@ -109,6 +109,15 @@ class Parser:
         self._buffer = buffer[HELLO.size + length :]
         return version, body
 
+    def large_message_method(self) -> str | None:
+        """Return the method of the incomplete record if it is a `MESSAGE` above `SMALL_PAYLOAD_BYTES`."""
+        if len(self._buffer) < RECORD.size + MAX_METHOD_BYTES:
+            return None
+        kind, _, method_length, length = RECORD.unpack_from(self._buffer)
+        if kind != MESSAGE or length <= SMALL_PAYLOAD_BYTES:
+            return None
+        return self._buffer[RECORD.size : RECORD.size + method_length].decode("ascii", errors="replace")
+
     def records(self) -> Iterator[tuple[int, int, str, bytes | None]]:
         """Yield (kind, number, method, payload) for each complete record. A skipped payload is None.
 
@@ -163,6 +172,7 @@ class Parser:
 # Pending calls do not wait for that timeout. They fail as soon as a ping takes much longer than earlier ones
 # (`Keepalive.is_pong_overdue`), so that a client soon tries another replica. On a slow link, a ping is queued
 # behind megabytes of data. So the peer counts as alive while its kernel keeps acknowledging more of that data.
+# A proxy's buffers hide that progress, so the receiver also reports it with pongs.
 #
 # A server waits longer for a client whose kernel still acknowledges data. In that case only the client's
 # process is stalled, like a low-priority backup on a busy machine. If its stream were closed, it would have to
@@ -189,6 +199,7 @@ _MIN_RTT = struct.Struct("=148xI")  # The minimum RTT in the same structure, in 
 NO_RTT = (1 << 32) - 1  # The kernel reports this minimum RTT until it has measured one.
 # The kernel of a stalled process still acknowledges our pings, but they amount to less than this per check.
 PING_TRAFFIC_BYTES = 4 << 10
+ARRIVAL_REPORT_SECONDS = 0.1  # A server reports the progress of an incomplete record at most this often.
 MIN_PONG_TIMEOUT_SECONDS = 0.5  # The minimum time to wait for a pong.
 
 
@@ -445,7 +456,14 @@ class Stream(asyncio.Protocol):
         # Under backpressure, the queued data already serves as a ping.
         if is_ping_due and not self._paused and self._welcomed:
             self.send_record(PING, 0, "", b"")
+        elif len(self._parser):
+            self._send_unasked_pong()
         self._keepalive_timer = self._loop.call_at(self.keepalive.next_check_at, self._check_keepalive)
+
+    def _send_unasked_pong(self) -> None:
+        """Show that this end is alive to a peer whose pings wait behind the record that is arriving."""
+        if self._welcomed and not self._paused and not self._parser.limit_payloads:
+            self.send_record(PONG, 0, "", b"")
 
     def _is_ack_progressing(self) -> bool:
         """Whether the peer's kernel has acknowledged more than just pings since the last check."""
