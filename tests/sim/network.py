@@ -5,6 +5,9 @@ Addresses are plain strings. A process listens on its address while it is up. A 
 down is lost, and a call to it fails after the delay, like a refused connection. A message for a paused process
 waits.
 
+A narrow link (`bytes_per_second`) delivers in order, like a TCP stream, and a large Raft message arrives
+little by little. It keeps arriving if its sender dies, as it does from a socket buffer.
+
 A call fails as one through `wire/rpc/dialer.py` does when its connection breaks: soon after the serving process
 dies, or after some seconds of silence if the request or the reply was lost.
 """
@@ -18,15 +21,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
+from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import Handler, Unreachable
 from shardkv.wire.rpc.fairness import CONNECTION
-from shardkv.wire.rpc.stream import MIN_PONG_TIMEOUT_SECONDS, PING_SECONDS
+from shardkv.wire.rpc.stream import (
+    ARRIVAL_REPORT_SECONDS,
+    MIN_PONG_TIMEOUT_SECONDS,
+    PING_SECONDS,
+    SMALL_PAYLOAD_BYTES,
+)
 from tests.sim.loop import Host
 
 # A call fails after this long without any sign of life.
 SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
+# A Raft message with this method takes the link's other stream, and so waits behind no other message.
+BYPASS = "raft bypass"
 Note = Callable[[str, str, str, bytes], None]
 
 
@@ -49,6 +60,7 @@ class _Process:
     handler: Handler | None
     on_one_way: Callable[[str, bytes], None] | None
     on_break: Callable[[str], None]
+    on_arriving: Callable[[str], bool]
 
 
 class SimNetwork:
@@ -67,6 +79,8 @@ class SimNetwork:
         self.work_seconds: dict[str, Callable[[str, bytes], float]] = {}
         # Busy links and processes are free again at these times.
         self._free_at: dict[tuple[str, str] | str, float] = {}
+        self._last_arrival: dict[tuple[str, str], float] = {}  # This keeps each narrow link in order.
+        self._closed_streams: Counter[tuple[str, str]] = Counter()  # Receivers have closed this many, by link.
         self.sent: Counter[str] = Counter()  # This counts messages and bytes, by kind.
         # This gives the extra delay of each message in seconds, by its source and target.
         self.distance: Callable[[str, str], float] = lambda source, target: 0.0
@@ -85,8 +99,9 @@ class SimNetwork:
         handler: Handler | None = None,
         on_one_way: Callable[[str, bytes], None] | None = None,
         on_break: Callable[[str], None] = lambda address: None,
+        on_arriving: Callable[[str], bool] = lambda address: True,
     ) -> None:
-        self._processes[host.name] = _Process(host, handler, on_one_way, on_break)
+        self._processes[host.name] = _Process(host, handler, on_one_way, on_break, on_arriving)
 
     def hang_up(self, address: str) -> None:
         """Simulate the exit of the process at `address`. Its kernel notifies the peers, if the network
@@ -94,16 +109,17 @@ class SimNetwork:
         """
         if self._processes.pop(address, None) is None:
             return
-        for name, process in self._processes.items():
-
-            def arrive(process: _Process = process) -> None:
-                loop = asyncio.get_running_loop()
-                loop.call_soon(process.on_break, address, context=process.host.context)
-
-            self.transmit(address, name, arrive, once=True)
+        for process in self._processes.values():
+            self._notify_of_break(process, address)
         for _, where, caller, broke in list(self._serving.values()):
             if where == address:
                 self.transmit(address, caller, broke, once=True, lost=broke)
+
+    def _notify_of_break(self, process: _Process, address: str) -> None:
+        def arrive() -> None:
+            asyncio.get_running_loop().call_soon(process.on_break, address, context=process.host.context)
+
+        self.transmit(address, process.host.name, arrive, once=True)
 
     # ---- Partitions
 
@@ -119,6 +135,12 @@ class SimNetwork:
                 if side is not other:
                     self.blocked_links |= {(a, b) for a in side for b in other}
 
+    def narrow(self, addresses: Sequence[str], bytes_per_second: float) -> list[tuple[str, str]]:
+        """Limit the bandwidth of each link between these addresses, and return the links."""
+        links = [(a, b) for a in addresses for b in addresses if a != b]
+        self.bytes_per_second |= dict.fromkeys(links, bytes_per_second)
+        return links
+
     def heal(self) -> None:
         self.blocked_links.clear()
         self.slow.clear()
@@ -133,10 +155,12 @@ class SimNetwork:
         once: bool = False,
         lost: Callable[[], None] | None = None,
         size: int = 0,
+        arriving: Callable[[], None] | None = None,
     ) -> None:
         """Deliver one message, subject to the network's faults. It may arrive twice, unless `once` is set.
 
-        `lost` is called some seconds later if the message did not arrive.
+        `lost` is called some seconds later if the message did not arrive. A message without a `size` does not
+        queue on a narrow link. `arriving` is called repeatedly while the message crosses one.
         """
         rng, faults, link = self._rng, self.faults, (source, target)
         copies = 1 + (not once and rng.random() < faults.repeat)
@@ -144,16 +168,42 @@ class SimNetwork:
             vanishes = rng.random() < faults.loss
             delay = rng.uniform(*faults.delay) + self.slow.get(link, 0.0)
             delay += self.distance(source, target)
-            if link in self.bytes_per_second:
-                delay += self._queue(link, size / self.bytes_per_second[link])
             if rng.random() < faults.long_delay:
                 delay *= rng.uniform(1, 20)
+            crossing = size / self.bytes_per_second[link] if link in self.bytes_per_second else 0.0
+            if crossing:
+                delay = self._in_order(link, delay + self._queue(link, crossing))
             if not vanishes and link not in self.blocked_links:
+                if arriving is not None:
+                    self._report_arrival(link, arriving, delay - crossing, delay)
                 asyncio.get_running_loop().call_later(
                     delay, self._arrive, source, target, arrive, lost, context=self.context
                 )
             elif lost is not None:
                 asyncio.get_running_loop().call_later(SILENT_SECONDS, lost, context=self.context)
+
+    def _in_order(self, link: tuple[str, str], delay: float) -> float:
+        """Return `delay`, or more if the message would overtake the previous one."""
+        now = asyncio.get_running_loop().time()
+        self._last_arrival[link] = at = max(now + delay, self._last_arrival.get(link, 0.0) + 1e-6)
+        return at - now
+
+    def _report_arrival(
+        self, link: tuple[str, str], arriving: Callable[[], None], begin: float, end: float
+    ) -> None:
+        """Call `arriving` from `begin` to `end` seconds from now, except while the link is blocked."""
+        while (begin := begin + ARRIVAL_REPORT_SECONDS) < end:
+            asyncio.get_running_loop().call_later(
+                begin, self._arrive, *link, arriving, None, context=self.context
+            )
+
+    def _close_stream(self, source: str, target: str) -> None:
+        """The receiver closes the stream from `source`, which discards the Raft messages in it."""
+        self._closed_streams[source, target] += 1
+        self._free_at.pop((source, target), None)
+        self._last_arrival.pop((source, target), None)
+        if (process := self._processes.get(source)) is not None:
+            self._notify_of_break(process, target)
 
     def _queue(self, where: tuple[str, str] | str, seconds: float) -> float:
         """Queue `seconds` of work on a link or a process. Returns the seconds until it is done."""
@@ -170,6 +220,12 @@ class SimNetwork:
             asyncio.get_running_loop().call_later(SILENT_SECONDS, lost, context=self.context)
 
     def send_one_way(self, source: str, target: str, method: str, payload: bytes) -> None:
+        bypass, stream = method == BYPASS, self._closed_streams[source, target]
+
+        def receiver() -> _Process | None:
+            is_open = bypass or stream == self._closed_streams[source, target]
+            return self._processes.get(target) if is_open else None
+
         if self.faults.flip and self._rng.random() < self.faults.flip:
             bit = self._rng.randrange(8 * len(payload))
             flipped = bytearray(payload)
@@ -178,13 +234,25 @@ class SimNetwork:
             self.sent["flipped"] += 1
 
         def arrive() -> None:
-            process = self._processes.get(target)
+            process = receiver()
             if process is not None and process.on_one_way is not None:
                 self.on_arrival(method, source, target, payload)
                 loop = asyncio.get_running_loop()
                 loop.call_soon(process.on_one_way, method, payload, context=process.host.context)
 
-        self.transmit(source, target, arrive, size=len(payload))
+        def report(process: _Process) -> None:
+            if process is receiver() and not process.on_arriving(source):
+                self._close_stream(source, target)
+
+        def arriving() -> None:
+            if (process := receiver()) is not None:
+                self.sent["partial arrivals"] += 1
+                asyncio.get_running_loop().call_soon(report, process, context=process.host.context)
+
+        size = 0 if bypass else len(payload)
+        self.transmit(
+            source, target, arrive, size=size, arriving=arriving if size > SMALL_PAYLOAD_BYTES else None
+        )
 
     async def call(self, source: str, target: str, method: str, payload: bytes, timeout: float) -> bytes:
         loop = asyncio.get_running_loop()
@@ -297,11 +365,19 @@ class SimTransport:
         self._host, self._peers = host, dict(peers)
         self._incarnation, self._incarnations = incarnation, dict[int, int]()
         self.on_unreachable: Callable[[int], None] = lambda node: None
+        self.on_arriving: Callable[[int, int], bool] = lambda sender, term: True
+        self._bypasses = Bypasses[str](lambda: asyncio.get_running_loop().time())
+        self._last_batch: dict[str, tuple[int, int]] = {}  # The sender and the term, by the sender's address.
+
+    def arriving(self, address: str) -> bool:
+        """More bytes of a large batch from `address` have arrived. Returns whether it is still of use."""
+        return address not in self._last_batch or self.on_arriving(*self._last_batch[address])
 
     def broke(self, address: str) -> None:
         """The connection to `address` broke."""
         for node, known in self._peers.items():
             if known == address and self._host.alive:
+                self._bypasses.on_new_stream(node)
                 self.on_unreachable(node)
 
     def set_peers(self, addresses: Mapping[int, str], incarnations: Mapping[int, int]) -> None:
@@ -315,16 +391,23 @@ class SimTransport:
             target = self._peers.get(envelope.to, "")
             if target in ("", source):
                 continue  # The peer was removed or never seen, or had our own address before us.
-            to_incarnation = envelope.to_incarnation or self._incarnations.get(envelope.to, 0)
-            batch = encode_batch(
-                self._cluster, self._group, source, [envelope], self._incarnation, to_incarnation
-            )
+            batch = self._pack(envelope)
+            is_large = len(batch) > SMALL_PAYLOAD_BYTES and (source, target) in self._network.bytes_per_second
+            if is_large and (heartbeat := self._bypasses.announcement(envelope)):
+                self._network.send_one_way(source, target, "raft", self._pack(heartbeat))
             self._network.sent["messages"] += 1
             self._network.sent["bytes"] += len(batch)
             self._network.on_messages(source, target, [envelope])
-            self._network.send_one_way(source, target, "raft", batch)
+            bypass = bool(self._bypasses.open and self._bypasses.route(envelope))
+            self._network.send_one_way(source, target, BYPASS if bypass else "raft", batch)
 
-    def unpack(self, payload: bytes) -> list[Envelope]:
+    def _pack(self, envelope: Envelope) -> bytes:
+        to_incarnation = envelope.to_incarnation or self._incarnations.get(envelope.to, 0)
+        return encode_batch(
+            self._cluster, self._group, self._host.name, [envelope], self._incarnation, to_incarnation
+        )
+
+    def unpack(self, payload: bytes, method: str = "raft") -> list[Envelope]:
         try:
             address, envelopes = decode_batch(self._cluster, self._group, payload)
         except MalformedBatch:
@@ -332,4 +415,7 @@ class SimTransport:
             return []
         for envelope in envelopes:
             self._peers.setdefault(envelope.sender, address)
+            if method != BYPASS:
+                self._last_batch[address] = envelope.sender, envelope.term
+                self._bypasses.on_batch([envelope], address)
         return envelopes

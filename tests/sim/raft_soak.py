@@ -18,6 +18,7 @@ from tests.sim.network import NetworkFaults
 from tests.sim.raft_world import RaftWorld
 
 STEPS = 150
+NARROW_BYTES_PER_SECOND, LARGE_BYTES = 20_000, 20_000  # A large entry takes longer than an election timeout.
 
 
 class Proposals:
@@ -29,10 +30,10 @@ class Proposals:
         self._waiting: dict[asyncio.Task[None], None] = {}
         self.acknowledged: list[str] = []
 
-    def burst(self, node: int, count: int) -> None:
+    def burst(self, node: int, count: int, size: int = 0) -> None:
         for _ in range(count):
             self._count += 1
-            task = asyncio.get_running_loop().create_task(self._propose(node, str(self._count)))
+            task = asyncio.get_running_loop().create_task(self._propose(node, str(self._count).ljust(size)))
             self._waiting[task] = None
             task.add_done_callback(self._waiting.pop)
 
@@ -71,7 +72,13 @@ async def scenario(seed: int) -> None:
     for node in world.ids:
         world.disks[node].on_crash_point = lambda node=node: world.kill(node, rng.uniform(0, 0.1))  # type: ignore[misc]
     proposals = Proposals(world)
+    has_narrow_links = seed % 5 == 4
+    if has_narrow_links:
+        world.network.narrow([f"n{node}" for node in world.ids], NARROW_BYTES_PER_SECOND)
     for _ in range(STEPS):
+        if has_narrow_links and rng.random() < 0.2:
+            for leader in world.leaders_now():
+                proposals.burst(leader, 1, LARGE_BYTES)
         await asyncio.sleep(rng.uniform(0, rng.choice([0.01, 0.1, 0.5])))
         _step(world, rng, proposals)
         for replica in world.replicas.values():

@@ -74,6 +74,8 @@ class Walk(Cores):
             self._focus_on_stranded_entries()
         elif drawn < 0.75:
             self._focus_on_membership(ticks)
+        if seed % 10 >= 8:
+            self._kinds[self._report_arriving] = 6.0
         self.may_crash = self._crash in self._kinds
 
     def _focus_on_leases(self, ticks: int) -> None:
@@ -166,6 +168,13 @@ class Walk(Cores):
             self._lose(envelope)
             return
         self._receive(envelope)
+
+    def _report_arriving(self) -> None:
+        """A replica sees more bytes of a message from its last leader, however long ago they were sent."""
+        replica = self._any()
+        if replica.core.term_leader and not replica.paused:
+            replica.core.report_arriving(replica.core.term_leader, replica.core.term)
+            self._process_ready(replica)
 
     def _write(self) -> None:
         replica = self._any()

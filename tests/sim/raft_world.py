@@ -135,10 +135,11 @@ class RaftWorld:
             def on_one_way(
                 method: str, payload: bytes, node: int = node, transport: SimTransport = transport
             ) -> None:
-                self.replicas[node].node.receive(transport.unpack(payload))
+                self.replicas[node].node.receive(transport.unpack(payload, method))
 
             transport.on_unreachable = replica.node.report_unreachable
-            self.network.listen(host, on_one_way=on_one_way, on_break=transport.broke)
+            transport.on_arriving = replica.node.report_arriving
+            self.network.listen(host, None, on_one_way, transport.broke, transport.arriving)
 
     async def add(self, node: int) -> None:
         """Start a replica that does not belong to the group yet."""

@@ -1,0 +1,183 @@
+"""Tests that liveness does not depend on the size of entries, and that receipts prove nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from shardkv.raft.protocol import receipts
+from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, InstallSnapshot
+from shardkv.raft.protocol.ready import Options
+from shardkv.raft.transport import decode_batch, encode_batch
+from tests.raft.bare import Core
+from tests.sim.raft_world import RaftWorld, in_world
+
+RATE = 25_000  # In bytes per second.
+LARGE = "x" * 200_000
+CROSSING_SECONDS = len(LARGE) / RATE
+MIN_TIMEOUT_SECONDS = 0.7
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def narrow_group(world: RaftWorld) -> tuple[int, list[int]]:
+    """Return the leader and the followers of a group whose links are now narrow."""
+    leader = await world.propose("first")
+    await world.converge()
+    world.network.narrow([f"n{node}" for node in world.ids], RATE)
+    return leader, [node for node in world.ids if node != leader]
+
+
+async def begin_large_entry(world: RaftWorld, leader: int) -> None:
+    world.replicas[leader].node.propose(bytes(16) + LARGE.encode())
+    await asyncio.sleep(2.0)
+    assert world.leaders_now() == [leader]
+
+
+# ---- The leader stays
+
+
+@pytest.mark.parametrize("idle_seconds", [0.0, 5.0], ids=["busy", "quiescent"])
+@pytest.mark.parametrize("values", [[LARGE], [LARGE[:1000]] * 200], ids=["one entry", "many entries"])
+def test_a_large_append_crosses_once_and_causes_no_election(values: list[str], idle_seconds: float) -> None:
+    @in_world(3)
+    async def scenario(world: RaftWorld) -> None:
+        leader, _ = await narrow_group(world)
+        await asyncio.sleep(idle_seconds)
+        term, began, sent = world.core(leader).term, now(), world.network.sent["bytes"]
+        await asyncio.gather(*(world.replicas[leader].propose(value.encode()) for value in values))
+        await world.converge()
+        assert now() - began < 1.2 * CROSSING_SECONDS
+        assert world.network.sent["bytes"] - sent < 2 * 1.3 * len(LARGE)
+        assert {world.core(node).term for node in world.ids} == {term}
+
+    scenario()
+
+
+@pytest.mark.parametrize("lease_seconds", [0.0, 0.5])
+def test_the_leader_serves_reads_while_a_large_entry_is_in_flight(lease_seconds: float) -> None:
+    @in_world(3, core=Options(lease_seconds=lease_seconds))
+    async def scenario(world: RaftWorld) -> None:
+        leader, _ = await narrow_group(world)
+        await begin_large_entry(world, leader)
+        for _ in range(5):
+            async with asyncio.timeout(0.4):
+                await world.replicas[leader].read_barrier()
+        assert world.values(leader) == ["first"]
+
+    scenario()
+
+
+@pytest.mark.parametrize("compact_bytes", [1 << 20, 1000], ids=["from the log", "from a snapshot"])
+def test_a_follower_that_the_quorum_needs_catches_up_without_an_election(compact_bytes: int) -> None:
+    @in_world(3, compact_bytes=compact_bytes)
+    async def scenario(world: RaftWorld) -> None:
+        leader = await world.leader()
+        late, other = (node for node in world.ids if node != leader)
+        await world.crash([late])
+        for value in (LARGE, "second", "third"):
+            await world.propose(value)
+            await asyncio.sleep(1.0)
+        world.network.narrow([f"n{node}" for node in world.ids], RATE)
+        term, began = world.core(leader).term, now()
+        await world.start([late])
+        await asyncio.sleep(0.5)
+        await world.crash([other])
+        await world.replicas[leader].propose(b"last")
+        assert world.core(leader).term == term and now() - began < 1.3 * CROSSING_SECONDS
+        offsets = [e.message.offset for e in world.sent_messages if isinstance(e.message, InstallSnapshot)]
+        assert bool(offsets) == (compact_bytes == 1000) and len(offsets) == len(set(offsets))
+
+    scenario()
+
+
+# ---- A leader that has failed is replaced, although its bytes keep arriving
+
+
+@pytest.mark.parametrize(
+    ("failure", "max_seconds"),
+    [
+        ("killed", 0.5),
+        ("cannot send", 2 * MIN_TIMEOUT_SECONDS + 0.1),
+        ("cannot receive", 3 * MIN_TIMEOUT_SECONDS + 0.1),
+    ],
+)
+def test_a_failed_leader_is_replaced_while_its_entry_is_arriving(failure: str, max_seconds: float) -> None:
+    @in_world(3)
+    async def scenario(world: RaftWorld) -> None:
+        leader, followers = await narrow_group(world)
+        await begin_large_entry(world, leader)
+        links = [(f"n{leader}", f"n{node}") for node in followers]
+        if failure == "killed":
+            await world.crash([leader])
+        else:
+            world.network.blocked_links |= {link if failure == "cannot send" else link[::-1] for link in links}
+        await world.leader(followers, max_seconds)
+
+    scenario()
+
+
+@in_world(3)
+async def test_a_leader_whose_disk_hangs_hands_over_past_its_entry_and_follows_at_once(
+    world: RaftWorld,
+) -> None:
+    leader, followers = await narrow_group(world)
+    world.disks[leader].faults.hang = True
+    world.replicas[leader].node.propose(bytes(16) + LARGE.encode())
+    await world.leader(followers, MIN_TIMEOUT_SECONDS + 0.2)
+    world.disks[leader].faults.hang = False
+    await asyncio.sleep(1.0)
+    await world.crash([node for node in followers if not world.core(node).is_leader])
+    await world.propose("second", timeout=0.5)  # The obsolete entry does not delay the acknowledgement.
+
+
+# ---- What a receipt proves
+
+
+def follower_with_overdue_heartbeat() -> Core:
+    follower = Core(2, term=1, lease_seconds=0.5)
+    follower.deliver(1, AppendEntries(0, 0, (), 0, 7))
+    follower.pass_time(follower.options.heartbeat_ticks)
+    follower.take(1)
+    return follower
+
+
+def test_only_bytes_from_the_leader_of_the_term_cause_a_receipt() -> None:
+    follower = follower_with_overdue_heartbeat()
+    ticks_left = follower.timer.ticks_left
+    for sender, term in (3, 1), (1, 0), (1, 2):
+        follower.report_arriving(sender, term)
+    assert not follower.work() and follower.timer.ticks_left == ticks_left
+    follower.report_arriving(1, 1)
+    [envelope] = follower.work()
+    assert envelope == Envelope(2, 1, 1, AppendReply(True, 0, 0, is_receipt=True))
+    assert decode_batch("c", 1, encode_batch("c", 1, "", [envelope]))[1] == [envelope]
+    assert follower.timer.ticks_left > ticks_left
+
+
+def leader_after_receipts(**options: float) -> Core:
+    """Return a leader that has received nothing but receipts for several election timeouts."""
+    leader = Core(**options)
+    leader.win()
+    leader.acknowledge(2)
+    leader.read(1, leader.now)
+    for _ in range(3 * leader.options.election_ticks):
+        leader.pass_time()
+        leader.deliver(2, receipts.receipt(Core(2)))
+    leader.work()
+    assert leader.is_leader
+    return leader
+
+
+def test_a_receipt_confirms_no_read() -> None:
+    assert not leader_after_receipts().confirmed_reads
+
+
+def test_a_receipt_extends_no_lease() -> None:
+    leader = leader_after_receipts(lease_seconds=0.5)
+    leader.read(2, leader.now)
+    leader.work()
+    assert not leader.confirmed_reads
