@@ -280,7 +280,7 @@ class Coordinator:
                 return False
         reason, state.reason = state.reason, KEYS_LOCKED_REASON
         has_turn = await reservation.wait(footprint, state.deadline - self._loop.time(), guard)
-        await reservation.open_guard()
+        await reservation.open_guard(body)
         state.reason = reason
         return has_turn and reservation.has_waited
 

@@ -18,14 +18,24 @@ Range = tuple[bytes, bytes]  # An empty end is unbounded.
 
 # The most covers of each kind. The operation keeps room for a leader to cut them at a user's 64 prefixes.
 MAX_COVERS = 32
+MAX_EXACT = MAX_PART_KEYS - 2 * MAX_COVERS  # The most keys and ranges that are not merged.
 MAX_BYTES = 64 << 10  # With long keys, a footprint has fewer covers, so that it stays near this size.
 
 
-def pack_footprint(writes: Sequence[bytes], reads: Sequence[bytes], ranges: Sequence[Range]) -> bytes:
-    """Pack a footprint that contains these keys and ranges. It is exact if they fit."""
+def pack_footprint(
+    writes: Sequence[bytes], reads: Sequence[bytes], ranges: Sequence[Range], is_wide: bool = False
+) -> bytes:
+    """Pack a footprint that contains these keys and ranges of one group. It is exact if they fit.
+
+    If the whole transaction `is_wide`, the footprint has at least one cover, so that its turn is equally long
+    in all groups.
+    """
     lengths = list(map(len, chain(writes, reads, *ranges)))
-    if len(writes) + len(reads) + len(ranges) <= MAX_PART_KEYS and sum(lengths) <= MAX_BYTES:
+    if len(writes) + len(reads) + len(ranges) <= MAX_EXACT and sum(lengths) <= MAX_BYTES:
         tagged = [(start, end, b"") for start, end in ranges]
+        if is_wide:
+            first = next(chain(ranges, ((key, key + b"\0") for key in chain(writes, reads))))
+            tagged.append((*first, READ_COVER))
     else:
         # Each cover has two bounds, and there are as many single writes as covers of one kind.
         count = max(2, min(MAX_COVERS, MAX_BYTES // (5 * max(lengths))))

@@ -35,6 +35,7 @@ from shardkv.wire.kv.reservations import (
     NO_TICKET,
     POLL_SECONDS,
     TURN_SECONDS,
+    WIDE_TURN_SECONDS,
     Action,
     Outcome,
     Request,
@@ -110,11 +111,16 @@ class ReservationClient:
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
         self.slots_by_key = WeakValueDictionary[bytes, asyncio.Semaphore]()
         self.active: dict[Reservation, None] = {}  # The reservations that have a slot.
+        # The keys that each waiting wide transaction writes. It is replaced, never changed, because other
+        # threads read it. A commit to one of them must queue: the wide one would have to let it go first.
+        self.wide_writes: dict[Reservation, frozenset[bytes]] = {}
         self.is_closed = False
 
     def is_hot(self, body: Body) -> bool:
         if not self.hot:
             return False
+        if any(key in keys for keys in self.wide_writes.values() for _, key, _ in body.writes):
+            return True
         bounds = (bound for start, end, _ in body.ranges for bound in (start, end))
         return self.similar_to(chain(body.keys, bounds)) is not None
 
@@ -174,10 +180,11 @@ class Reservation:
         This takes at most half of `timeout`, which leaves time to try without a turn. If the last attempt took
         longer than a turn, it returns False at once, because the next would only delay the others.
         """
-        is_slow = min(self._loop.time(), self._commit_began) - self._attempt_began > TURN_SECONDS
         self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
         self._is_guarded, self.body = guard or self.footprint.whole is not None, None
         self.has_turn = self.has_waited = False
+        seconds = min(self._loop.time(), self._commit_began) - self._attempt_began
+        is_slow = seconds > (WIDE_TURN_SECONDS if self.footprint.whole else TURN_SECONDS)
         try:
             if not is_slow and timeout > 0:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
@@ -242,6 +249,8 @@ class Reservation:
         for reply in self._replies:
             resolve(reply, Unreachable("the transaction has left the queue"))
         self._client.active.pop(self, None)
+        if self in (wide := self._client.wide_writes):
+            self._client.wide_writes = {each: keys for each, keys in wide.items() if each is not self}
         while self._slots:
             self._slots.pop().release()
 
@@ -261,6 +270,8 @@ class Reservation:
                 await slots.acquire()
                 self._slots.append(slots)
             client.active[self] = None
+        if self.footprint.whole is not None:
+            client.wide_writes = client.wide_writes | {self: frozenset(self._writes)}
         unreachable: list[Gid] = []
         parts = self._parts()
         while parts and not (self.has_left or client.is_closed):
@@ -302,7 +313,8 @@ class Reservation:
             shares[lookup(key)[1]][1].append(key)
         for start, end in whole.ranges:
             shares[lookup(start or FIRST_KEY)[1]][2].append((start, end))
-        return {gid: pack_footprint(*shares[gid]) for gid in sorted(shares.keys() - {NO_GROUP})}
+        is_wide = footprint.whole is not None
+        return {gid: pack_footprint(*shares[gid], is_wide) for gid in sorted(shares.keys() - {NO_GROUP})}
 
     async def _request(self, action: Action, parts: dict[Gid, bytes]) -> dict[Gid, Outcome | None]:
         """Send a request to each group at once. The outcome is None if no leader has replied."""

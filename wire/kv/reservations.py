@@ -34,6 +34,8 @@ CHECKSUMS_TAG = bytes(6)  # No footprint begins like this, because it would have
 
 # The leader drops a waiter this long after its last reply, so a turn lasts this long at most.
 TURN_SECONDS = 0.5
+# The turn of a transaction with covers. Merely reading and sending its keys can take most of a normal turn.
+WIDE_TURN_SECONDS = 0.9
 # The length of a poll. A dead waiter delays others by at most the sum of both times.
 POLL_SECONDS = 0.25
 

@@ -16,7 +16,7 @@ from functools import partial
 
 from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler, busy_text, reject
 from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
-from shardkv.wire.rpc.fairness import OWNER
+from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
@@ -118,6 +118,7 @@ class ServerStream(Stream):
         self._authorizer: Authorizer = authorizer or AllowAll()
         self._inbound = inbound or Inbound("?", "?", self._loop.time())
         self._audit = audit or NoAudit()
+        self._connection_id = object()  # Handlers may keep it, which must not keep the buffers alive.
         self._greeting: Greeting | None = None
         self._channel = Channel()
         self.caller = UNAUTHENTICATED_CALLER
@@ -430,6 +431,7 @@ class ServerStream(Stream):
 
     async def _run_call(self, number: int, method: str, payload: bytes) -> None:
         OWNER.set(self._inbound.owner)
+        CONNECTION.set(self._connection_id)
         try:
             reply = await self._handler(method, payload)
         except Exception:

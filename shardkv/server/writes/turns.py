@@ -43,6 +43,7 @@ from shardkv.wire.kv.reservations import (
     NO_TICKET,
     POLL_SECONDS,
     TURN_SECONDS,
+    WIDE_TURN_SECONDS,
     WRITE_COVER,
     Action,
     Outcome,
@@ -67,11 +68,12 @@ TICKET_GAP = 1 << 20
 class Needs:
     """The locks that a transaction would hold, in a form that finds conflicts quickly."""
 
-    __slots__ = ("footprint", "keys", "locks", "written_ranges")
+    __slots__ = ("footprint", "is_wide", "keys", "locks", "written_ranges")
 
     def __init__(self, body: Body) -> None:
         self.footprint, self.locks = Footprint.of(body), LockTable()
         self.keys = frozenset(self.footprint.writes + self.footprint.reads)
+        self.is_wide = any(tag for _, _, tag in body.ranges)
         self.written_ranges = [(start, end) for start, end, tag in body.ranges if tag == WRITE_COVER]
         self.locks.add(*self.footprint)
 
@@ -115,6 +117,11 @@ class Contender:
 
     def conflicts_with(self, other: Contender) -> bool:
         return self.needs.conflicts_with(other.needs)
+
+    @property
+    def turn_seconds(self) -> float:
+        """The length of its turn. A wide turn includes what its client has used of the quantum."""
+        return max(TURN_SECONDS, WIDE_TURN_SECONDS - self.client_seconds if self.needs.is_wide else 0.0)
 
     def followers(self) -> list[Contender]:
         """The contenders that wait for this one, directly or through others."""
@@ -222,7 +229,7 @@ class Turns:
         if self._by_id.get(contender.id) is not contender:
             return Outcome.DROPPED
         self.settling.pop(contender, None)
-        self._drop_after(contender, TURN_SECONDS)
+        self._drop_after(contender, TURN_SECONDS if outcome is Outcome.WAITING else contender.turn_seconds)
         if outcome is not Outcome.WAITING and contender.turn_began is None:
             contender.turn_began = self._loop.time()
         return outcome
@@ -415,7 +422,7 @@ class Turns:
         if guard is not None and self._waiters.allows(Footprint(written, [], [])):
             write: asyncio.Future[None] = self._loop.create_future()
             guard.held_writes.append(write)
-            timer = self._loop.call_later(TURN_SECONDS, resolve, write)
+            timer = self._loop.call_later(guard.turn_seconds, resolve, write)
             try:
                 await write
             finally:
