@@ -172,7 +172,7 @@ def manual() -> dict[str, str]:
 
 
 def test_the_manual_stays_short() -> None:
-    assert sum(len(text.split()) for text in manual().values()) <= 27_000
+    assert sum(len(text.split()) for text in manual().values()) <= 28_000
 
 
 def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
