@@ -1,14 +1,31 @@
 """Ingests tables into RocksDB's last level, where they cause no further compactions.
 
-Two things stand in the way.
+RocksDB keeps its data in immutable sorted files, the *tables*, which form levels 0 to 6. New data enters at
+level 0. A *compaction* merges tables into the next level by writing new ones, so most data is written several
+times on its way down. An ingested table can skip all that: RocksDB puts it into the deepest level that it can
+reach without meeting a table whose span, from its first key to its last, overlaps its own.
 
-**A table that spans the range.** The keys below and above an incoming shard usually share a table. Ingested
-tables then land in level 0, and the spanning table is rewritten after every few of them. RocksDB has no call
-that divides a table at a key, but a compaction ends a table once it is large enough. So to *open a gap*, a
-large marker is put into the range and compacted down to the last level, where it ends the lower part of the
-spanning table. A second compaction drops the marker. The marker is deleted at once, and only RocksDB snapshots
-keep it alive, so no read sees it. If ordinary compactions join the two parts again, the gap is reopened.
-Tables that arrive meanwhile are written key by key.
+**The problem.** An incoming shard's range has no keys yet, but it usually lies within the span of a table that
+has the keys on both sides. Here the shard is `m` to `p`:
+
+    last level   [a b c             x y z]
+
+Ingested tables then stay above that table, and it is rewritten after every few of them. We need a *gap* in its
+span, but RocksDB has no call that divides a table at a key.
+
+**The marker.** A compaction does begin a new table whenever its output has reached a certain size. So we write
+a dummy key `M` near the end of the empty range, with a value that fills a table by itself:
+
+    1. Write M, and compact it down.   [a b c           M] [x y z]
+    2. Compact the table with M.       [a b c]             [x y z]
+    3. Ingest into the gap.            [a b c] [m n] [o p] [x y z]
+
+No read may see M, so it is deleted right after it is written. A compaction would then drop its value, unless a
+RocksDB snapshot from before the deletion still needs it. So we hold such a snapshot during step 1, without ever
+reading from it, and release it before step 2, which therefore drops M.
+
+If ordinary compactions join the two sides again, the gap is reopened. Tables that arrive meanwhile are written
+key by key. The gap affects only speed: if it cannot be opened, the data is the same.
 
 **Many small tables.** An entry of the Raft log holds only a few megabytes, but RocksDB keeps few files open,
 and listing them takes time. So runs of ingested tables are merged later.
@@ -174,12 +191,17 @@ class Ingester:
         return shutil.disk_usage(self._directory).free // 2
 
     def _open_gap(self, start: bytes, end: bytes) -> None:
-        # The marker lies above all likely keys, because tables keep arriving. Its random end makes it unique.
+        """Write the marker now, and schedule the two compactions that the module's docstring shows."""
+        # The marker lies just below `end`, above all likely keys of the shard, because tables may already be
+        # arriving. Its random suffix keeps it from overwriting a client's key.
         stem = end.rstrip(b"\0")
         marker = stem[:-1] + bytes([stem[-1] - 1]) + b"\xff" * 8 + os.urandom(16)
         if marker < start or end in self._opening:
             return
-        # A table ends one entry after the one that fills it, and an older version of a key follows a newer one.
+        # RocksDB ends a table only one entry after the entry that fills it. That further entry must not be the
+        # first key beyond the gap. So the marker has two versions, which a table stores newest first: the large
+        # one fills the table, and the older, empty one ends it. Each needs a snapshot to survive, and the large
+        # one must be incompressible.
         snapshots = []
         for value in b"", os.urandom(NOISE_BYTES) * (MARKER_BYTES // NOISE_BYTES):
             self._database.put(marker, value, WITHOUT_WAL)
@@ -188,11 +210,13 @@ class Ingester:
 
         def open_gap() -> None:
             database = self._database
+            # Step 1. Tables end at the marker's size for now, which allows a smaller marker.
             database.set_options({"target_file_size_base": str(MARKER_BYTES)})
             try:
                 with self._limit.small_steps():
-                    # The marker may by now be in a sparse table that spans gigabytes of the next level. Another
-                    # tombstone makes the compaction begin at level 0, so that it first divides that table.
+                    # The marker may by now share a table with a few keys from all over the database. Pushing
+                    # that table down would rewrite gigabytes below it. Deleting the marker again makes the
+                    # compaction begin at level 0, so that it first divides that table into narrower ones.
                     database.delete(marker, WITHOUT_WAL)
                     # From `start` on, this also drops what remains of an earlier copy of the shard.
                     span = start, marker + b"\0"
@@ -200,7 +224,7 @@ class Ingester:
             finally:
                 snapshots.clear()  # This releases them.
                 database.set_options({"target_file_size_base": str(TABLE_BYTES)})
-            if has_fitted:
+            if has_fitted:  # Step 2 follows, unless the disk had no space for step 1.
                 rewrite(database, (marker, marker + b"\0"))
             self._opening.discard(end)
 
