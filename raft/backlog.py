@@ -1,4 +1,4 @@
-"""Log retention on disk: a leader keeps compacted entries in files for the followers that still need them.
+"""Log retention on disk: a replica keeps compacted entries in files for those who still need them.
 
 The Raft log is in memory, so it must stay short. But a snapshot of a large state takes hours, and its receiver
 then needs everything that was written meanwhile. And a follower that merely restarts should not need such a
@@ -6,30 +6,38 @@ snapshot at all. So before the leader compacts entries that a follower lacks, it
 sequence of files ("backlog-%016x") that ends where the log in memory begins. It loads one file at a time for
 each follower, and the core sends the entries as usual (`Progress.retained`).
 
+The same files serve readers outside the group, such as an archiver (`retention.py`). Every replica keeps the
+entries for those, so that they survive a change of leader.
+
 The backlog is bounded by the size of the state and by the free disk space. A follower that exceeds the bound
-needs a new snapshot, and the status gives the reason.
+needs a new snapshot, and the status gives the reason. A reader loses entries, so bulk writers wait before that
+happens (`Backlog.has_lagging_reader`).
 
 Safety does not depend on the backlog. It has only committed entries, which the state machine has on disk too. A
-corrupt file costs a snapshot, and a replica deletes its backlog when it stops leading or starts again.
+corrupt file costs a snapshot, or sends a reader to another replica. A replica deletes its backlog when it
+starts again.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from operator import attrgetter
 
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import Unreadable
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.node import Node
-from shardkv.raft.protocol.log import Log
+from shardkv.raft.protocol.log import Log, payload_bytes
 from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.protocol.progress import Progress
 from shardkv.raft.protocol.state import Leader
+from shardkv.raft.retention import RetentionLeases
 from shardkv.raft.wal import pack_entries, unpack_entries
 
 log = logging.getLogger(__name__)
@@ -42,10 +50,15 @@ FILE_BYTES = 4 << 20
 # At most this many files are removed at a time, so that followers do not wait long for their next entries.
 REMOVE_BATCH_FILES = 16
 # A follower that gets a snapshot may lag by this multiple of the state's size. If clients write more than that
-# during one transfer, they write faster than the follower can receive.
+# during one transfer, they write faster than the follower can receive. A reader has the same bound, because no
+# snapshot can replace its entries either.
 SNAPSHOT_LAG_FACTOR = 2.0
 # Any other follower may lag by this multiple of the state's size. Beyond that, a snapshot is faster.
 LAG_FACTOR = 0.25
+# Bulk writers wait while a reader's lag is above this share of its bound. The remainder is left for clients.
+READER_WAIT_SHARE = 0.5
+# A replica that does not lead checks at this interval which files its readers still need.
+TRIM_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +73,7 @@ class _File:
 
 
 class Backlog:
-    """One replica's backlog. It is empty unless the replica leads."""
+    """One replica's backlog. It is empty unless the replica leads, or its log has readers."""
 
     def __init__(
         self,
@@ -74,6 +87,7 @@ class Backlog:
         self._directory, self._node, self._log = directory, node, node.core.log
         self._state_bytes, self._min_snapshot_lag_bytes = state_bytes, min_snapshot_lag_bytes
         self._wait_for_ready = wait_for_ready
+        self.leases = RetentionLeases()
         self._files: list[_File] = []
         self._written_bytes = 0
         self._obsolete = [name for name in directory.names() if name.startswith(PREFIX)]
@@ -85,13 +99,38 @@ class Backlog:
     def size_bytes(self) -> int:
         return self._bytes_after(self._log.oldest_index)
 
+    @property
+    def oldest_index(self) -> Index:
+        """The backlog and the log in memory have all entries after this index."""
+        return self._log.oldest_index
+
+    @property
+    def has_lagging_reader(self) -> bool:
+        """Whether an active reader is so far behind that migrations and restores should wait for it."""
+        if not (positions := self.leases.positions(only_active=True)):
+            return False
+        memory, after = self._log, min(positions.values())
+        max_bytes = READER_WAIT_SHARE * min(self._max_disk_bytes(), self._max_lag_bytes(is_catching_up=True))
+        if after <= memory.base_index:
+            return self._bytes_after(after) + memory.size_bytes > max_bytes
+        if after >= memory.last_index or memory.size_bytes <= max_bytes:
+            return False
+        return payload_bytes(memory.slice(after + 1, memory.last_index + 1, memory.size_bytes)) > max_bytes
+
+    async def read(self, after: Index) -> Sequence[Entry]:
+        """The entries after an index, up to the end of their file. There are none if no file has the first."""
+        if not self._log.oldest_index <= after < self._log.base_index:
+            return ()
+        file = self._files[self._position(after)]
+        return (await self._load(file, "a reader must use another replica"))[after - file.base_index :]
+
     async def retain(self, index: Index) -> Index:
         """Prepare to compact the log up to `index`. Returns the entry up to which that may be done now.
 
         The caller must compact before it awaits anything else. Raises OSError.
         """
         base_index, base_term = self._log.base_index, self._log.base_term
-        if self._followers():
+        if self._followers() or self.leases.positions():
             entries = self._log.slice(base_index + 1, index + 1, FILE_BYTES)
             last_index = entries[-1].index
             needed = self._trim(entries)
@@ -104,7 +143,7 @@ class Backlog:
                     self._files.append(_File(name, base_index, base_term, last_index, self._written_bytes))
                     self._written_bytes += sum(len(entry.data) for entry in entries)
                     self._log.retained_index = self._files[0].base_index
-                else:  # This replica has lost its leadership meanwhile, and has installed a snapshot.
+                else:  # This replica has installed a snapshot meanwhile.
                     self._obsolete.append(name)
                 self._start()
                 return last_index
@@ -126,43 +165,56 @@ class Backlog:
         return self._written_bytes - self._files[position].offset if position < len(self._files) else 0
 
     def _trim(self, arriving: Sequence[Entry] = ()) -> Index | None:
-        """Drop the files that no follower needs, or that exceed the bounds once `arriving` is added.
+        """Drop the files that nobody needs, or that exceed the bounds once `arriving` is added.
 
         Returns the index after which entries are still needed, or None if none are.
         """
-        arriving_bytes = sum(len(entry.data) for entry in arriving)
+        if self._log.retained_index is None:  # If there are files, a snapshot has replaced the log after them.
+            self._drop(len(self._files))
+        arriving_bytes = payload_bytes(arriving)
         end = arriving[-1].index if arriving else self._log.base_index
         kept = []
         for node, peer in self._followers().items():
             if (needed := peer.needed_after(self._log.oldest_index)) is None:
                 continue
-            if needed >= end or not (reason := self._exceeded(peer, needed, arriving_bytes)):
+            if needed >= end or not (reason := self._exceeded(peer.catching_up, needed, arriving_bytes)):
                 kept.append(needed)
             elif peer.catching_up:
                 if not peer.lag_reason:
                     log.warning("replica %d cannot catch up: %s", node, reason)
                 peer.lag_reason = reason
+        for after in self.leases.positions().values():
+            # A reader may get the entries that this replica lacks from another one, and then need the rest.
+            needed = max(after, self._log.oldest_index)
+            if needed >= end or not self._exceeded(True, needed, arriving_bytes):
+                kept.append(needed)
         self._drop(self._position(min(kept)) if kept else len(self._files))
         return min(kept, default=None)
 
-    def _exceeded(self, peer: Progress, needed: Index, arriving_bytes: int) -> str:
+    def _exceeded(self, is_catching_up: bool, needed: Index, arriving_bytes: int) -> str:
         """Describe the bound that the entries after `needed` exceed, or return "" if they may be retained."""
-        lag_bytes, spare_bytes = self._bytes_after(needed) + arriving_bytes, self._node.spare_bytes
-        if spare_bytes is not None and lag_bytes > (spare_bytes + self.size_bytes) // 2:
+        lag_bytes = self._bytes_after(needed) + arriving_bytes
+        if lag_bytes > self._max_disk_bytes():
             return (
                 f"the leader's disk has no space for the {lag_bytes / 1e6:,.1f} MB that clients have written "
                 "since the snapshot. Free some space there, or reduce the writes"
             )
-        if peer.catching_up:
-            max_bytes = max(SNAPSHOT_LAG_FACTOR * self._state_bytes(), self._min_snapshot_lag_bytes)
-        else:
-            max_bytes = LAG_FACTOR * self._state_bytes()
-        if lag_bytes > max_bytes:
+        if lag_bytes > (max_bytes := self._max_lag_bytes(is_catching_up)):
             return (
                 f"clients write faster than it receives, and it fell more than {max_bytes / 1e6:,.1f} MB "
                 "behind. Give it a faster disk or network, or reduce the writes"
             )
         return ""
+
+    def _max_disk_bytes(self) -> float:
+        """The backlog may take half of the space that would be spare without it."""
+        spare_bytes = self._node.spare_bytes
+        return inf if spare_bytes is None else (spare_bytes + self.size_bytes) // 2
+
+    def _max_lag_bytes(self, is_catching_up: bool) -> float:
+        if is_catching_up:
+            return max(SNAPSHOT_LAG_FACTOR * self._state_bytes(), self._min_snapshot_lag_bytes)
+        return LAG_FACTOR * self._state_bytes()
 
     def _drop(self, count: int) -> None:
         """Drop the first `count` files. They are removed in the background."""
@@ -189,8 +241,10 @@ class Backlog:
                 for name in names:
                     with suppress(FileNotFoundError):  # An operator may have deleted it.
                         await self._directory.remove([name])
-            else:
+            elif self._node.core.is_leader:
                 await self._wait_for_ready()
+            else:  # A follower whose every `Ready` is awaited could not apply its entries in batches.
+                await asyncio.sleep(TRIM_SECONDS)
         for peer in self._followers().values():
             peer.retained = None
         self._is_running = False
@@ -204,10 +258,15 @@ class Backlog:
         file = self._files[self._position(previous)]
         if peer.retained is not None and peer.retained.base_index == file.base_index:
             return
+        if entries := await self._load(file, f"replica {node} gets a snapshot instead"):
+            self._node.supply_retained(node, Log(file.base_index, file.base_term, entries))
+
+    async def _load(self, file: _File, consequence: str) -> Sequence[Entry]:
+        """A file's entries. If it is unreadable, there are none, and the backlog then begins after it."""
         try:
-            entries = unpack_entries(unpack_file(MAGIC, FORMAT_VERSION, await self._directory.load(file.name)))
+            return unpack_entries(unpack_file(MAGIC, FORMAT_VERSION, await self._directory.load(file.name)))
         except (ValueError, Unreadable, FileNotFoundError) as error:
-            log.error("%s is corrupt (%s), so replica %d gets a snapshot instead", file.name, error, node)
-            self._drop(self._position(file.last_index))
-            return
-        self._node.supply_retained(node, Log(file.base_index, file.base_term, entries))
+            if file in self._files:  # Otherwise it was dropped while it was being loaded.
+                log.error("%s is corrupt (%s), so %s", file.name, error, consequence)
+                self._drop(self._position(file.last_index))
+            return ()

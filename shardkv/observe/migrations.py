@@ -199,6 +199,8 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         overview.login_problems(group) for group in (gid, status.peer) if group
     ):
         return LOGIN_ADVICE
+    if "archiver_lags" in reasons:
+        return "Check the archiver and its store. Stopping it lets the move continue, but may leave a gap"
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
     if source != gid and ("other_group" in reasons or (has_left and "unreachable" in reasons)):

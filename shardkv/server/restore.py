@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import hmac
 from collections.abc import Callable
+from contextlib import suppress
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
@@ -17,6 +18,9 @@ from shardkv.wire.kv.frames import Limits
 
 # A table waits at most this long for the engine's compactions. The command's timeout must be longer.
 INGEST_WAIT_SECONDS = 5.0
+# A chunk waits at most this long for a lagging archiver. That slows a restore to about 1 MB/s, and stays within
+# the command's timeouts.
+ARCHIVER_WAIT_SECONDS = 5.0
 
 
 async def restore_step(
@@ -72,8 +76,16 @@ async def restore_chunk(
         raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} does not match its digest")
     if chunk.ttls:
         check_level()
+    await _wait_for_archiver(replica)
     replica.check_space()
     return await replica.propose(commands.restore_chunk(packed))
+
+
+async def _wait_for_archiver(replica: Replica) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ARCHIVER_WAIT_SECONDS):
+            while replica.is_leader and replica.backlog.has_lagging_reader:
+                await replica.wait_for_ready()
 
 
 def _has_tables(machine: ShardMachine) -> bool:
@@ -93,6 +105,7 @@ async def _check_table(
         await replica.read_barrier()  # A new leader may not have applied the feature level yet.
     if not _has_tables(machine):
         raise ValueError("the group's leader does not accept tables: run the restore again")
+    await _wait_for_archiver(replica)
     replica.check_space()
     await machine.engine.wait_for_ingest(INGEST_WAIT_SECONDS)
     with replica.guard_read():

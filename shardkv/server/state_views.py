@@ -24,6 +24,7 @@ from itertools import islice
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy, StorageError
 from shardkv.raft.replica import Replica
+from shardkv.server.log_readers import entries_after, renew_lease
 from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
@@ -294,6 +295,8 @@ class Checks:
 async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
     """The entries applied after an index, or none if they have been compacted. Raises RaftError."""
     replica.check_serving()
+    assert isinstance(replica.machine, ShardMachine)
+    renew_lease(replica, request, replica.machine.incarnation)
     # Read the time of the call before the barrier.
     now_ms, clock_ms = replica.wall_ms(), replica.now_ms()
     if request.barrier:
@@ -304,8 +307,7 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
         await replica.wait_for_ready()
     replica.check_running()
     applied = replica.machine.applied.index
-    base_index, entries = replica.log_after(request.after, OPTIONS.log_bytes)
-    assert isinstance(replica.machine, ShardMachine)
+    base_index, entries = await entries_after(replica, request.after, OPTIONS.log_bytes)
     reply = pb.LogReply(
         base_index=base_index,
         applied_index=applied,

@@ -226,3 +226,50 @@ def test_raft_stays_safe_with_a_backlog_under_random_faults(monkeypatch: pytest.
         for seed in range(SOAK_SEEDS):
             raft_soak.run_seed(seed)
     assert supplied.call_count > 10
+
+
+async def follower_with_reader(world: RaftWorld):
+    """A follower that has compacted entries which a reader lacks, and the reader's position."""
+    scene = await Scene(world).start(state_bytes=0)
+    follower = next(replica for replica in world.replicas.values() if replica is not scene.leader)
+    follower.backlog._state_bytes = lambda: 0
+    follower.backlog.leases.renew("reader", after := follower.core.log.last_index)
+    await scene.write(5 * UNIT)
+    assert follower.core.log.base_index > after and not scene.files()
+    return scene, follower, after
+
+
+@in_world(3, compact_bytes=UNIT)
+async def test_a_follower_keeps_entries_for_a_reader_within_the_bound(world) -> None:
+    scene, follower, after = await follower_with_reader(world)
+    assert (await follower.backlog.read(after + 1))[0].index == after + 2
+    assert not follower.backlog.has_lagging_reader
+    await scene.write(6 * UNIT)
+    assert follower.backlog.has_lagging_reader
+    await scene.write(SMALL_STATE_LIMIT)
+    assert not await follower.backlog.read(after) and follower.backlog.size_bytes <= SMALL_STATE_LIMIT
+
+
+@pytest.mark.parametrize("fault", ["flipped bit", "snapshot"])
+def test_a_reader_never_gets_entries_from_a_backlog_with_a_gap(fault: str) -> None:
+    @in_world(3, compact_bytes=UNIT)
+    async def scenario(world: RaftWorld) -> None:
+        scene, follower, after = await follower_with_reader(world)
+        if fault == "flipped bit":
+            world.disks[follower.id].flip(scene.files(follower.id)[0], 100)
+        else:
+            world.network.isolate(f"n{follower.id}", [f"n{node}" for node in world.ids])
+            await scene.write(30 * UNIT)
+            world.network.heal()
+            scene.arrives.set()
+            await world.converge()
+            assert scene.snapshots
+        await scene.write(3 * UNIT)
+        assert not await follower.backlog.read(after)
+        position = follower.backlog.oldest_index
+        while entries := await follower.backlog.read(position):
+            assert entries[0].index == position + 1
+            position = entries[-1].index
+        assert after < follower.backlog.oldest_index < position == follower.core.log.base_index
+
+    scenario()

@@ -454,6 +454,10 @@ def archive(
         store = await _create_store(session, url, endpoint, region, key_file)
         archiver = Archiver(session.controller, session.dialer, store)
         await archiver.start()
+        async with archiver.retaining_logs():
+            await run_rounds(session, archiver)
+
+    async def run_rounds(session: Session, archiver: Archiver) -> None:
         while True:
             began_ms = int(time.time() * 1000)
             archived = await archiver.run_round()

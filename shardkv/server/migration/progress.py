@@ -34,6 +34,7 @@ class StallReason(StrEnum):
     NEEDS_UPGRADE = "needs_upgrade"  # The shard needs a higher feature level than the target has.
     RESTORING = "restoring"  # The source holds a restore lock on the shard.
     NO_SPACE = "no_space"  # The target has no disk space for the remaining data.
+    ARCHIVER_LAGS = "archiver_lags"  # More data would push entries that are not archived out of the log.
     NOT_SERVING = "not_serving"  # The source is frozen, and the target has not installed the shard yet.
     ERROR = "error"  # A leader task failed with a retriable error.
 

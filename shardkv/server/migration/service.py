@@ -6,6 +6,7 @@ import asyncio
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.server.log_readers import has_readers
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.tasks import LeaderTasks
@@ -41,10 +42,14 @@ class MigrationService:
                 return reject(Code.NOT_LEADER, self._replica.leader_address)
             await self._freeze_shard(request.shard, request.epoch, request.attempt)
         with self._replica.guard_read():
-            if not source.sends_table(self._machine, request):
-                return ok_reply(source.pull(self._machine, request, self._options).SerializeToString())
-            check_serving = self._replica.check_serving
-            return ok_reply(await source.pull_table(self._machine, request, self._options, check_serving))
+            if source.sends_table(self._machine, request):
+                check_serving = self._replica.check_serving
+                reply = await source.pull_table(self._machine, request, self._options, check_serving)
+            else:
+                reply = source.pull(self._machine, request, self._options).SerializeToString()
+        if has_readers(self._replica):  # The reply ends with a message, and concatenated messages are merged.
+            reply += pb.PullReply(has_log_readers=True).SerializeToString()
+        return ok_reply(reply)
 
     async def _freeze_shard(self, shard: int, epoch: int, attempt: int) -> None:
         """Freeze the shard, so that this group stops serving it. Concurrent requests share one proposal."""

@@ -23,6 +23,7 @@ class ShardCopy:
         self.received_at = now  # When the latest reply of the source arrived.
         self.pull_seconds = 0.0  # How long the latest pull took.
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
+        self.expects_log_reader = False  # Whether the source has reported that its log is being read.
         self.awaits_tables = False  # Whether it waits until another copy has sent its tables.
 
     def status(self) -> dict[str, object]:
