@@ -18,7 +18,7 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
-from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.util.bounded_json import parse_json
 
@@ -180,6 +180,8 @@ async def fetch_status(
     deadline = loop.time() + timeout
     try:
         code, body = parse_reply(await _call_with_retry(dialer, address, method, timeout, payload))
+        if redirects is not None and (isinstance(address, Candidate) or candidates_of(dialer, address)):
+            deadline = loop.time()  # Another machine of the name can tell where the controllers are.
         while code is Code.RETRY and (remaining := deadline - loop.time() - RETRY_SECONDS) > 0:
             # The process has just started and does not have the users yet. It is not unreachable.
             rejections[address] = Rejection.parse(code, body.decode(errors="replace"))

@@ -194,9 +194,13 @@ def test_a_silent_machine_does_not_hide_why_the_others_fail(certificates):
     run_scenario(scenario)
 
 
-@pytest.mark.skipif(not socket.has_ipv6, reason="Python lacks IPv6")
 @pytest.mark.parametrize("ips", [("::1", "127.0.62.1"), ("127.0.62.1", "::1")])
 def test_one_family_stands_in_for_the_other(ips):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("not applicable: this machine has no IPv6")
+
     async def scenario():
         async with name_of() as name:
             await name.add("drops packets", ip=ips[0])
