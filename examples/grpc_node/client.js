@@ -10,7 +10,10 @@ const { KV } = grpc.loadPackageDefinition(loadSync(proto, { longs: Number, defau
 // Any replica serves any call. If one dies during a call, gRPC itself repeats the call at the next.
 const retryPolicy = { maxAttempts: 5, initialBackoff: "0.1s", maxBackoff: "1s", backoffMultiplier: 2, retryableStatusCodes: ["UNAVAILABLE"] };
 const config = { loadBalancingConfig: [{ round_robin: {} }], methodConfig: [{ name: [{}], retryPolicy }] };
-const kv = new KV(`ipv4:${addresses}`, grpc.credentials.createInsecure(), { "grpc.service_config": JSON.stringify(config) });
+// A machine that is off or hangs closes no connection, so only a ping without a reply reveals it.
+const keepalive = { "grpc.keepalive_time_ms": 1000, "grpc.keepalive_timeout_ms": 1000, "grpc.keepalive_permit_without_calls": 1 };
+const options = { "grpc.service_config": JSON.stringify(config), ...keepalive };
+const kv = new KV(`ipv4:${addresses}`, grpc.credentials.createInsecure(), options);
 const incr = promisify(kv.Incr.bind(kv));
 
 const session = randomBytes(16); // With an identity, a repeated write is applied once.

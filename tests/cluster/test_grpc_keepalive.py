@@ -1,0 +1,58 @@
+"""The keepalive settings of the gRPC guide: servers accept them, and they reveal a silent machine."""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import grpc
+
+from tests.cluster.silent_proxy import SilentProxy
+from tests.cluster.test_grpc_streams import KV_WATCH, listening
+from tests.wire.streams import eventually, run_scenario
+
+ROOT = Path(__file__).parents[2]
+ROWS = re.findall(r"^\| `(grpc\.[\w.]+)` \| (\d+) \|(.*)", (ROOT / "docs" / "grpc.md").read_text(), re.M)
+SETTINGS = {name: int(value) for name, value, _ in ROWS}
+
+
+@asynccontextmanager
+async def connected():
+    async with listening() as main:
+        main.acceptor._hello_seconds = main.acceptor._idle_seconds = 60.0
+        with SilentProxy(f"127.0.0.1:{main.acceptor.port}") as proxy:
+            options = [*SETTINGS.items(), ("grpc.enable_http_proxy", 0)]
+            async with grpc.aio.insecure_channel(proxy.address, options) as channel:
+                await channel.channel_ready()
+                yield proxy, channel
+
+
+def test_the_node_example_has_the_settings_of_the_guide():
+    example = (ROOT / "examples" / "grpc_node" / "client.js").read_text()
+    for_all_languages = {name: value for name, value, remark in ROWS if "Python" not in remark}
+    assert dict(re.findall(r'"(grpc\.[\w.]+)": (\d+)', example)) == for_all_languages != {}
+
+
+def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_watch():
+    """By default, gRPC sends GOAWAY at the third ping that is too early."""
+
+    async def scenario():
+        async with connected() as (idle_proxy, idle), connected() as (watch_proxy, watching):
+            watch = watching.unary_stream(KV_WATCH)(b"")
+            for proxy, channel in ((idle_proxy, idle), (watch_proxy, watching)):
+                await eventually(lambda proxy=proxy: proxy.connections[0].pings >= 6)
+                assert channel.get_state() is grpc.ChannelConnectivity.READY and len(proxy.connections) == 1
+            assert not watch.done()
+
+    run_scenario(scenario)
+
+
+def test_a_watch_at_a_silent_machine_ends_with_a_code_that_is_retried():
+    async def scenario():
+        async with connected() as (proxy, channel):
+            watch = channel.unary_stream(KV_WATCH)(b"", timeout=15.0)
+            proxy.is_silent = True
+            assert await watch.code() is grpc.StatusCode.UNAVAILABLE
+
+    run_scenario(scenario)
