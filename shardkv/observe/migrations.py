@@ -19,6 +19,8 @@ PHASES = {
     "data": "copying keys",
     "changes since": "catching up on recent writes",
 }
+# An average rate predicts the time left once this share of the data is copied.
+MIN_PREDICTING_SHARE = 0.05
 # Older servers send no `ShardStatus.reason`. This gives the phrase that their message has for each code.
 LEGACY_PHRASES = {
     "login_rejected": REJECTS_LOGIN,
@@ -52,8 +54,16 @@ def _progress(target: ShardStatus, source: ShardStatus | None) -> str:
     if remaining is None:
         return f"{text}, {copied / 1e6:,.1f} MB copied"
     text += f", {100 * copied // (copied + remaining)} % copied"
-    seconds = target.copied_seconds * remaining / copied
+    if "bytes_per_second" in target.document:
+        seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
+    else:
+        seconds = _extrapolate(target.copied_seconds, copied, remaining)
     return f"{text}, about {seconds:,.0f} s left" if seconds else text
+
+
+def _extrapolate(seconds: float, copied: float, left: float) -> float:
+    """The time left at the average rate, or 0 while that mostly reflects how long the copy took to start."""
+    return seconds * left / copied if copied >= MIN_PREDICTING_SHARE * (copied + left) else 0
 
 
 def _remaining_bytes(target: ShardStatus, source: ShardStatus | None) -> int | None:
@@ -113,8 +123,9 @@ class MoveProgress:
         recent = copied - (self._copied_before or 0)
         if len(self._moving) < 2 or recent <= 0 or 100 * left < copied:
             return ""
-        seconds = (self._clock() - self.began_at) * left / recent
-        return f"about {100 * copied // (copied + left):.0f} % copied and {seconds:,.0f} s left in all"
+        seconds = _extrapolate(self._clock() - self.began_at, recent, left)
+        time_left = f" and {seconds:,.0f} s left" if seconds else ""
+        return f"about {100 * copied // (copied + left):.0f} % copied{time_left} in all"
 
 
 @dataclass(frozen=True, slots=True)

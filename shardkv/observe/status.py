@@ -42,6 +42,7 @@ class ShardStatus:
     copied_bytes: int = 0
     copied_seconds: float = 0.0
     left_bytes: int = 0
+    bytes_per_second: int = 0  # It is 0 until the rate is known. Older servers send none.
     # For a stuck migration, these give its age, a message, and a code. Older servers send no code.
     stuck_seconds: float = 0.0
     why: str = ""

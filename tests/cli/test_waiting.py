@@ -57,7 +57,10 @@ def test_the_time_left_includes_the_shards_that_wait_for_their_turn() -> None:
     async def scenario(world) -> None:
         config, now = await world.config(), 0
         moves = MoveProgress(lambda: now)
-        for now in range(0, 61, 10):
+        for now in range(2):
+            moves.update(overview_at(config, now * 57_000))
+        assert moves.describe() == "about 0 % copied in all"
+        for now in range(10, 61, 10):
             moves.update(overview_at(config, now * 20_000_000))
         assert moves.describe() == "about 30 % copied and 140 s left in all"
 

@@ -2,14 +2,17 @@
 
 import pytest
 
-from shardkv.server.migration.copy_progress import CopyProgress
+from shardkv.observe.migrations import describe_migrations
+from shardkv.server.migration.copy_progress import MIN_RATE_CHUNKS, CopyProgress
+from shardkv.shardctrler.shard_map import Config, Group, Shard
+from tests.observe.statuses import overview_of
 from tests.sim import loop
 
 
 @pytest.mark.parametrize("bytes_on_disk", [100, 1000, 3000], ids=["compressed", "exact", "with old versions"])
 def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) -> None:
     async def remainders() -> list[object]:
-        copy, found = CopyProgress(0.0), []
+        copy, found = CopyProgress(lambda: 0.0), []
         for chunks_left in range(10, 0, -1):
             copy.record_estimate(chunks_left * bytes_on_disk)
             copy.record_chunk(1000)
@@ -21,7 +24,7 @@ def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) ->
 
 def shares_copied(estimates: list[int]) -> list[float]:
     """The share that `--wait` shows after each chunk of 1,000 bytes."""
-    copy, found = CopyProgress(0.0), []
+    copy, found = CopyProgress(lambda: 0.0), []
     for estimate in estimates:
         copy.record_estimate(estimate)
         copy.record_chunk(1000)
@@ -44,9 +47,43 @@ def test_an_estimate_that_hardly_falls_does_not_multiply_the_total() -> None:
 
 
 def test_an_estimate_that_falls_while_the_copy_waits_is_taken_as_it_is() -> None:
-    copy = CopyProgress(0.0)
+    copy = CopyProgress(lambda: 0.0)
     copy.record_estimate(1000)
     copy.record_chunk(1)
     for estimate in 999, 900:
         copy.record_estimate(estimate)
     assert copy.total_bytes == 901
+
+
+def described(progress: dict[str, object]) -> str:
+    config = Config.of(3, [Shard(1, b"", b"", 2, 3, 2)], [Group(2, ("b:1",))])
+    row = {"state": "PULLING", "epoch": 3, "peer": 1, "copying": "data", **progress}
+    (line,) = describe_migrations(
+        overview_of(config, {}, {2: {"b:1": {"role": "leader", "shards": {"1": row}}}})
+    )
+    return line
+
+
+def test_a_slow_start_does_not_enter_the_predicted_time() -> None:
+    now, left = 0.0, 2_000_000_000
+    copy = CopyProgress(lambda: now)
+
+    def copy_chunk(size: int, seconds: float) -> None:
+        nonlocal now, left
+        copy.record_estimate(left)
+        now, left = now + seconds, left - size
+        copy.record_chunk(size)
+
+    copy_chunk(57_000, 4.0)
+    assert copy.status()["seconds_left"] is None and described(copy.status()).endswith("0 % copied")
+    copy.reset_rate()
+    copy_chunk(500_000, 10.0)
+    for _ in range(MIN_RATE_CHUNKS):
+        copy_chunk(4_000_000, 0.2)
+    assert copy.status()["seconds_left"] == pytest.approx(left / 20e6, abs=0.1)
+    assert described(copy.status()).endswith("3 % copied, about 97 s left")
+
+
+def test_the_average_rate_of_an_older_server_predicts_nothing_at_first() -> None:
+    progress = {"copied_bytes": 57_000, "left_bytes": 2_000_000_000, "copied_seconds": 4.0}
+    assert described(progress).endswith("0 % copied")

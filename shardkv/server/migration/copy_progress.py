@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections import deque
+from collections.abc import Callable
+
+# The rate is measured over at most this many of the latest chunks, so that it follows the clients' load.
+MAX_RATE_CHUNKS = 64
+# Fewer chunks give no rate: the first ones are small, and several are in flight at once.
+MIN_RATE_CHUNKS = 16
 
 
 class CopyProgress:
     """The bytes of one copy: those that have arrived, and an estimate of the others."""
 
-    def __init__(self, now: float) -> None:
-        self._started_at, self._copied_bytes = now, 0
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now, self._started_at, self._copied_bytes = now, now(), 0
         self.remaining_bytes = 0  # The source's estimate, in bytes on its disk.
         self._first_estimate = 0
         self._baseline = 0, 0  # The copied and the remaining bytes from which the estimate's scale is measured.
         self.total_bytes = 0  # The estimated size of the whole copy, before compression.
+        self._samples = deque[tuple[float, int]](maxlen=MAX_RATE_CHUNKS)  # Times, and the bytes by then.
 
     def record_estimate(self, remaining_bytes: int) -> None:
         """Record the source's estimate, which includes the chunk that came with it.
@@ -36,14 +43,28 @@ class CopyProgress:
     def record_chunk(self, size: int) -> None:
         self._copied_bytes += size
         self.remaining_bytes = max(0, self.remaining_bytes - size)
+        self._samples.append((self._now(), self._copied_bytes))
+
+    def reset_rate(self) -> None:
+        """Measure the rate anew from the next chunk on, because the earlier ones do not predict it."""
+        self._samples.clear()
+
+    def _bytes_per_second(self) -> int:
+        """The recent rate, or 0 if it is not known yet."""
+        if len(self._samples) < MIN_RATE_CHUNKS:
+            return 0
+        since, copied_before = self._samples[0]
+        seconds = self._now() - since
+        return int((self._copied_bytes - copied_before) / seconds) if seconds else 0
 
     def status(self) -> dict[str, object]:
-        """The progress fields for the shard's status. The remaining time assumes the average speed so far."""
-        elapsed, copied = asyncio.get_running_loop().time() - self._started_at, self._copied_bytes
-        left = max(0, self.total_bytes - copied)
+        """The progress fields for the shard's status. The remaining time assumes the recent rate."""
+        elapsed, copied = self._now() - self._started_at, self._copied_bytes
+        left, rate = max(0, self.total_bytes - copied), self._bytes_per_second()
         return {
             "copied_seconds": round(elapsed, 1),
             "copied_bytes": copied,
             "left_bytes": left,
-            "seconds_left": round(elapsed * left / copied, 1) if copied else None,
+            "bytes_per_second": rate,
+            "seconds_left": round(left / rate, 1) if rate else None,
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from shardkv import shardkv_pb2 as pb
@@ -17,10 +18,10 @@ from shardkv.state.table_sizing import TableSizer
 class ShardCopy:
     """The state of one incoming copy."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: Callable[[], float]) -> None:
         self.progress, self.pipeline = CopyProgress(now), ChunkPipeline()
         self.table_sizer = TableSizer()
-        self.received_at = now  # When the latest reply of the source arrived.
+        self.received_at = now()  # When the latest reply of the source arrived.
         self.pull_seconds = 0.0  # How long the latest pull took.
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
         self.expects_log_reader = False  # Whether the source has reported that its log is being read.
