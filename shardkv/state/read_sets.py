@@ -6,7 +6,8 @@ A prediction affects only speed, so it may have too many items or too few. Of a 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 
 from shardkv.state import layout
 from shardkv.storage.prefetch import TRIAL_KEYS
@@ -17,7 +18,6 @@ from shardkv.wire.kv.frames import (
     LENGTHS_BYTES,
     PREPARE,
     PUT,
-    SEQ_BYTES,
     SETTLE,
     TRANSACT,
     TTL,
@@ -32,6 +32,7 @@ from shardkv.wire.kv.ttl import unpack_with_ttl
 _NO_POINT_READS = frozenset((ABANDON, SETTLE, frames.SCAN_OP, frames.RANGE, frames.RANGE_BACK))
 # A sample has a transaction from each section with this many bytes of them, because each may have many keys.
 SAMPLED_TRANSACTION_BYTES = 4 << 10
+SAMPLED_ITEM_STRIDE = 15  # Of the items of one operation, a sample has one in this many.
 
 
 def items_of_operation(kind: int, key: bytes, value: bytes, any_ttls: bool) -> list[bytes]:
@@ -64,8 +65,15 @@ def items_of_section(section: Section, any_ttls: bool, start: int = 0, stop: int
     return [item for operation in operations for item in items_of_operation(*operation, any_ttls)]
 
 
-class Sampler:
-    """Picks the items of one operation in `TRIAL_KEYS`, from frames that it does not unpack."""
+def sample_of_reads(sections: Iterable[Section], any_ttls: bool, start: int, count: int) -> Iterator[bytes]:
+    """The items of one in `TRIAL_KEYS` of the `count` operations from `start` on."""
+    operations = chain.from_iterable(zip(each.kinds, each.keys, each.values, strict=True) for each in sections)
+    for operation in islice(operations, start + TRIAL_KEYS, start + count, TRIAL_KEYS):
+        yield from items_of_operation(*operation, any_ttls)[::SAMPLED_ITEM_STRIDE]
+
+
+class WriteSampler:
+    """Picks the items of one operation in `TRIAL_KEYS`, from write frames that it does not unpack."""
 
     __slots__ = ("_skip",)
 
@@ -74,12 +82,11 @@ class Sampler:
 
     def items(self, frame: bytes, any_ttls: bool, offset: int = 0) -> Iterator[bytes]:  # Hot path.
         """The sample of the frame that begins at `offset`. `check_frame` must have accepted it."""
-        _, _, frame_kind, sections, *_ = frames.FRAME.unpack_from(frame, offset)
-        seq_bytes, end = SEQ_BYTES if frame_kind == frames.WRITE else 0, offset + frames.FRAME.size
+        sections, end = frames.FRAME.unpack_from(frame, offset)[3], offset + frames.FRAME.size
         for _ in range(sections):
             shard, session, _, count, size = frames.SECTION.unpack_from(frame, end)
             kinds = end + frames.SECTION.size
-            end = kinds + count * (frames.READ_BYTES + seq_bytes) + size
+            end = kinds + count * frames.WRITE_BYTES + size
             first = 0 if size >= SAMPLED_TRANSACTION_BYTES and frame[kinds] in KINDS_WITH_BODY else self._skip
             if first >= count:
                 self._skip -= count
@@ -95,4 +102,4 @@ class Sampler:
                 start += sum(lengths[passed:at]) + sum(lengths[count + passed : count + at])
                 middle, passed = start + lengths[at], at
                 key, value = frame[start:middle], frame[middle : middle + lengths[count + at]]
-                yield from items_of_operation(frame[kinds + at], key, value, any_ttls)[:: TRIAL_KEYS // 4]
+                yield from items_of_operation(frame[kinds + at], key, value, any_ttls)[::SAMPLED_ITEM_STRIDE]

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from math import inf
+from math import ceil, inf
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -33,6 +33,7 @@ SECONDS_PER_KEY, SECONDS_PER_BYTE = 20e-6, 2e-9
 TRIAL_KEYS = 64
 # Offloading lasts for this many times a slow read, so that trials take 1% of the event loop's time.
 OFFLOAD_FACTOR = 200
+GOLDEN_RATIO = (1 + 5**0.5) / 2  # The fractions of its multiples are spread evenly, and have no period.
 
 THREADS = 32  # This many reads of one database may wait for the disk at once.
 # A thread takes up to this many keys at a time, because each call has to win back the GIL. After a value of
@@ -123,7 +124,7 @@ class Prefetcher:
         self.is_active, self._trial_keys, self._trial_seconds = self._cache is not None, TRIAL_KEYS, 0.0
 
     def _continue_trial(self, keys: Sequence[bytes]) -> None:
-        for key in keys[:: 1 + len(keys) // TRIAL_KEYS]:
+        for key in _spread_sample(keys):
             slow_seconds, size = self._time_read(key)
             if slow_seconds and self._trial_seconds:
                 self._offload_until = self.clock() + OFFLOAD_FACTOR * min(slow_seconds, self._trial_seconds)
@@ -143,6 +144,13 @@ class Prefetcher:
         size = self._cache.load_now(key)
         seconds = self.clock() - began
         return seconds if _is_slow(seconds, 1, size) else 0.0, size
+
+
+def _spread_sample(keys: Sequence[bytes]) -> Sequence[bytes]:
+    """At most `TRIAL_KEYS` keys. A fixed stride could pick only one kind of key, since kinds alternate."""
+    if len(keys) <= TRIAL_KEYS:
+        return keys
+    return [keys[int(number * GOLDEN_RATIO % 1 * len(keys))] for number in range(TRIAL_KEYS)]
 
 
 def _is_slow(seconds: float, keys: int, size: int) -> bool:
@@ -178,7 +186,7 @@ class RocksBlockCache:
         self._lock = threading.Lock()  # It guards the requests, and the attributes below.
         self._queue: list[tuple[float, int, _Request]] = []  # A heap, by the time until which each yields.
         self._requests = self._reads = 0  # Both count from the start.
-        self._queued_keys = self._workers = 0
+        self._queued_keys = self._workers = self._reading = 0  # Not every worker is reading.
         self._max_keys_per_read = 1
         self._is_closed = False
 
@@ -244,6 +252,7 @@ class RocksBlockCache:
                 self._max_keys_per_read = MAX_KEYS_PER_READ if size <= LARGE_VALUE_BYTES * len(keys) else 1
                 request.bytes_left -= size
                 request.reading -= 1
+                self._reading -= 1
                 _finish_if_done(request)
 
     def _take(self) -> tuple[_Request, list[bytes]] | None:
@@ -253,9 +262,10 @@ class RocksBlockCache:
                 request = self._queue[0][2]
                 first, keys = request.taken, list[bytes]()
                 if not (self._is_closed or request.bytes_left < 0 or request.done.done()):
-                    count = min(self._max_keys_per_read, 1 + self._queued_keys // THREADS)
+                    count = min(self._max_keys_per_read, ceil(self._queued_keys / (THREADS - self._reading)))
                     keys += request.keys[first : first + count]
                     request.reading += 1
+                    self._reading += 1
                 request.taken = first + len(keys) if keys else len(request.keys)
                 self._queued_keys -= request.taken - first
                 if request.taken == len(request.keys):

@@ -92,7 +92,7 @@ class SimEngine(MemoryEngine):
         self.prefetcher = Prefetcher(self._cache, self._speed.now)
 
     def get(self, key: bytes) -> bytes | None:
-        return self.multi_get([key])[0] if self._speed.seconds else self._pairs.get(key)
+        return self.multi_get([key])[0] if self._speed.seconds else super().get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         values = super().multi_get(keys)

@@ -34,7 +34,7 @@ from shardkv.server.reads.validation import LogAfter, validate_reads
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
-from shardkv.state.read_sets import Sampler, items_of_section
+from shardkv.state.read_sets import items_of_section, sample_of_reads
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.storage.prefetch import TRIAL_KEYS
 from shardkv.storage.tombstones import TooManyTombstones
@@ -66,8 +66,6 @@ REPLY_PAIRS = 65_536
 MIN_MULTI_GET_KEYS, MAX_MULTI_GET_KEYS = 4, 32
 SMALL_VALUE_BYTES = 16 << 10
 DISK_BUSY_SECONDS = 0.1  # The retry-after of a frame whose keys were not loaded by its deadline.
-# A shorter frame has too few keys to be sampled for slow reads.
-MIN_SAMPLED_FRAME_BYTES = TRIAL_KEYS * frames.READ_BYTES
 
 
 @dataclass(slots=True)
@@ -146,10 +144,7 @@ class Reader:
             upgrade_is_imminent=self._upgrade_is_imminent,
             deadline=deadline,
         )
-        machine, replies = self._machine, list[bytes]()
-        unread = deque(frames.unpack_sections(frame))
-        if len(frame) > MIN_SAMPLED_FRAME_BYTES and not machine.engine.prefetcher.is_active:
-            machine.engine.prefetcher.sample(Sampler().items(frame, machine.expiry.any_ttls))
+        unread, replies = deque(frames.unpack_sections(frame)), list[bytes]()
         try:
             while unread:
                 replies.append(await self._read_section(unread, budget))
@@ -191,6 +186,9 @@ class Reader:
                 await self._yield(budget)  # A page may take as long as a slice.
             if budget.is_slice_new:
                 budget.is_slice_new = False
+                if not machine.engine.prefetcher.is_active and (count > TRIAL_KEYS or len(unread) > 1):
+                    sample = sample_of_reads(unread, machine.expiry.any_ttls, len(statuses), SLICE_PAIRS)
+                    machine.engine.prefetcher.sample(sample)
                 if machine.engine.prefetcher.is_active and not budget.is_spent:
                     await self._prefetch(unread, len(statuses), budget)
             descriptor = machine.ownership.descriptors.get(section.shard)
