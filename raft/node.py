@@ -348,6 +348,12 @@ class Node:
         self.space, self.free_bytes = space, free_bytes
         self.core.low_on_space = space is not Space.ENOUGH
 
+    def block_apply(self, is_blocked: bool) -> None:
+        """Stop or resume the delivery of committed entries to the host (`applier.py`)."""
+        self.core.apply_is_blocked = is_blocked
+        if self.core.has_more_to_apply():
+            self._schedule_pump()
+
     def compact(self, index: Index) -> None:
         """Drop the log up to `index`, in memory and on disk. The state machine must be durable up to there."""
         self._call_core(self.core.compact, index)

@@ -24,6 +24,7 @@ from operator import attrgetter
 from random import Random
 from typing import Any, Protocol
 
+from shardkv.raft.applier import Applier
 from shardkv.raft.backlog import Backlog
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import Volume
@@ -118,6 +119,7 @@ class Replica:
         self.machine = machine
         self.node: Node  # `open_replica` sets this, because node and replica refer to each other.
         self.backlog: Backlog  # `open_replica` sets this too.
+        self.applier: Applier  # `open_replica` sets this too.
         self.volume: Volume | None = None  # `monitor_disk_space` sets this.
         self.corruption_history: CorruptionHistory | None = None  # `repair.open_or_repair` sets this.
         # The status shows how many bytes of a torn write were truncated at startup, and when.
@@ -410,6 +412,10 @@ class Replica:
     # ---- Callbacks from the node (`interfaces.Host`)
 
     def apply(self, entries: Sequence[Entry]) -> None:
+        self.applier.add(entries)
+
+    def apply_now(self, entries: Sequence[Entry]) -> None:
+        """Apply entries, and complete the proposals and reads that wait for them. The applier calls this."""
         replies = self.machine.apply(entries)
         assert len(replies) == len(entries), "the state machine must return one reply for each entry"
         assert self.machine.applied.index == entries[-1].index, (
@@ -471,6 +477,7 @@ class Replica:
     def install(self, meta: SnapshotMeta, sink: SnapshotSink) -> Membership:
         self.machine.install(meta, sink)
         assert self.machine.applied == meta
+        self.applier.skip_through(meta.index)
         self._release_applied()
         if self.core.state_lost and self.on_repaired is not None:
             self.node.spawn(self.on_repaired(self.core.leader))
@@ -587,6 +594,7 @@ async def open_replica(
     replica = Replica(core, machine, bootstrap, clock_ms, options.compact_bytes, rng)
     replica.torn_write = {"bytes": recovered.torn_bytes, "at_ms": clock_ms()} if recovered.torn_bytes else None
     replica.node = Node(core, wal, transport, replica, options.node, rng, disks)
+    replica.applier = Applier(replica.node, replica.apply_now, replica.on_ready_processed, clock_ms)
     replica.backlog = Backlog(
         directory,
         replica.node,

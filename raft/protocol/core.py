@@ -328,7 +328,7 @@ class Raft(RaftState):
 
     def has_more_to_apply(self) -> bool:
         """Return whether entries are ready to apply, as when `ready` stopped at its size limit."""
-        if self.state_lost or self.apply_is_paused:
+        if self.state_lost or self.apply_is_paused or self.apply_is_blocked:
             return False
         return self.delivered_index < self.commit_index and self.delivered_index < self.log.durable_index
 

@@ -52,6 +52,7 @@ class RaftState:
         # The driver sets this if it calls `Raft.hedge_read_round`. A round then goes to a quorum only.
         self.thrifty_reads = False
         self.apply_is_paused = False  # While the driver sets this, no `Ready` has committed entries.
+        self.apply_is_blocked = False  # The same, while the host has not applied the entries that it has.
         # With a lost state machine, a replica votes and stores entries, but does not apply, serve or lead until
         # `restore`.
         self.state_lost = state_lost

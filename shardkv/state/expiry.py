@@ -316,7 +316,7 @@ class Expiry:
             return False
         self._count(tick.passed_ms)
         now = self.counted_ms.to_bytes(8, "big")
-        timers = self._due_timers(tick.most_keys)
+        timers = self._due_timers(self.counted_ms, tick.most_keys)
         found = timers + self._unpark(tick.most_keys - len(timers), descriptor_of, locked_keys)
         keys = [item[10:] for item in found]
         entries = batch.get_many([b"x" + key for key in keys])
@@ -394,11 +394,16 @@ class Expiry:
         self._batch.changes.update(dict.fromkeys(found))
         return found
 
-    def _due_timers(self, max_keys: int) -> list[bytes]:
-        """The first timers that are due, beginning with those of held keys."""
+    def keys_due(self, passed_ms: int, max_keys: int) -> list[bytes]:
+        """The first keys that a tick would examine after so much more time. This changes nothing."""
+        timers = self._due_timers(self.counted_ms + min(passed_ms, MAX_TICK_MS), max_keys)
+        return [layout.parse_timer_key(item)[1] for item in timers]
+
+    def _due_timers(self, at_ms: int, max_keys: int) -> list[bytes]:
+        """The first timers that are due at this count, beginning with those of held keys."""
         found: list[bytes] = []
         for is_held in (True, False):
-            end = layout.timer_key(self.counted_ms + 1, b"", is_held)
+            end = layout.timer_key(at_ms + 1, b"", is_held)
             found += self._batch.first_keys(self._scan_from[is_held], end, max_keys - len(found))
         return found
 

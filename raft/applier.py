@@ -1,0 +1,81 @@
+"""Applies committed entries in order, without blocking the event loop for long.
+
+Normally the entries of a `Ready` are applied at once. But a service may have them wait while it loads what they
+will read, and a slow run of entries is applied in slices of time. Meanwhile the core delivers no further
+entries, and everything else goes on: heartbeats, votes, replication and commitment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from shardkv.raft.node import Node
+from shardkv.raft.protocol.messages import Entry, Index
+from shardkv.wire.util.time_slice import SLICE_MS
+
+Prepare = Callable[[Sequence[Entry]], tuple[int, asyncio.Future[None] | None]]
+"""Given the next entries, returns how many to apply together (at least one), and what to await first."""
+
+
+class Applier:
+    """Passes the committed entries of one replica to `apply`."""
+
+    def __init__(
+        self,
+        node: Node,
+        apply: Callable[[Sequence[Entry]], None],
+        on_applied_later: Callable[[], None],
+        now_ms: Callable[[], int],
+    ) -> None:
+        """`on_applied_later` is called after entries were applied outside the processing of a `Ready`."""
+        self._node, self._apply, self._on_applied_later, self._now_ms = node, apply, on_applied_later, now_ms
+        self.prepare: Prepare = lambda entries: (len(entries), None)
+        self._waiting: Sequence[Entry] = ()  # The core has delivered these entries, and they are not applied.
+        self._prepared = 0  # This many of them need no further preparation.
+        self._is_busy = False  # Whether `_continue_later` is running.
+
+    def add(self, entries: Sequence[Entry]) -> None:  # Hot path: runs per `Ready`.
+        """Apply the next entries, now or later."""
+        if self._is_busy:
+            self._waiting = (*self._waiting, *entries)
+            return
+        self._waiting = entries
+        loading = self._apply_slice()
+        if self._waiting:
+            self._is_busy = True
+            self._node.block_apply(True)
+            self._node.spawn(self._continue_later(loading))
+
+    def skip_through(self, index: Index) -> None:
+        """Drop the entries that a snapshot has overtaken."""
+        self._waiting, self._prepared = [entry for entry in self._waiting if entry.index > index], 0
+
+    def _apply_slice(self) -> asyncio.Future[None] | None:
+        """Apply waiting entries until the time is up, or until the next ones need the returned future."""
+        began_ms = None
+        while entries := self._waiting:
+            count, self._prepared = self._prepared, 0
+            if not count:
+                count, loading = self.prepare(entries)
+                if loading is not None:
+                    self._prepared = count
+                    return loading
+            if count == len(entries):
+                self._waiting = ()
+                self._apply(entries)
+                break
+            began_ms = began_ms or self._now_ms()
+            self._waiting = entries[count:]
+            self._apply(entries[:count])
+            if not 0 <= self._now_ms() - began_ms < SLICE_MS:
+                break
+        return None
+
+    async def _continue_later(self, loading: asyncio.Future[None] | None) -> None:
+        while self._waiting:
+            await (asyncio.sleep(0) if loading is None else loading)
+            loading = self._apply_slice()
+            self._on_applied_later()
+        self._is_busy = False
+        self._node.block_apply(False)

@@ -1,0 +1,101 @@
+"""Prefetches what committed entries will read, before a leader or a follower applies them (`raft/applier.py`).
+
+This only chooses when entries are applied, and how many together. Neither affects the state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.state import commands, layout
+from shardkv.state.machine import ShardMachine
+from shardkv.state.read_sets import WriteSampler, items_of_section
+from shardkv.storage.prefetch import TRIAL_KEYS
+from shardkv.wire.kv import frames
+
+FRAME_OFFSET = STAMP.size + commands.FRAME_HEADER.size  # Where the frame begins in an entry's data.
+# No further entry joins a prefetch of this many items, so that they stay in the cache until they are read.
+MAX_ITEMS = 1024
+# Entries with fewer bytes have too few operations to be sampled for slow reads.
+MIN_SAMPLED_BYTES = TRIAL_KEYS * frames.WRITE_BYTES
+
+
+def prefetch_entries(  # Hot path: runs per batch of entries.
+    machine: ShardMachine, entries: Sequence[Entry]
+) -> tuple[int, asyncio.Future[None] | None]:
+    """Implements `raft.applier.Prepare`."""
+    prefetcher = machine.engine.prefetcher
+    if _kind_of(entries[0]) == commands.TICK:
+        return 1, _prefetch_tick(machine, entries[0])
+    count = _run_length(entries) if len(entries) > 1 else 1
+    if not prefetcher.is_active:
+        size = len(entries[0].data) if count == 1 else sum([len(entry.data) for entry in entries[:count]])
+        if size < MIN_SAMPLED_BYTES:
+            return count, None
+        prefetcher.sample(_sample(entries[:count], machine.expiry.any_ttls))
+        if not prefetcher.is_active:
+            return count, None
+    items = list[bytes]()
+    for at, entry in enumerate(entries[:count]):
+        if len(items) >= MAX_ITEMS:
+            count = at
+            break
+        if _kind_of(entry) == commands.FRAME:
+            for section in frames.unpack_sections(entry.data[FRAME_OFFSET:]):
+                items.append(layout.session_key(section.shard, section.session))
+                items += items_of_section(section, machine.expiry.any_ttls)
+    return count, prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
+
+
+def _kind_of(entry: Entry) -> int:
+    """The kind of the entry's command, or 0 if it has none."""
+    return entry.data[STAMP.size] if entry.kind is EntryKind.COMMAND else 0
+
+
+def _run_length(entries: Sequence[Entry]) -> int:
+    """How many entries may be applied without a look at the clock.
+
+    The run ends before a tick, whose keys depend on the entries before it. It ends after an entry that may
+    scan, because a scan cannot be prefetched. The state machine commits its batch at such entries anyway.
+    """
+    for at, entry in enumerate(entries):
+        kind = _kind_of(entry)
+        if kind == commands.TICK:
+            return at
+        if kind == commands.COPY_SESSIONS or (kind == commands.FRAME and _may_scan(entry)):
+            return at + 1
+    return len(entries)
+
+
+def _may_scan(entry: Entry) -> bool:
+    version = entry.data[FRAME_OFFSET + len(frames.MAGIC)]
+    return version != frames.FIRST_VERSION and frames.has_kind(entry.data[FRAME_OFFSET:], frames.SCANNING_KINDS)
+
+
+def _sample(entries: Sequence[Entry], any_ttls: bool) -> Iterator[bytes]:
+    sampler = WriteSampler()
+    for entry in entries:
+        if _kind_of(entry) == commands.FRAME:
+            yield from sampler.items(entry.data, any_ttls, FRAME_OFFSET)
+
+
+def _prefetch_tick(machine: ShardMachine, entry: Entry) -> asyncio.Future[None] | None:
+    """Load the expiry entries of the keys that are due, and their values, whose sizes the engine samples."""
+    prefetcher, command = machine.engine.prefetcher, entry.data[STAMP.size :]
+    tick = pb.Tick.FromString(command[1:])
+    passed_ms = tick.passed_ms + (commands.elapsed_in(command) or 0)
+    if not prefetcher.is_active:
+        for key in machine.expiry.keys_due(passed_ms, TRIAL_KEYS // 2)[TRIAL_KEYS // 2 - 1 :]:
+            prefetcher.sample((layout.expiry_key(key), layout.data_key(key)))
+        if not prefetcher.is_active:
+            return None
+    keys = machine.expiry.keys_due(passed_ms, tick.most_keys)
+    items = [*map(layout.expiry_key, keys), *map(layout.data_key, keys)]
+    loading = prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
+    if loading is not None:
+        machine.tick_began_ms = machine.now_ms()
+    return loading
