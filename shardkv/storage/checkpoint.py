@@ -487,9 +487,7 @@ class ReceivedDatabase:
             checksums.check_before_open()
             database = open_database(path, options)
             applied = read_applied(database)
-            with closing(
-                RocksView(applied, database.iter(), lambda error: classify_error(error, path))
-            ) as view:
+            with closing(RocksView(applied, database, lambda error: classify_error(error, path))) as view:
                 validate_snapshot(view)
             checksums.refresh(())  # Add the files that RocksDB has created while opening.
         except Exception as error:

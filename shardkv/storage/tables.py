@@ -182,19 +182,31 @@ def check_ended(iterator: Any) -> None:
 
 
 class RocksView:
-    """An `engine.View` on a single RocksDB iterator, which keeps its point-in-time view across seeks.
+    """An `engine.View` on RocksDB iterators, which keep their point-in-time view across seeks.
 
     Until it is closed, RocksDB keeps the old data that it needs. (A `Snapshot` of rocksdict 0.3.29 does not
     work: its gets show the old state, but its iterators show the newest.)
+
+    An iterator does not read ahead below the furthest point that it has reached in a table. A backup and its
+    digest pass through one view at different speeds, so there is a second iterator for the one that is behind.
     """
 
-    def __init__(self, applied: SnapshotMeta, iterator: Any, failed: Callable[[Exception], Exception]) -> None:
-        self.applied, self._iterator, self._failed = applied, iterator, failed
+    def __init__(
+        self, applied: SnapshotMeta, database: Rdict, failed: Callable[[Exception], Exception]
+    ) -> None:
+        """The database must not be written during this call. Raises RocksDB's errors."""
+        self.applied, self._failed = applied, failed
+        self._iterators: tuple[Any, Any] | None = open_iterator(database), open_iterator(database)
+        self._furthest = b""  # The highest key at which a scan has begun.
+
+    def _iterator_for(self, start: bytes) -> Any:
+        if self._iterators is None:
+            raise ViewGone("a snapshot has replaced the replica's database")
+        self._furthest = max(self._furthest, start)
+        return self._iterators[start < self._furthest]
 
     def scan(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        iterator = self._iterator
-        if iterator is None:
-            raise ViewGone("a snapshot has replaced the replica's database")
+        iterator = self._iterator_for(start)
         # Begin above the key of the applied index, which is internal to the engine.
         iterator.seek(max(start, APPLIED_KEY + b"\0"))
         try:
@@ -204,9 +216,7 @@ class RocksView:
             raise self._failed(error) from None
 
     def scan_back(self, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        iterator = self._iterator
-        if iterator is None:
-            raise ViewGone("a snapshot has replaced the replica's database")
+        iterator = self._iterator_for(end)
         try:
             iterator.seek_for_prev(end)
             if iterator.valid() and iterator.key() == end:
@@ -217,7 +227,7 @@ class RocksView:
             raise self._failed(error) from None
 
     def close(self) -> None:
-        self._iterator = None
+        self._iterators = None
 
 
 # ---- Classifying RocksDB's errors

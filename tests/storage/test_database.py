@@ -90,7 +90,7 @@ def test_the_tables_of_a_move_have_filters(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the reads of a thread")
-@pytest.mark.parametrize("kind", ["scan", "keys", "view"])
+@pytest.mark.parametrize("kind", ["scan", "keys", "view", "view, behind another reader"])
 def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> None:
     def reads() -> int:
         return int(re.findall(r"syscr: (\d+)", Path("/proc/thread-self/io").read_text())[0])
@@ -98,8 +98,11 @@ def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> Non
     with closing(RocksEngine(tmp_path)) as engine:
         engine.write([], {b"d%04d" % n: os.urandom(4000) for n in range(500)}, META)
     with closing(RocksEngine(tmp_path)) as engine:
+        view = engine.view()
+        if kind == "view, behind another reader":
+            next(view.scan(b"d0490"))
         before = reads()
-        found = engine.view().scan(b"d") if kind == "view" else getattr(engine, kind)(b"d", b"e")
+        found = view.scan(b"d") if "view" in kind else getattr(engine, kind)(b"d", b"e")
         assert len(list(found)) == 500 and 0 < reads() - before < 30
 
 
