@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from shardkv.client.txn import covers
-from shardkv.server.writes.turns import PROBATION_SECONDS, Needs
+from shardkv.server.writes.turns import PROBATION_SECONDS, TICKET_GAP, Needs
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
@@ -16,8 +16,8 @@ from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.cases import cases
 from tests.cluster.grpc_world import leader
-from tests.server.test_turns import in_small_world, request
-from tests.sim.contention import ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide
+from tests.server.test_turns import crowd, in_small_world, request
+from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide
 from tests.sim.loop import world_time
 
 # ---- Slow clients
@@ -72,6 +72,31 @@ async def test_turns_that_run_out_do_not_add_up_for_a_fast_caller_of_the_same_cl
 async def test_any_number_of_clients_whose_turns_run_out_cost_two_turns(world):
     fast, *slow = (world.clerk() for _ in range(9))
     assert await longest_fast_call(world, ONE_GROUP[:2], slow, [fast], 0.6) < 2.5 * TURN_SECONDS
+
+
+@pytest.mark.more_cases
+@in_small_world
+async def test_slow_clients_do_not_starve_their_own_callers(world):
+    clerks, rng = [world.clerk() for _ in range(2)], Random(1)
+
+    async def increment(tx, keys):
+        await tx.multi_get(keys)
+        await asyncio.sleep(0.1)
+        for key in keys:
+            await tx.incr(key)
+
+    _, overtakes = await crowd(
+        lambda worker: clerks[worker % 2].transact(increment, rng.sample(TWO_GROUPS, 2)), 32, 150
+    )
+    assert overtakes <= MAX_OVERTAKES * 32
+
+
+@in_small_world
+async def test_waiters_go_along_when_another_group_moves_the_one_that_holds_them_up(world):
+    for client, name in [("slow", b"1"), ("slow", b"2"), ("other", b"3")]:
+        await serve_as(world, client, name)
+    await serve_as(world, "slow", b"1", ticket=TICKET_GAP + 4)
+    assert await serve_as(world, "other", b"3", ticket=3) == (Outcome.FREE, 3)
 
 
 async def serve_as(world, client, *arguments, **fields):
@@ -141,6 +166,12 @@ def test_a_wide_transaction_gets_its_turn(kind, prefixes, count):
     scenario()
 
 
+@in_small_world
+async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
+    clerk = world.clerk()
+    await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_a_footprint_is_small_and_conflicts_wherever_its_transaction_does(seed):
     rng = Random(seed)
@@ -158,6 +189,16 @@ def test_a_footprint_is_small_and_conflicts_wherever_its_transaction_does(seed):
     for key in writes:
         assert Needs(Body(expected=((key, None),))).conflicts_with(needs)
         assert needs.conflicts_with(Needs(Body(ranges=((key, key + b"\0", b""),))))
+
+
+@in_small_world
+async def test_a_wide_transaction_has_a_longer_turn_even_where_it_has_one_key(world):
+    turns = leader(world, 1).turns
+    await turns.serve(Request(Action.WAIT, bytes(16), 0, covers.pack_footprint([b"a"], [], [], is_wide=True)))
+    await asyncio.sleep(0.85)
+    assert len(turns) == 1
+    await asyncio.sleep(0.1)
+    assert not len(turns)
 
 
 def test_covers_leave_out_the_keys_between_distant_prefixes():

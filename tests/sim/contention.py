@@ -32,6 +32,7 @@ CLIENT_FAULTS = ("has slow callers", "is wide")
 SLOW_SECONDS = (0.1, 0.3, 0.45, 0.6, 2.0)  # Some functions end within their turn, and some do not.
 WIDE_KINDS = ("reads", "rewrites", "overwrites", "scans")
 MAX_OVERTAKES = 3  # This many commits per worker may overtake a call.
+MAX_WIDE_ATTEMPTS = 4
 LOST_WAITER_SECONDS = 1.0
 
 
@@ -205,9 +206,9 @@ def accounts_in(prefixes, count):
     return [prefixes[number % len(prefixes)] + b"%05d" % number for number in range(count)]
 
 
-async def run_wide(world, rng, accounts, kind, max_attempts=4):
-    """Commit a transaction on all accounts, while transfers between them keep arriving from other clerks."""
-    clerk, others, attempts = world.clerk(timeout=5.0), [world.clerk() for _ in range(8)], 0
+async def run_wide(world, rng, accounts, kind, clerks=()):
+    """Commit a transaction on all accounts, while transfers between them keep arriving."""
+    (clerk, *others), attempts = clerks or [world.clerk(timeout=5.0) for _ in range(9)], 0
     await asyncio.gather(*(clerk.put(key, b"0") for key in accounts))
 
     async def transfer(tx, source, target):
@@ -245,7 +246,7 @@ async def run_wide(world, rng, accounts, kind, max_attempts=4):
     else:
         await clerk.transact(wide)
         assert await clerk.get(accounts[0] + b"/total") == b"0"
-    assert attempts <= max_attempts, f"a wide transaction that {kind} took {attempts} attempts"
+    assert attempts <= MAX_WIDE_ATTEMPTS, f"a wide transaction that {kind} took {attempts} attempts"
     assert world_time() - began < 1.5, f"a wide transaction that {kind} took {world_time() - began:.2f} s"
     is_over = True
     await transfers

@@ -18,7 +18,7 @@ The turns of a slow client must not add up, however many callers it has. A *clie
   they have seen to their other groups, so the groups still agree.
 - When a turn runs out, the waiters of the same client behind it are dropped, and so is every waiter that has
   seen this happen before. They all make an attempt without a turn, which favors the fast ones. Those that lose
-  return with their tickets, but a clerk does not return after a slow attempt.
+  return to the line, but a clerk does not return after a slow attempt.
 - For the next `PROBATION_SECONDS`, that client's new transactions on these keys begin with such an attempt too.
 """
 
@@ -56,8 +56,11 @@ from shardkv.wire.rpc.fairness import CONNECTION, OWNER, FairSlots
 from shardkv.wire.util.tasks import cancel, resolve
 
 NEVER_HELD = TWO_PHASE_KINDS | {ABANDON, RENEW}
-# A client delays a waiter by less than this plus one turn.
+# A slow client delays a waiter by less than this plus one turn.
 QUANTUM_SECONDS = TURN_SECONDS / 2
+# This much of each turn is not charged, so that fast transactions keep their order. A clerk has at most 32
+# waiters for a key.
+FREE_SECONDS = 0.02
 # A client whose turns always run out wastes a tenth of the time.
 PROBATION_SECONDS = 9 * TURN_SECONDS
 MAX_PROBATION_BYTES = MAX_RESERVED_BYTES // 32
@@ -102,6 +105,8 @@ class Contender:
     ticket: int
     packed: bytes
     needs: Needs
+    joined_at: float
+    spans_groups: bool
     blocker: Contender | None = None  # The nearest conflicting contender ahead of it.
     blocked: dict[Contender, None] = field(default_factory=dict)  # Those whose blocker it is.
     turn_began: float | None = None  # When it was last told that it has the turn, while that turn lasts.
@@ -284,15 +289,23 @@ class Turns:
         if self._bytes + size <= MAX_RESERVED_BYTES and self._slots.try_acquire(owner):
             ticket = max(request.ticket, previous.ticket if previous else NO_TICKET) or self._new_ticket()
             self._highest_ticket, self._bytes = max(self._highest_ticket, ticket), self._bytes + size
-            client = CONNECTION.get() or request.waiter
-            contender = Contender(request.waiter, owner, client, ticket, request.footprint, needs)
+            # Only a transaction that spans groups begins with JOIN.
+            client, is_join = CONNECTION.get() or request.waiter, request.action is Action.JOIN
+            contender = Contender(
+                request.waiter, owner, client, ticket, request.footprint, needs, self._loop.time(), is_join
+            )
             if previous is not None:
+                contender.joined_at, contender.spans_groups = previous.joined_at, previous.spans_groups
                 contender.has_seen_overrun = previous.has_seen_overrun
                 contender.client_seconds = previous.client_seconds if ticket == previous.ticket else 0.0
             self._clients[client] += 1
             self._insert(contender)
         if previous is not None:
+            # If another group has sent it to the end, the waiters of its client that it has held up go along.
+            was_moved = request.ticket - previous.ticket > TICKET_GAP // 2
+            held_up = self._own_followers(previous) if was_moved else []
             self._drop(previous)
+            self._move_to_end([each for each in held_up if each.ticket < request.ticket])
         if contender is not None:
             self._by_id[contender.id] = contender
         return contender
@@ -352,30 +365,53 @@ class Turns:
     def _end_turn(self, holder: Contender, is_leaving: bool = False) -> None:
         """Charge a turn to its client, whose waiters go to the end of the line once it has used its quantum."""
         began, holder.turn_began = holder.turn_began, None
-        if began is None:
+        if began is None or (seconds := self._loop.time() - began - FREE_SECONDS) <= 0:
             return
-        own = [] if is_leaving else [holder]
-        if self._clients[holder.client] > 1:
-            own += [each for each in holder.followers() if each.client == holder.client]
-        seconds = self._loop.time() - began
+        own = self._own_followers(holder) + ([] if is_leaving else [holder])
         for each in own:
             each.client_seconds += seconds
-        if any(each.client_seconds >= QUANTUM_SECONDS for each in own):
-            own.sort(key=ORDER)
-            for each in reversed(own):
-                self._remove(each)
+        # Other clients may also wait in another group, behind a contender that is held up here.
+        delays_others = len(self._clients) > 1 or (
+            not holder.spans_groups and any(each.spans_groups for each in own)
+        )
+        if delays_others and any(each.client_seconds >= QUANTUM_SECONDS for each in own):
             self._highest_ticket += TICKET_GAP
-            for each in own:
-                each.ticket, each.client_seconds = self._new_ticket(), 0.0
-                self._insert(each)
+            self._move_to_end(own)
+
+    def _own_followers(self, contender: Contender) -> list[Contender]:
+        if self._clients[contender.client] == 1:
+            return []
+        return [each for each in contender.followers() if each.client == contender.client]
+
+    def _move_to_end(self, contenders: list[Contender]) -> None:
+        """Move contenders of one client, and its later ones on the same keys, which must not overtake them."""
+        if not contenders:
+            return
+        first, given = min(contenders, key=ORDER), set(contenders)
+        moved, locks = list[Contender](), LockTable()
+        for each in islice(self._line, self._position(first), None):
+            is_waiting = each.client == first.client and each.blocker is not None
+            if each in given or (is_waiting and not locks.allows(*each.needs.footprint)):
+                moved.append(each)
+                locks.add(*each.needs.footprint)
+        for each in reversed(moved):
+            self._remove(each)
+        # Their tickets may be out of order, because another group has moved only some of them.
+        for each in sorted(moved, key=attrgetter("joined_at")):
+            each.ticket, each.client_seconds = self._new_ticket(), 0.0
+            self._insert(each)
 
     def _expire(self, contender: Contender) -> None:
         """Drop a contender that has not come back in time. If its turn has run out, its client is slow."""
         if contender.turn_began is not None and contender.blocked:
-            for each in sorted(contender.followers(), key=ORDER, reverse=True):
+            followers = sorted(contender.followers(), key=ORDER)
+            for each in reversed(followers):
                 if each.client == contender.client or each.has_seen_overrun:
                     self._drop(each)
                 each.has_seen_overrun = True
+            for each in followers:
+                if each.client == contender.client:  # It must not return ahead of those that stay.
+                    each.ticket = self._new_ticket()
             self._begin_probation(contender.client, contender.needs)
         self._drop(contender)
 
