@@ -14,7 +14,7 @@ has committed, and aborts conflicting prepares, which must never wait. Held writ
 The turns of a slow client must not add up, however many callers it has. A *client* is a connection.
 
 - Clients share the line as in round-robin scheduling. Once a client has used `QUANTUM_SECONDS`, its waiters get
-  new tickets at the end of the line, in their old order. Clerks of every release take the highest ticket that
+  new tickets at the end of the line, oldest first. Clerks of every release take the highest ticket that
   they have seen to their other groups, so the groups still agree.
 - When a turn runs out, the waiters of the same client behind it are dropped, and so is every waiter that has
   seen this happen before. They all make an attempt without a turn, which favors the fast ones. Those that lose
@@ -371,9 +371,7 @@ class Turns:
         for each in own:
             each.client_seconds += seconds
         # Other clients may also wait in another group, behind a contender that is held up here.
-        delays_others = len(self._clients) > 1 or (
-            not holder.spans_groups and any(each.spans_groups for each in own)
-        )
+        delays_others = len(self._clients) > 1 or any(each.spans_groups for each in own)
         if delays_others and any(each.client_seconds >= QUANTUM_SECONDS for each in own):
             self._highest_ticket += TICKET_GAP
             self._move_to_end(own)
