@@ -6,11 +6,13 @@ This only chooses when entries are applied, and how many together. Neither affec
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator, Sequence
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.server.range_prefetch import KINDS_WITH_RANGES, prefetch_ranges
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.read_sets import WriteSampler, items_of_section
@@ -38,7 +40,7 @@ def prefetch_entries(  # Hot path: runs per batch of entries.
             return count, None
         prefetcher.sample(_sample(entries[:count], machine.expiry.any_ttls))
         if not prefetcher.is_active:
-            return count, None
+            return count, _with_ranges(machine, entries[:count], None)
     items = list[bytes]()
     for at, entry in enumerate(entries[:count]):
         if len(items) >= MAX_ITEMS:
@@ -48,7 +50,19 @@ def prefetch_entries(  # Hot path: runs per batch of entries.
             for section in frames.unpack_sections(entry.data[FRAME_OFFSET:]):
                 items.append(layout.session_key(section.shard, section.session))
                 items += items_of_section(section, machine.expiry.any_ttls)
-    return count, prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
+    loading = prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
+    return count, _with_ranges(machine, entries[:count], loading)
+
+
+def _with_ranges(
+    machine: ShardMachine, entries: Sequence[Entry], loading: asyncio.Future[None] | None
+) -> asyncio.Future[None] | None:
+    found = [
+        entry.data[FRAME_OFFSET:]
+        for entry in entries
+        if _kind_of(entry) == commands.FRAME and _may_scan(entry, KINDS_WITH_RANGES)
+    ]
+    return prefetch_ranges(machine, found, loading) if found else loading
 
 
 def _kind_of(entry: Entry) -> int:
@@ -60,7 +74,7 @@ def _run_length(entries: Sequence[Entry]) -> int:
     """How many entries may be applied without a look at the clock.
 
     The run ends before a tick, whose keys depend on the entries before it. It ends after an entry that may
-    scan, because a scan cannot be prefetched. The state machine commits its batch at such entries anyway.
+    scan, because threads cannot prefetch a scan. The state machine commits its batch at such entries anyway.
     """
     for at, entry in enumerate(entries):
         kind = _kind_of(entry)
@@ -71,9 +85,9 @@ def _run_length(entries: Sequence[Entry]) -> int:
     return len(entries)
 
 
-def _may_scan(entry: Entry) -> bool:
+def _may_scan(entry: Entry, kinds: re.Pattern[bytes] = frames.SCANNING_KINDS) -> bool:
     version = entry.data[FRAME_OFFSET + len(frames.MAGIC)]
-    return version != frames.FIRST_VERSION and frames.has_kind(entry.data[FRAME_OFFSET:], frames.SCANNING_KINDS)
+    return version != frames.FIRST_VERSION and frames.has_kind(entry.data[FRAME_OFFSET:], kinds)
 
 
 def _sample(entries: Sequence[Entry], any_ttls: bool) -> Iterator[bytes]:

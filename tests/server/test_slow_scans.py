@@ -32,13 +32,13 @@ class SlowReads:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.total_ms = self.longest_ms = self._iteration_ms = 0
-        self._is_applying = False
+        self.is_applying = False
         wall_ms, apply, get = Replica.wall_ms, ShardMachine.apply, MemoryEngine.get
 
         def apply_quickly(machine, entries):
-            self._is_applying = True
+            self.is_applying = True
             replies = apply(machine, entries)
-            self._is_applying = False
+            self.is_applying = False
             return replies
 
         def slow(scan):
@@ -53,7 +53,7 @@ class SlowReads:
             patch.setattr(MemoryEngine, name, slow(getattr(MemoryEngine, name)))
 
     def _read(self, item):
-        if not self._is_applying and (item if isinstance(item, bytes) else item[0]).startswith(b"d"):
+        if not self.is_applying and (item if isinstance(item, bytes) else item[0]).startswith(b"d"):
             if not self._iteration_ms:
                 asyncio.get_running_loop().call_soon(setattr, self, "_iteration_ms", 0)
             self.total_ms, self._iteration_ms = self.total_ms + 1, self._iteration_ms + 1
@@ -164,3 +164,33 @@ def test_the_items_of_the_journal_are_prefetched_while_the_disk_is_slow() -> Non
     prefetcher.is_active = True
     asyncio.run(source.prefetch_journal(machine, journal_request(0), MigrationOptions()))
     assert set(items) <= set(prefetcher.prefetch.call_args.args[0])
+
+
+@pytest.mark.parametrize("other_key", [b"!other", b"~other"], ids=["one group", "two groups"])
+def test_the_ranges_of_a_transaction_are_cached_before_a_follower_applies_it(
+    other_key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, cached, missed, scan = SlowReads(monkeypatch), set(), list[bytes](), MemoryEngine.scan
+
+    def scan_with_cache(engine, start, end, in_pieces=False):
+        if start[1:] in PAIRS:
+            missed.extend([start] * (disk.is_applying and (engine, start) not in cached))
+            cached.add((engine, start))
+        return scan(engine, start, end, in_pieces)
+
+    monkeypatch.setattr(MemoryEngine, "scan", scan_with_cache)
+
+    @in_world(controllers=1, shards=2)
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        await asyncio.gather(*map(clerk.put, PAIRS, PAIRS.values()))
+        async with clerk.transaction() as transaction:
+            for key in list(PAIRS)[:100]:
+                assert await transaction.scan(key, key + b"\0") == [(key, PAIRS[key])]
+            transaction.put(other_key, b"new")
+        await world.converge(10.0)
+        assert await clerk.get(other_key) == b"new"
+        assert len(cached) == 3 * 100 and not missed
+        assert disk.longest_ms <= 3 * (SLICE_MS + 2)  # The three replicas share one event loop here.
+
+    scenario()
