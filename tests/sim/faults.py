@@ -15,6 +15,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.raft.errors import RaftError, StorageError
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
@@ -32,6 +33,7 @@ ADMINS = 3  # This many admins work concurrently.
 ADMIN_SECONDS = 10.0
 # A replacement replica must have taken over within this time, most of which is after the faults end.
 REPLACE_SECONDS = 90.0
+LARGE_VALUE_BYTES = 40_000
 
 
 class Faults:
@@ -42,6 +44,7 @@ class Faults:
         self._admins: dict[asyncio.Task[None], None] = {}
         self._replacing: set[int] = set()  # These groups are having a replica replaced.
         self._corrupted: dict[int, Process] = {}  # At most one replica of each group has a corrupt state.
+        self._writer: AsyncShardClerk | None = None  # This clerk writes the large values.
         kinds = {
             self._crash: 4.0,
             self._crash_everything: 0.5,
@@ -69,6 +72,8 @@ class Faults:
         world.on_refused = self._on_start_failure
         drawn = {kind: weight * rng.choice([0, 0, 1, 1, 3]) for kind, weight in kinds.items()}
         self._kinds = {kind: weight for kind, weight in drawn.items() if weight}
+        if world.settings.narrow_links:
+            self._kinds[self._narrow_links] = 3.0
         self._change_rate = rng.choice([0.1, 0.3, 0.6])
 
     async def step(self) -> None:
@@ -226,6 +231,26 @@ class Faults:
         pair = (self._any().address, self._any().address)
         slow[pair] = self.rng.choice([0.02, 0.2, 1.0])
         self._for_a_while(4.0, partial(slow.pop, pair, None))
+
+    def _narrow_links(self) -> None:
+        """Narrow the links within a group, and write a value that takes seconds to cross them."""
+        leaders = [process for process in self._leaders() if process.gid]
+        if not leaders:
+            return
+        network, gid = self.world.network, self.rng.choice(leaders).gid
+        links = network.narrow([process.address for process in self.world.of(gid)], LARGE_VALUE_BYTES / 2)
+        self.world.note(f"the links of group {gid} are narrow")
+        self._for_a_while(6.0, lambda: [network.bytes_per_second.pop(link, None) for link in links])
+        self._begin(self._write_large_value(gid))
+
+    async def _write_large_value(self, gid: int) -> None:
+        self._writer = self._writer or self.world.clerk(ADMIN_SECONDS)
+        with suppress(ShardKVError, ControllerUnavailable):
+            config = await self.world.controller.query(None, ADMIN_SECONDS)
+            for shard in [shard for shard in config.by_id.values() if shard.gid == gid][:1]:
+                await self._writer.put(shard.start + b"\0large", bytes(LARGE_VALUE_BYTES))
+                self.counts["large values written"] += 1
+                await self._writer.delete(shard.start + b"\0large")
 
     # ---- Disks
 

@@ -119,7 +119,7 @@ async def scenario(
     Raises AssertionError (including NotLinearizable), or TimeoutError if something got stuck.
     """
     rng = Random(seed * 7919 + 1)
-    settings = replace(settings_of(rng), auto=ON if auto else "")
+    settings = replace(settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4)
     if seed % 4 != 3:  # Then every shard with more than two chunks of data moves as tables.
         settings.migration = replace(settings.migration, min_bytes_for_tables=0, table_pages=2 + seed % 4)
     world = World(seed, settings)

@@ -179,8 +179,13 @@ class World(Inspection):
         process.server = server
         node = server.replica.node
         transport = process.transport
+        transport.on_arriving = node.report_arriving
         self.network.listen(
-            host, server.handle, lambda _, envelopes: node.receive(transport.unpack(envelopes)), transport.broke
+            host,
+            server.handle,
+            lambda method, batch: node.receive(transport.unpack(batch, method)),
+            transport.broke,
+            transport.arriving,
         )
         self.note(f"{process.address} starts")
 
