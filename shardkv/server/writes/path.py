@@ -19,6 +19,7 @@ from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
+from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, session_of
 from shardkv.server.writes.reservations import Waiters, as_votes
 from shardkv.server.writes.turns import Turns
 from shardkv.shardctrler.feature_levels import LevelUpgrader
@@ -64,6 +65,7 @@ class WritePath:
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
         self._latency, self._backlog, self._now = latency, WriteBacklog(), asyncio.get_running_loop().time
         self._frame_head = commands.frame_head(limits.value_bytes)
+        self.large_writes = LargeWrites()
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
@@ -74,6 +76,19 @@ class WritePath:
         if self.group_commit.submit(frame, partial(resolve_future, batched)):
             return await batched
         header = frames.check_frame(frame, frames.WRITE, self._limits)
+        if len(frame) >= LARGE_FRAME_BYTES and self._replica.is_leader:
+            age = (self._replica.now_ms() - header.issued_ms) / 1000
+            return await self.large_writes.write(frame, age, partial(self._admit, frame, header))
+        return await self._admit(frame, header)
+
+    async def resolve(self, frame: bytes) -> bytes:
+        """Like `write`, for another group's recovery of a transaction. Raises Busy while parts arrive."""
+        if self.large_writes.is_active(session_of(frame)):
+            raise Busy("the parts of the transaction are still arriving")
+        return await self.write(frame)
+
+    async def _admit(self, frame: bytes, header: FrameHeader) -> bytes:
+        """Propose the operations of a well-formed frame that admission control accepts, as one entry."""
         obstacles = self._obstacles(header.version, len(frame), header.remaining_ms)
         if obstacles & INEXACT_TTLS:
             frame = round_up_frame(frame)
