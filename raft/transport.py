@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from functools import lru_cache, partial
@@ -72,7 +71,7 @@ class TcpTransport:
         # These inbound streams come from senders that are not in our log.
         self._reply_streams: dict[NodeId, ServerStream] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._bypasses = Bypasses[ServerStream](time.monotonic)
+        self._bypasses = Bypasses[ServerStream](lambda: asyncio.get_running_loop().time())
         self._connect(peers)
 
     def _connect(self, peers: Mapping[NodeId, str]) -> None:

@@ -9,9 +9,10 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.incarnations import IncarnationTracker
-from shardkv.raft.protocol import reads, replication
+from shardkv.raft.protocol import reads, receipts, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
+from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.protocol.state import Leader, LeasePromise, RaftState
 from shardkv.raft.replica import Replica
 from tests.sim.processes import Process
@@ -30,6 +31,32 @@ def a_new_leader_serves_reads_at_once(patch: pytest.MonkeyPatch) -> None:
         raft.role.term_start = 0
 
     patch.setattr(replication, "become_leader", become)
+
+
+def _after_a_receipt(patch: pytest.MonkeyPatch, bug: Callable[[RaftState, Leader, int], None]) -> None:
+    original = receipts.on_receipt
+
+    def on_receipt(raft: RaftState, envelope: Envelope) -> None:
+        original(raft, envelope)
+        if isinstance(raft.role, Leader) and envelope.sender in raft.role.progress:
+            bug(raft, raft.role, envelope.sender)
+
+    patch.setattr(receipts, "on_receipt", on_receipt)
+
+
+def a_receipt_confirms_a_read(patch: pytest.MonkeyPatch) -> None:
+    def confirm(raft: RaftState, leader: Leader, sender: int) -> None:
+        leader.progress[sender].read_seq = leader.reads.seq
+        reads.confirm(raft, leader)
+
+    _after_a_receipt(patch, confirm)
+
+
+def a_receipt_extends_a_lease(patch: pytest.MonkeyPatch) -> None:
+    def extend(raft: RaftState, leader: Leader, sender: int) -> None:
+        leader.progress[sender].confirmed_at = raft.now
+
+    _after_a_receipt(patch, extend)
 
 
 def a_lease_without_end(patch: pytest.MonkeyPatch) -> None:

@@ -249,6 +249,8 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     # ---- Reads
     reads.a_new_leader_serves_reads_at_once: walk(raft_orders, 1000),
+    reads.a_receipt_confirms_a_read: walk(raft_orders, 1000, first_seed=39),
+    reads.a_receipt_extends_a_lease: walk(raft_orders, 1000, first_seed=39),
     reads.a_lease_without_end: walk(raft_orders, 1000, first_seed=11),
     reads.a_lease_without_its_margin: invariant(
         test_leases_and_quorums.test_a_lease_expires_before_the_lease_promises_despite_clock_drift

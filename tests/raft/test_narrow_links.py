@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.protocol import receipts
-from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, InstallSnapshot
+from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, InstallSnapshot, RequestVote
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.transport import decode_batch, encode_batch
 from tests.raft.bare import Core
@@ -156,6 +156,14 @@ def test_only_bytes_from_the_leader_of_the_term_cause_a_receipt() -> None:
     assert envelope == Envelope(2, 1, 1, AppendReply(True, 0, 0, is_receipt=True))
     assert decode_batch("c", 1, encode_batch("c", 1, "", [envelope]))[1] == [envelope]
     assert follower.timer.ticks_left > ticks_left
+
+
+def test_the_buffered_bytes_of_a_frozen_leader_delay_an_election_by_at_most_one_timeout() -> None:
+    follower = follower_with_overdue_heartbeat()
+    for _ in range(3 * follower.options.election_ticks - follower.options.heartbeat_ticks):
+        follower.report_arriving(1, 1)
+        follower.pass_time()
+    assert any(isinstance(envelope.message, RequestVote) for envelope in follower.take(3))
 
 
 def leader_after_receipts(**options: float) -> Core:
