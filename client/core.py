@@ -610,7 +610,9 @@ class ClerkCore:
             kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]
             leader = self._router.leader(gid, self._rng)
             replicas = ReplicaSelector(self._rng, method, is_spread, fallback_method, self._rtt_to, leader)
-            batcher = Batcher(self, gid, kind, self._send_request, self._rng, replicas, BATCHER_OPTIONS)
+            batcher = Batcher(
+                self, gid, kind, self._send_request, self._rng, replicas, BATCHER_OPTIONS, self._withdraw_at
+            )
             self._batchers[gid, traffic_class] = batcher
         batcher.enqueue(operation)
 

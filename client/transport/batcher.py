@@ -30,6 +30,7 @@ from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable, 
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MAX_SECTIONS
 from shardkv.wire.kv.short_ttls import has_short_ttl
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 
 # No shard has this id. Its session is used only for its session id, which read frames carry.
 NO_SHARD = 0
@@ -74,7 +75,10 @@ class Batcher:
         rng: Random,
         replicas: ReplicaSelector,
         options: BatcherOptions,
+        withdraw_at: Callable[[str], None] = lambda address: None,
     ) -> None:
+        """`withdraw_at` fails the calls that still wait for a connection to an address."""
+        self._withdraw_at, self._is_first_frame = withdraw_at, True
         self._clerk, self._gid, self._kind = clerk, gid, kind
         self._send_request, self._replicas, self._options = send_request, replicas, options
         self._clock = asyncio.get_running_loop().time
@@ -280,6 +284,11 @@ class Batcher:
         address, method = self._replicas.select(addresses)
         on_reply = partial(self._replies.on_reply, operations, sections, addresses, address, now, len(frame))
         self._send_request(address, method, frame, max(remaining, options.min_attempt_seconds), on_reply)
+        if self._is_first_frame:
+            self._is_first_frame = False
+            # This replica is a guess, and its machine may be off. A short call must leave time for another.
+            if len(addresses) > 1 and (patience := remaining / 3) < CONNECT_SECONDS:
+                asyncio.get_running_loop().call_later(patience, self._withdraw_at, address)
         for excluded in self._replicas.due_probes(addresses):
             on_reply = partial(self._on_probe_reply, excluded)
             self._send_request(excluded, method, frame, options.min_attempt_seconds, on_reply)

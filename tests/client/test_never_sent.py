@@ -226,3 +226,29 @@ def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
         assert refused == [new] and list(batcher.queue) == [in_doubt]
 
     asyncio.run(scenario())
+
+
+@in_world(groups=(1,), replicas=3, controllers=1, shards=1)
+async def test_a_short_first_call_leaves_a_replica_that_does_not_connect(world: World) -> None:
+    settled = world.clerk(30.0)
+    await settled.put("k", "before")
+    inner, waiting = settled._core._dialer, []
+    send = start_call_of(inner)
+
+    class FirstReplicaIsOff:
+        call = staticmethod(inner.call)
+
+        def start_call(self, address, method, payload, timeout, done) -> None:
+            if method == "kv.write" and not waiting:
+                waiting.append(done)
+            else:
+                send(address, method, payload, timeout, done)
+
+        def withdraw_unsent(self, address: str) -> None:
+            waiting[0](Unreachable(f"{address}: cannot connect", was_sent=False))
+
+        async def close(self) -> None: ...
+
+    async with AsyncShardClerk(settled._core._controller.addresses, 1.0, dialer=FirstReplicaIsOff()) as clerk:
+        assert await clerk.incr("n") == 1
+    assert waiting
