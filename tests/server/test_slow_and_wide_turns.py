@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.client.txn import covers
 from shardkv.server.writes.turns import PROBATION_SECONDS, TICKET_GAP, Needs
 from shardkv.wire.kv import reservations
@@ -15,7 +16,8 @@ from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.cases import cases
-from tests.cluster.grpc_world import leader
+from tests.cluster.grpc_world import Context, leader, service_at
+from tests.resp.simulated import SimulatedProxy
 from tests.server.test_turns import crowd, in_small_world, request
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide
 from tests.sim.loop import world_time
@@ -170,6 +172,36 @@ def test_a_wide_transaction_gets_its_turn(kind, prefixes, count):
 async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()
     await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
+
+
+@pytest.mark.parametrize("caller", cases(["grpc", "redis"], fast=0))
+def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_turn(caller):
+    @in_small_world
+    async def scenario(world):
+        keys = accounts_in(TWO_PREFIXES if caller == "grpc" else ONE_PREFIX, 300)
+        rng, clerk, is_over = Random(1), world.clerk(), False
+
+        async def disturb(other):
+            while not is_over:
+                await other.incr(rng.choice(keys))
+
+        others = asyncio.gather(*(disturb(world.clerk()) for _ in range(4)))
+        await asyncio.sleep(0.05)
+        began = world_time()
+        if caller == "grpc":
+            service = service_at(world, leader(world, 1), "gateway:1")
+            writes = [pb.TxnRequest.Write(key=key, add=1000) for key in keys]
+            assert (await service.Txn(pb.TxnRequest(write=writes, read=keys), Context(10.0))).done
+        else:
+            names = [key.removeprefix(b"0/") for key in keys]  # The proxy adds the database's prefix.
+            commands = [("MULTI",), ("MGET", *names), *(("INCRBY", key, "1000") for key in names), ("EXEC",)]
+            assert len((await SimulatedProxy(world).connect().pipeline(commands))[-1]) == 1 + len(keys)
+        assert world_time() - began < TURN_SECONDS
+        is_over = True
+        await others
+        assert {int(value) // 1000 for value in (await clerk.multi_get(keys)).values()} == {1}
+
+    scenario()
 
 
 @pytest.mark.parametrize("seed", range(20))
