@@ -206,6 +206,9 @@ class RocksBlockCache:
     def load(self, keys: Sequence[bytes], max_bytes: float, is_urgent: bool) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
         request = _Request(keys, max_bytes, loop.create_future())
+        if self._is_closed:
+            request.done.set_result(None)
+            return request.done
         due = loop.time() + (0 if is_urgent else YIELD_SECONDS_PER_KEY * len(keys))
         with self._lock:
             self._requests += 1
@@ -221,6 +224,8 @@ class RocksBlockCache:
             try:
                 self._threads.submit(self._work)
             except RuntimeError:  # The cache is closed, or the system has no more threads.
+                with self._lock:
+                    self._workers -= 1
                 _resolve(request.done)
         return request.done
 

@@ -15,6 +15,7 @@ from shardkv.storage import prefetch
 from shardkv.storage.prefetch import OFFLOAD_FACTOR, THREADS, TRIAL_KEYS, Prefetcher, RocksBlockCache
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.transactions import Body, pack
 
 KEYS = [b"d%04d" % number for number in range(200)]
 
@@ -116,8 +117,8 @@ def test_closing_waits_for_running_reads_and_releases_all_callers():
             await asyncio.sleep(0)
         assert not closing.done()
         database.gate.set()
-        await asyncio.gather(closing, loading, cache.load(KEYS, inf, False))
-        assert len(database.read) == THREADS
+        await asyncio.gather(closing, loading)
+        assert len(database.read) == THREADS and cache.load(KEYS, inf, False).done()
 
     with_gated_cache(scenario)
 
@@ -168,3 +169,17 @@ def test_a_sample_has_the_items_of_evenly_spaced_operations(seed):
         sampled += sampler.items(b"head" + frames.pack_frame(frames.WRITE, 1, 0, sections), False, 4)
     picked = operations[TRIAL_KEYS::TRIAL_KEYS]
     assert sampled == [item for operation in picked for item in items_of_operation(*operation, False)]
+
+
+def test_no_operation_makes_a_prediction_fail():
+    """An exception would stop every replica that applies the entry."""
+    rng = Random(1)
+    body = pack(Body(((b"read", b"v"),), (), ((frames.PUT, b"put", b"v"), (frames.DELETE, b"deleted", b""))))
+    assert items_of_operation(frames.TRANSACT, b"put", body, False) == [b"dread", b"ddeleted"]
+    for _ in range(5000):
+        value = bytearray(rng.choice([b"", bytes(16), bytes(22)]) + body)
+        for _ in range(rng.randrange(3)):
+            value[rng.randrange(len(value))] = rng.choice([0, 1, 2, 255])
+        value = bytes(value[: rng.choice([None, rng.randrange(len(value))])])
+        items = items_of_operation(rng.randrange(26), b"key", value, True)
+        assert all(item[:1] in (b"d", b"x") for item in items)
