@@ -214,7 +214,8 @@ class Cores:
         for peer in ready.snapshots_needed:
             self._send_snapshot(replica, peer)
         for envelope in ready.snapshot_messages:
-            self._install(replica, envelope)
+            if isinstance(envelope.message, InstallSnapshot):  # Receipts only affect a sender's timeout.
+                self._install(replica, envelope)
         self._check_invariants(replica)
         if core.has_more_to_apply():
             self._process_ready(replica)
