@@ -77,7 +77,8 @@ class Calls:
         keys = [key[:2] + b"grpc" for key in self._work.keys[::4]]  # No other workload deletes or checks these.
         self._grpc = GrpcCallers(self._grpc_seed, keys, self._channel.call)
         self._grpc.start(GRPC_CALLERS)
-        self._limited = TimeLimitedCaller([key[:2] + b"limited" for key in (keys[0], keys[-1])])
+        # The workload's range deletes reach from each of its keys to the next letter, so these sort before.
+        self._limited = TimeLimitedCaller([key[:2] + b"deadline" for key in (keys[0], keys[-1])])
         await self._limited.start(clerks[0]._controllers)
         for clerk in clerks:
             self._work.start(clerk, CALLERS)
