@@ -57,6 +57,7 @@ from tests.raft import (
     test_leaders_at_work,
     test_leases_and_quorums,
     test_message_checks,
+    test_narrow_links,
     test_power_failures,
     test_reads_and_flow,
     test_repair,
@@ -249,8 +250,8 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     # ---- Reads
     reads.a_new_leader_serves_reads_at_once: walk(raft_orders, 1000),
-    reads.a_receipt_confirms_a_read: walk(raft_orders, 1000, first_seed=39),
-    reads.a_receipt_extends_a_lease: walk(raft_orders, 1000, first_seed=39),
+    reads.a_receipt_confirms_a_read: invariant(test_narrow_links.test_a_receipt_confirms_no_read),
+    reads.a_receipt_extends_a_lease: invariant(test_narrow_links.test_a_receipt_extends_no_lease),
     reads.a_lease_without_end: walk(raft_orders, 1000, first_seed=11),
     reads.a_lease_without_its_margin: invariant(
         test_leases_and_quorums.test_a_lease_expires_before_the_lease_promises_despite_clock_drift
