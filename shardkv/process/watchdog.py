@@ -47,6 +47,8 @@ class Watchdog:
                     str(self.directory),
                     "delete" if is_temporary else "keep",
                 ],
+                # The watchdog runs the owner's code, even if the variable now selects another release.
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 stdin=self._descriptor,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
