@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
 
 from shardkv.state import layout
 from shardkv.storage.prefetch import TRIAL_KEYS
@@ -32,7 +31,7 @@ from shardkv.wire.kv.ttl import unpack_with_ttl
 _NO_POINT_READS = frozenset((ABANDON, SETTLE, frames.SCAN_OP, frames.RANGE, frames.RANGE_BACK))
 # A sample has a transaction from each section with this many bytes of them, because each may have many keys.
 SAMPLED_TRANSACTION_BYTES = 4 << 10
-SAMPLED_ITEM_STRIDE = 15  # Of the items of one operation, a sample has one in this many.
+ITEM_STRIDE = 15  # Of the items of one operation, a sample has one in this many.
 
 
 def items_of_operation(kind: int, key: bytes, value: bytes, any_ttls: bool) -> list[bytes]:
@@ -67,9 +66,18 @@ def items_of_section(section: Section, any_ttls: bool, start: int = 0, stop: int
 
 def sample_of_reads(sections: Iterable[Section], any_ttls: bool, start: int, count: int) -> Iterator[bytes]:
     """The items of one in `TRIAL_KEYS` of the `count` operations from `start` on."""
-    operations = chain.from_iterable(zip(each.kinds, each.keys, each.values, strict=True) for each in sections)
-    for operation in islice(operations, start + TRIAL_KEYS, start + count, TRIAL_KEYS):
-        yield from items_of_operation(*operation, any_ttls)[::SAMPLED_ITEM_STRIDE]
+    at, stop = start + TRIAL_KEYS, start + count  # Both count from the current section's first operation.
+    for section in sections:
+        kinds, keys = section.kinds, section.keys
+        while at < len(keys):
+            if at >= stop:
+                return
+            if kinds[at] == GET:
+                yield b"d" + keys[at]
+            else:
+                yield from items_of_operation(kinds[at], keys[at], section.values[at], any_ttls)[::ITEM_STRIDE]
+            at += TRIAL_KEYS
+        at, stop = at - len(keys), stop - len(keys)
 
 
 class WriteSampler:
@@ -102,4 +110,4 @@ class WriteSampler:
                 start += sum(lengths[passed:at]) + sum(lengths[count + passed : count + at])
                 middle, passed = start + lengths[at], at
                 key, value = frame[start:middle], frame[middle : middle + lengths[count + at]]
-                yield from items_of_operation(frame[kinds + at], key, value, any_ttls)[::SAMPLED_ITEM_STRIDE]
+                yield from items_of_operation(frame[kinds + at], key, value, any_ttls)[::ITEM_STRIDE]

@@ -66,6 +66,7 @@ REPLY_PAIRS = 65_536
 MIN_MULTI_GET_KEYS, MAX_MULTI_GET_KEYS = 4, 32
 SMALL_VALUE_BYTES = 16 << 10
 DISK_BUSY_SECONDS = 0.1  # The retry-after of a frame whose keys were not loaded by its deadline.
+_OK, _NOT_FOUND = Status.OK, Status.NOT_FOUND  # Looking up a member of an enum is slow for the hot path.
 
 
 @dataclass(slots=True)
@@ -170,8 +171,8 @@ class Reader:
         elif not descriptor.contains(key):
             status = Status.WRONG_SHARD
         else:
-            value = machine.engine.get(layout.data_key(key))
-            status = Status.NOT_FOUND if value is None else Status.OK
+            value = machine.engine.get(b"d" + key)
+            status = _NOT_FOUND if value is None else _OK
         reply = pack_single_result(machine.clock.now_ms, status, value or b"")
         machine.loads[shard].count_get(key, len(reply))
         return reply
@@ -288,7 +289,7 @@ def _read_slice(  # Hot path: runs per operation.
                 else MIN_MULTI_GET_KEYS
             )
             if size <= budget.reply_bytes:
-                statuses += bytes([Status.NOT_FOUND if value is None else Status.OK for value in found])
+                statuses += bytes([_NOT_FOUND if value is None else _OK for value in found])
                 values += [value or b"" for value in found]
                 budget.spend(size, len(found))
                 continue
