@@ -685,6 +685,9 @@ class AsyncTurn:
         """Wait for the turn at `key` for at most half of `timeout`, which leaves time to try without it."""
         self._lock = self._turns.lock_for(key)
         self._is_held = await try_acquire(self._lock, max(0.0, min(MAX_TURN_WAIT_SECONDS, timeout / 2)))
+        if not self._is_held:
+            # An interrupted holder may never release the lock, and overlapping waiters would keep it alive.
+            self._turns.discard(key, self._lock)
 
     async def before_reading(self, keys: Iterable[bytes], timeout: float) -> None:
         """Wait for a turn if one of these keys is contended."""

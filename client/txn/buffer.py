@@ -589,6 +589,11 @@ class ContentionLocks(Generic[L]):
     def lock_for(self, key: bytes) -> L:
         return self._locks.setdefault(key, self._make_lock())
 
+    def discard(self, key: bytes, lock: L) -> None:
+        """Stop handing out this lock. Its current users keep it."""
+        if self._locks.get(key) is lock:
+            self._locks.pop(key, None)
+
     def first_contended(self, keys: Iterable[bytes]) -> bytes | None:
         """Return the first of these keys that is contended, if any."""
         return next((key for key in keys if key in self._locks), None) if self._locks else None

@@ -299,6 +299,20 @@ async def test_callers_that_contend_for_a_key_queue_fairly(group: OneGroup, cler
     assert not clerk._contention_locks._locks
 
 
+@against_one_group
+async def test_a_local_lock_that_is_never_released_delays_only_its_first_waiters(group, clerk):
+    clock, abandoned = asyncio.get_running_loop().time, clerk._contention_locks.lock_for(A.encode())
+    await abandoned.acquire()
+
+    async def bump(tx):
+        await tx.incr(A)
+
+    for is_delayed in (True, False):
+        began = clock()
+        await clerk.transact(bump)
+        assert (clock() - began > 0.5) is is_delayed
+
+
 def test_an_error_caused_by_inconsistent_reads_is_not_raised(clerk: ShardClerk) -> None:
     """The sum of both keys is always 10. A body that sees another sum has read an inconsistent state."""
     clerk.atomic().put(A, "4").put(B, "6").commit()
