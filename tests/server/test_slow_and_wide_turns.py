@@ -9,7 +9,10 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.txn import covers
+from shardkv.client.txn.reservations import Reservation, footprint_of
+from shardkv.resp.transaction import MAX_OPERATIONS
 from shardkv.server.writes.turns import PROBATION_SECONDS, TICKET_GAP, Needs
+from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
@@ -139,6 +142,7 @@ async def test_after_a_turn_has_run_out_its_client_begins_without_a_turn_for_a_w
     assert (await serve_as(world, "slow", b"3", ticket=ticket))[0] is Outcome.FREE
     await asyncio.sleep(PROBATION_SECONDS)
     assert (await serve_as(world, "slow", b"4"))[0] is Outcome.FREE
+    assert not leader(world, 1).turns._probation_bytes, "otherwise probation would end for good at the limit"
 
 
 # ---- Wide transactions
@@ -172,6 +176,37 @@ def test_a_wide_transaction_gets_its_turn(kind, prefixes, count):
 async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()
     await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
+    assert not clerk._core.reservations.wide_writes
+
+
+@in_small_world
+async def test_a_wide_transaction_reserves_some_of_its_keys_if_an_old_server_denies_its_covers(world):
+    client = world.clerk()._core.reservations
+    send, reservation = client.send_request, Reservation(client)
+
+    def deny_covers(address, method, payload, timeout, on_reply):
+        packed = reservations.unpack_request(payload).footprint
+        if packed and unpack(packed).ranges:
+            on_reply(reject(Code.DENIED, "the range is outside the user's prefixes"))
+        else:
+            send(address, method, payload, timeout, on_reply)
+
+    client.send_request = deny_covers
+    footprint = footprint_of(Body(writes=tuple((PUT, key, b"") for key in accounts_in(ONE_PREFIX, 300))))
+    assert [await reservation.wait(footprint, 5.0) for _ in range(2)] == [False, True]
+
+
+@in_small_world
+async def test_a_guard_waits_for_a_prepared_transaction_inside_a_range_that_it_writes(world):
+    clerk, config, locked = world.clerk(), await world.config(), b"0/locked"
+    await clerk.atomic().put(locked, "").put(b"\xf0", "").commit()
+    (slow,) = world.of(config.lookup(b"\xf0").gid)
+    world.network.slow[slow.address, world.host_of(clerk).name] = 0.1
+    commit = asyncio.create_task(clerk.atomic().expect(locked, "").put(b"\xf0", "1").commit())
+    await asyncio.sleep(0.05)
+    guard = request(b"wide", Action.GUARD, writes=[], ranges=((b"0/", b"00", reservations.WRITE_COVER),))
+    outcome, _ = await leader(world, config.lookup(locked).gid).turns.serve(guard)
+    assert outcome is Outcome.TURN and commit.done() and await commit
 
 
 @pytest.mark.parametrize("caller", cases(["grpc", "redis"], fast=0))
@@ -254,7 +289,14 @@ async def test_after_checksums_only_the_holders_own_commit_passes_its_guard(worl
     assert await other
 
 
-@pytest.mark.parametrize("data", [b"", b"\1" * 10, bytes(7), bytes(6 + 4 * (MAX_KEYS + 1))], ids=len)
+def test_the_checksums_of_the_largest_transaction_of_a_proxy_are_accepted():
+    writes = [(PUT, b"%d" % number, b"") for number in range(MAX_OPERATIONS)]
+    assert reservations.write_checksum(*writes[-1]) in reservations.unpack_checksums(
+        reservations.pack_checksums(writes)
+    )
+
+
+@pytest.mark.parametrize("data", [b"", b"\1" * 10, bytes(7), bytes(6 + 4 * (MAX_OPERATIONS + 1))], ids=len)
 def test_malformed_checksums_are_rejected(data):
     with pytest.raises(MalformedFrame):
         reservations.unpack_checksums(data)

@@ -6,16 +6,18 @@ import asyncio
 import socket
 import sys
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from shardkv.node.checks import check_join
+from shardkv.node.founding import NodeUnreachable, found_cluster
 from shardkv.observe.consistency_check import check_controllers
 from shardkv.process.certificates import Authority
 from shardkv.process.identity import CannotStart
+from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.wire.calls import NOT_A_CONTROLLER, WRONG_LOGIN, Code, HandshakeFailed, Unreachable, reject
@@ -96,6 +98,7 @@ class Name:
         self.port, machine = listener.getsockname()[1], Machine(kind, tls)
         self.ips.append(ip)
         self.machines.append(machine)
+        machine.listener = listener
         if kind == "drops packets":  # The kernel ignores connections while the backlog is full.
             listener.listen(0)
             self._stack.enter_context(socket.create_connection((ip, self.port)))
@@ -244,6 +247,17 @@ def test_a_call_is_sent_once_and_the_losers_are_closed(monkeypatch):
     run_scenario(scenario)
 
 
+def test_the_connection_to_a_paused_machine_is_closed_once_another_has_won():
+    async def scenario():
+        async with name_of("is paused", "works") as name:
+            await name.call()
+            reader, writer = await asyncio.open_connection(sock=name.machines[0].listener.accept()[0])
+            with closing(writer), suppress(ConnectionResetError):
+                await asyncio.wait_for(reader.read(), 10.0)  # This reads up to the end of the stream.
+
+    run_scenario(scenario)
+
+
 def test_a_call_that_waits_for_a_race_is_known_to_be_unsent():
     async def scenario():
         async with name_of(*SILENT) as name:
@@ -353,6 +367,18 @@ def test_a_node_gives_up_only_if_most_machines_of_the_name_reject_it():
         async with name_of(foreign, foreign, "refuses", login=login) as name:
             with pytest.raises(CannotStart, match="reject each other"):
                 await check_join(name.dialer, [name.address])
+
+    run_scenario(scenario)
+
+
+def test_an_unfinished_founding_does_not_start_while_a_founder_behind_the_name_is_missing():
+    founders = [nodes_pb2.Node(id=number) for number in (1, 2)]
+    info = nodes_pb2.NodeInfo(founding={"id": 1, "nodes": founders}, heartbeat={"node": founders[0]})
+
+    async def scenario():
+        async with name_of(OK + info.SerializeToString(), "refuses") as name:
+            with pytest.raises(NodeUnreachable, match="every node must reply"):
+                await found_cluster(name.dialer, [name.address], "c", Random(1))
 
     run_scenario(scenario)
 

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from shardkv.wire.kv.frames import EXPIRE, WITH_TTL, MalformedFrame
-from shardkv.wire.kv.transactions import MAX_KEYS
+from shardkv.wire.kv.transactions import MAX_PART_KEYS, MAX_PARTS
 
 METHOD = "kv.reserve"
 REQUEST = struct.Struct("<B16sQ")
@@ -31,6 +31,7 @@ REPLY = struct.Struct("<BQ")
 NO_TICKET, MAX_TICKET = 0, 1 << 62
 READ_COVER, WRITE_COVER = b"r", b"w"
 CHECKSUMS_TAG = bytes(6)  # No footprint begins like this, because it would have no keys.
+MAX_CHECKSUMS = MAX_PARTS * MAX_PART_KEYS  # The Redis proxy allows more writes than a clerk does.
 
 # The leader drops a waiter this long after its last reply, so a turn lasts this long at most.
 TURN_SECONDS = 0.5
@@ -86,7 +87,7 @@ def pack_checksums(writes: Iterable[tuple[int, bytes, bytes]]) -> bytes:
 def unpack_checksums(data: bytes) -> frozenset[int]:
     """Unpack the output of `pack_checksums`. Raises MalformedFrame."""
     count, rest = divmod(len(data) - len(CHECKSUMS_TAG), 4)
-    if not data.startswith(CHECKSUMS_TAG) or rest or count > MAX_KEYS:
+    if not data.startswith(CHECKSUMS_TAG) or rest or count > MAX_CHECKSUMS:
         raise MalformedFrame("the checksums of a transaction's writes have an unknown format")
     return frozenset(array("I", data[len(CHECKSUMS_TAG) :]))
 
