@@ -64,7 +64,7 @@ class Snapshots(Driver):
 
         Taking it briefly delays writes to the range, for a time that does not depend on the number of keys.
         Close it when you are done. It stays alive while its `with` block or an unfinished iterator exists, and
-        otherwise expires after a minute without a read.
+        otherwise expires after a minute without a read. It is also closed when nothing refers to it any more.
         """
         ranges = ranges_of_bounds(*key_range(start, end, prefix))
         return call(partial(self._take_snapshot, ranges, timeout))

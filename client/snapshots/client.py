@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Sized
+from functools import partial
 from itertools import count
 from math import inf
 from random import Random
+from weakref import ref
 
 from shardkv.client.errors import PermissionDenied, SnapshotExpired, Unavailable, error_for_status
+from shardkv.client.finalizers import call_when_collected
 from shardkv.client.requests import Request
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
@@ -60,14 +63,17 @@ class SnapshotClient:
     ) -> SnapshotHandle:
         """See `SnapshotCoordinator`. Raises ShardKVError.
 
-        The snapshot does not expire while `pins` is not empty. With None, it outlives this clerk instead.
+        The snapshot does not expire while `pins` is not empty, and is closed once `pins` no longer exists. So
+        an interrupted caller leaves none behind. With None, the snapshot outlives this clerk instead.
         """
         deadline = await self._begin(timeout)
         handle = await SnapshotCoordinator(self._calls, deadline, waits_for_upgrade).take(ranges)
         self._mark_refreshed(handle.id)
         if pins is not None:
             self._owned[handle.id] = handle
-            self._kept_alive[handle.id] = self._calls.spawn(self._keep_alive(handle, pins))
+            self._kept_alive[handle.id] = self._calls.spawn(self._keep_alive(handle, ref(pins)))
+            close = partial(self._release_abandoned, handle)
+            call_when_collected(pins, asyncio.get_running_loop(), close, lambda: handle.id in self._owned)
         return handle
 
     async def release(self, handle: SnapshotHandle) -> None:
@@ -83,6 +89,10 @@ class SnapshotClient:
         if not await close_snapshot(self._calls, handle.id, [part.gid for part in handle.parts]):
             raise PermissionDenied("only the user who has opened a snapshot, or an admin, may close it")
 
+    def _release_abandoned(self, handle: SnapshotHandle) -> None:
+        if handle.id in self._owned:
+            self._calls.spawn(self.release(handle))
+
     async def close(self) -> None:
         if self._owned:
             await asyncio.gather(*map(self.release, list(self._owned.values())), return_exceptions=True)
@@ -97,12 +107,12 @@ class SnapshotClient:
 
     # ---- The idle timeout
 
-    async def _keep_alive(self, handle: SnapshotHandle, pins: Sized) -> None:
+    async def _keep_alive(self, handle: SnapshotHandle, pins: ref[Sized]) -> None:
         """Keep a snapshot from becoming idle while it has pins, however rarely it is read."""
         try:
             while self._calls.now() - self._refreshed_at.get(handle.id, -inf) < 2 * IDLE_SECONDS:
                 await asyncio.sleep(REFRESH_SECONDS)
-                if len(pins):
+                if pins():
                     self._refresh(handle)
         finally:
             self._kept_alive.pop(handle.id, None)

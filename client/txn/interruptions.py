@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from weakref import finalize
 
-from shardkv.client import forks
 from shardkv.client.errors import ShardKVError
+from shardkv.client.finalizers import call_when_collected
 from shardkv.client.txn.reservations import Reservation
 
 
@@ -28,10 +26,4 @@ class WaitGuard:
 
     def adopt(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
         """Make the reservation leave its queues once no attempt exists, even if the clean-up is interrupted."""
-        finalize(self, _leave_soon, reservation, loop, forks.generation).atexit = False
-
-
-def _leave_soon(reservation: Reservation, loop: asyncio.AbstractEventLoop, generation: int) -> None:
-    if not reservation.has_left and generation == forks.generation:
-        with suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(reservation.leave)
+        call_when_collected(self, loop, reservation.leave, lambda: not reservation.has_left)

@@ -96,7 +96,7 @@ def holds_nothing(clerk):
     """Whether the clerk renews no lease and no snapshot, and has no turn."""
     core = clerk._core
     pins = [task.get_coro().cr_frame for task in list(core.snapshots._kept_alive.values())]
-    is_pinned = any(frame and len(frame.f_locals["pins"]) for frame in pins)
+    is_pinned = any(frame and frame.f_locals["pins"]() for frame in pins)
     return not (core.keep_alive._leases or core.reservations.active or is_pinned)
 
 

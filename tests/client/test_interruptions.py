@@ -5,6 +5,7 @@ interrupts a wait, it also reaches the caller, and the clerk keeps no lock, turn
 """
 
 import asyncio
+import gc
 import signal
 import subprocess
 import sys
@@ -127,6 +128,24 @@ def test_each_call_survives_a_timeout_of_gevent(cluster):
     command = [sys.executable, "-m", "tests.client.interrupter", *cluster.controllers]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110)
     assert (done.returncode, done.stdout.split()[::2]) == (0, NAMES), done.stderr
+
+
+@pytest.mark.processes
+def test_interrupted_snapshots_do_not_use_up_the_limit_of_open_ones(cluster):
+    def take():
+        with clerk.snapshot():
+            pass
+
+    gc.disable()  # The snapshots must not have to wait for a collection.
+    try:
+        with cluster.clerk() as clerk:
+            interrupter = Interrupter(EVERY_LINE)
+            while (error := interrupter.run(take, TimeLimit)) is not None:
+                error.__traceback__ = interrupter.caught = None
+                clerk.get(LOW)
+                until(lambda: not clerk._core.snapshots._owned, "a snapshot has stayed open")
+    finally:
+        gc.enable()
 
 
 def test_a_clerk_whose_closing_was_interrupted_can_be_closed(group):
