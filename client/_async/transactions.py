@@ -505,7 +505,8 @@ class AsyncTransaction(AsyncTransactionBase):
         """Return one level of a key hierarchy, like the clerk's `list_keys`, with the transaction's own writes.
 
         It uses `scan`, and skips all but the first keys of a large subtree. The commit fails if the listing
-        would differ by then, or if one of the scanned keys has changed.
+        would differ by then, or if one of the scanned keys has changed. Their values count toward the limit
+        on the bytes that a transaction's scans may read.
         """
         self._check_open()
         pages, names = ListPager(prefix, delimiter, after, limit, b"", LISTED_KEYS_PER_RESULT), list[bytes]()

@@ -105,6 +105,11 @@ class Namespace(Generic[KeyT, ValueT]):
             return NamespaceBatch(target, self._translator)
         if isinstance(target, Snapshot):
             return NamespaceSnapshot(target, self._translator, is_inside=False)
+        if isinstance(target, NamespaceTransaction):
+            raise TypeError(
+                "within takes the clerk's transaction, not a namespace's view of it: to use several "
+                "namespaces, call the clerk's `transact` or `transactional`"
+            )
         raise TypeError(
             f"within takes a transaction, atomic builder, batch or snapshot of this clerk, not {target!r}"
         )

@@ -104,7 +104,7 @@ def _format_names(names: set[str]) -> str:
 def expiry_advice(names: Iterable[str]) -> str:
     """A sentence to append to an error about unknown fields, if one of them looks like an expiry."""
     name = min(filter(EXPIRY_NAME.search, names), default=None)
-    return f". That ignores {name[:40]!r}: keys expire only by `ttl`, in seconds from now" if name else ""
+    return f". {name[:40]!r} would be ignored: keys expire only by `ttl`, in seconds from now" if name else ""
 
 
 def from_base64(text: object) -> bytes:

@@ -419,7 +419,7 @@ def test_ignored_fields_are_named_and_an_expiry_gets_a_warning(expiry):
         ignored, warning = notes_about(text, Columns.chosen("key", "value"))
         assert ignored == "these fields of it were ignored: 'release'"
         assert warning.startswith(f"warning: it may have an expiry in '{expiry.lower()}'")
-        with pytest.raises(BadRecord, match=f"That ignores '{expiry.lower()}'"):
+        with pytest.raises(BadRecord, match=f"'{expiry.lower()}' would be ignored"):
             read(text)
 
 

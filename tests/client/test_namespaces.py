@@ -33,6 +33,15 @@ LOW, HIGH = b"\x01", b"\xfe"  # In the simulator, these prefixes lie in differen
 
 
 @against_one_group
+async def test_the_error_for_a_view_inside_another_namespace_names_the_clerks_methods(group, clerk) -> None:
+    async def function(tx):
+        clerk.namespace("other/").within(tx)
+
+    with pytest.raises(TypeError, match="call the clerk's `transact`"):
+        await clerk.namespace("n/").transact(function)
+
+
+@against_one_group
 async def test_expecting_none_advises_expect_absent_unless_the_codec_can_store_it(group, clerk) -> None:
     for view in (clerk, clerk.namespace("n/"), clerk.namespace("n/", codec=TEXT)):
         with pytest.raises(TypeError, match="expect_absent"):
