@@ -25,11 +25,12 @@ about a second. To test failures, use its methods `kill_leader`, `pause_leader`,
 while its leader is; with `replicas=3`, it elects another.
 
 If the test process ends without stopping its cluster, even by SIGKILL, the servers are killed and the temporary
-directory is deleted.
+directory is deleted. Only a cluster that was started with `up` instead of `with` outlives a normal exit.
 """
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import shutil
@@ -79,6 +80,7 @@ class ThrowawayCluster:
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
     _watchdog: Watchdog | None = None
+    _is_entered = False  # Whether a `with` block owns the cluster.
 
     def __init__(
         self,
@@ -110,6 +112,7 @@ class ThrowawayCluster:
                 self._options += [option, str(value)]
 
     def __enter__(self) -> Self:
+        self._is_entered = True
         try:
             self.up()
         except BaseException:  # `with` does not call `__exit__` if `__enter__` fails.
@@ -199,6 +202,8 @@ class ThrowawayCluster:
                 self._watchdog = Watchdog(self.directory, self.directory == self._temporary)
             except (OSError, subprocess.CalledProcessError) as error:
                 raise ClusterFailed(f"cannot start the cluster's watchdog: {error}") from None
+            if not self._is_entered:  # A script may start a cluster for others to use.
+                atexit.register(self._watchdog.dismiss)
         if self._watchdog is not None:
             environment[MARKER] = str(self._watchdog.directory)
         done = subprocess.run(

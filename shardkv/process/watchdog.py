@@ -56,18 +56,21 @@ class Watchdog:
                 check=True,
             )
         except BaseException:
-            self._dismiss()
+            self.dismiss()
             raise
 
     def close(self) -> None:
         """Kill what is left of the cluster, and let the watchdog exit. In a forked child, this does nothing."""
         if os.getpid() == self._owner:
             _kill_cluster(self.directory)
-            self._dismiss()
+            self.dismiss()
 
-    def _dismiss(self) -> None:
-        os.ftruncate(self._descriptor, 1)  # Unlike a write, this works on a full disk.
-        os.close(self._descriptor)
+    def dismiss(self) -> None:
+        """Let the watchdog exit, and leave the cluster alone. Only the owner's first call has an effect."""
+        if os.getpid() == self._owner:
+            self._owner = 0
+            os.ftruncate(self._descriptor, 1)  # Unlike a write, this works on a full disk.
+            os.close(self._descriptor)
 
 
 def _kill_cluster(directory: Path) -> None:

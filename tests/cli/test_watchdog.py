@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 import psutil
 import pytest
 
+from shardkv.process.local_cluster import Cluster
 from shardkv.process.watchdog import Watchdog
 
 pytestmark = pytest.mark.processes
@@ -94,6 +95,17 @@ def test_a_cluster_that_is_starting_ends_too_and_a_chosen_directory_stays(tmp_pa
         test.terminate()
     wait_until(lambda: not processes_that_name(tmp_path))
     assert (tmp_path / "data" / "cluster.json").exists()
+
+
+def test_a_script_can_leave_a_cluster_running(tmp_path):
+    with started(STARTING_TEST, tmp_path):
+        pass  # The end of its standard input makes the script exit normally.
+    cluster = Cluster.load(tmp_path / "data")
+    try:
+        wait_until(lambda: not any("watchdog" in str(each.info) for each in processes_that_name(tmp_path)))
+        assert [process.running for process in cluster.processes] == [True, True]
+    finally:
+        cluster.stop_all()
 
 
 def test_a_closed_watchdog_exits_and_spares_other_programs(tmp_path):
