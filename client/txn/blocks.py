@@ -43,6 +43,8 @@ class Block:
     def _try_open_block(self, owner: object) -> bool:
         """Record the block as open, and return True, unless `owner` is inside another one."""
         if (other := _open_blocks.get(owner)) is not None and other() is not None:
+            if isinstance(other(), Block):  # It may have been interrupted, so it rejects only one other block.
+                self._close_block(owner)
             return False
         # Without a `with` statement, as in an `ExitStack`, the block lasts at most as long as this object.
         _open_blocks[owner] = self._bound_exit if self._bound_exit and self._bound_exit() else ref(self)

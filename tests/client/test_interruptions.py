@@ -161,12 +161,17 @@ def test_a_clerk_whose_closing_was_interrupted_can_be_closed(group):
                 break
 
 
-def test_a_transaction_that_is_opened_without_a_with_statement_is_open_while_it_exists(group):
+def test_a_transaction_that_is_opened_without_a_with_statement_rejects_at_most_one_other(group):
     with ShardClerk(["c:1"]) as clerk:
         with ExitStack() as stack:
             stack.enter_context(clerk.transaction())
             with pytest.raises(TransactionMisused):
                 clerk.transact(lambda tx: None)
+        never_closed = clerk.transaction().__enter__()
+        with pytest.raises(TransactionMisused):
+            clerk.transact(lambda tx: None)
+        clerk.transact(lambda tx: None)
+        del never_closed
         clerk.transaction().__enter__()
         clerk.transact(lambda tx: tx.put(LOW, "1"))
         assert clerk.get(LOW) == b"1"
