@@ -18,10 +18,10 @@ import asyncio
 import heapq
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from math import ceil, inf
+from queue import SimpleQueue
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -180,7 +180,9 @@ class RocksBlockCache:
 
     def __init__(self, database: Any) -> None:
         self._database = database
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="prefetch")
+        # An executor would cost about as much for each wake-up as the read itself.
+        self._threads: list[threading.Thread] = []
+        self._wake_ups: SimpleQueue[bool] = SimpleQueue()  # False ends a thread.
         self._unfinished: set[asyncio.Future[None]] = set()
         self._hang_timer: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()  # It guards the requests, and the attributes below.
@@ -220,20 +222,30 @@ class RocksBlockCache:
         request.done.add_done_callback(self._unfinished.discard)
         if self._hang_timer is None:
             self._watch_for_hang(None)
+        with suppress(RuntimeError):  # The system has no more threads, so the present ones do the work.
+            while len(self._threads) < self._workers:
+                thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
+                thread.start()
+                self._threads.append(thread)
         for _ in range(added):
-            try:
-                self._threads.submit(self._work)
-            except RuntimeError:  # The cache is closed, or the system has no more threads.
-                with self._lock:
-                    self._workers -= 1
-                _resolve(request.done)
+            self._wake_ups.put(True)
+        if not self._threads:
+            _resolve(request.done)
         return request.done
 
     def close(self) -> None:
-        """Release the callers, and wait for the reads in progress. Any thread may call this."""
-        with self._lock:
-            self._is_closed = True
-        self._threads.shutdown(wait=True)
+        """Release the callers, and wait for the reads in progress. Once `load` is no longer called, any thread
+        may call this.
+        """
+        self._is_closed = True
+        for _ in self._threads:
+            self._wake_ups.put(False)
+        for thread in self._threads:
+            thread.join()
+
+    def _run(self) -> None:
+        while self._wake_ups.get():
+            self._work()
 
     def _watch_for_hang(self, reads_before: int | None) -> None:
         self._hang_timer = None

@@ -54,12 +54,13 @@ class GatedDatabase:
     """Its reads wait until the test lets them pass."""
 
     def __init__(self, value=b"v"):
-        self.gate, self.entered, self.read, self._value = threading.Event(), threading.Semaphore(0), [], value
+        self.gate, self.entered = threading.Semaphore(0), threading.Semaphore(0)
+        self.read, self._value = [], value
 
     def get(self, keys):
         self.read += keys
         self.entered.release()
-        self.gate.wait()
+        self.gate.acquire()
         return [self._value] * len(keys)
 
     def wait_for_all_threads(self):
@@ -73,27 +74,28 @@ def with_gated_cache(scenario, value=b"v"):
     try:
         asyncio.run(asyncio.wait_for(scenario(database, cache), 30))
     finally:
-        database.gate.set()
+        database.gate.release(len(KEYS))
         cache.close()
 
 
 def test_reads_overlap_and_short_requests_pass_long_ones():
     async def scenario(database, cache):
-        long, given_up = cache.load(KEYS * 50, inf, False), cache.load([b"given up"], inf, False)
+        long = cache.load(KEYS, inf, False)
         database.wait_for_all_threads()
-        short = cache.load([b"short"], inf, False)
+        short, given_up = cache.load([b"short"], inf, False), cache.load([b"given up"], inf, False)
         given_up.cancel()
-        database.gate.set()
+        database.gate.release()
+        assert database.entered.acquire(timeout=30) and database.read[-1] == b"short"
+        database.gate.release(len(KEYS))
         await asyncio.gather(long, short)
-        assert database.read.index(b"short") < 5000 and database.read.count(KEYS[-1]) == 50
-        assert database.read.count(b"given up") == 0
+        assert sorted(database.read) == [*KEYS, b"short"]
 
     with_gated_cache(scenario)
 
 
 def test_a_request_ends_at_its_limit_in_bytes():
     async def scenario(database, cache):
-        database.gate.set()
+        database.gate.release(len(KEYS))
         await cache.load(KEYS, 1 << 20, False)
         assert set(KEYS[:4]) <= set(database.read) and len(database.read) <= 5 + THREADS
 
@@ -116,7 +118,7 @@ def test_closing_waits_for_running_reads_and_releases_all_callers():
         while not cache._is_closed:
             await asyncio.sleep(0)
         assert not closing.done()
-        database.gate.set()
+        database.gate.release(len(KEYS))
         await asyncio.gather(closing, loading)
         assert len(database.read) == THREADS and cache.load(KEYS, inf, False).done()
 
