@@ -127,8 +127,8 @@ class TransactionResolver:
         self._tried_at: dict[ParticipantKey, float] = {}  # When the last task for each participant started.
         self._findings: dict[ParticipantKey, Findings] = {}
         self._config: Config | None = None
-        # This hook returns whether further parts of a session's transaction are still arriving.
-        self.is_arriving: Callable[[bytes], bool] = lambda session: False
+        # This hook returns whether the transaction with this session and part number is still arriving.
+        self.is_arriving: Callable[[bytes, int], bool] = lambda session, number: False
         self.decided = Counter[str]()  # Counts the COMMIT and ABORT decisions of recovery since the start.
 
     def on_state_change(self) -> None:
@@ -211,7 +211,7 @@ class TransactionResolver:
                         continue
                     visited.add(key[1:])
                     since = seen[key] = self._first_seen_at.get(key, now)
-                    if now - since < min_seconds or self.is_arriving(key[1]):
+                    if now - since < min_seconds or self.is_arriving(key[1], key[2]):
                         continue
                     timeout = (
                         prepared_seconds if key[3] is ParticipantState.PREPARED else OPTIONS.committed_seconds

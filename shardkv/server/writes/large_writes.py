@@ -5,7 +5,8 @@ only after that has crossed the links too. So a resent frame waits for the resul
 Equal sections mean the same operations under the same sequence numbers, so that result is the right one.
 
 A large transaction arrives in several such frames. While they make progress, its clerk is alive, and recovery
-must not abort it, in this group or from another (`transaction_recovery.py`).
+must not abort it, in this group or from another (`transaction_recovery.py`). All transactions of a clerk share
+one session, so only the numbers of the parts tell that a frame belongs to a later transaction.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from shardkv.wire.kv.frames import FRAME, SECTION
+from shardkv.wire.kv.frames import FRAME, NO_SESSION, SECTION, SEQ_BYTES
+from shardkv.wire.kv.transactions import MAX_PARTS
 from shardkv.wire.util.shield import shielded
 
 MIN_BYTES_PER_SECOND = 125_000  # A clerk's link is assumed to carry at least 1 Mbit/s.
@@ -27,14 +29,17 @@ LARGE_FRAME_BYTES = 64 << 10  # A smaller frame crosses such a link in half a se
 GRACE_FACTOR = 3.0
 
 
-def session_of(frame: bytes) -> bytes:
-    """Return the session of a frame's first section, or b"" if it has none."""
-    return SECTION.unpack_from(frame, FRAME.size)[1] if len(frame) >= FRAME.size + SECTION.size else b""
+def first_write_of(frame: bytes) -> tuple[bytes, int]:
+    """Return the session and the sequence number of a well-formed frame's first write."""
+    _, session, _, count, _ = SECTION.unpack_from(frame, FRAME.size)
+    offset = FRAME.size + SECTION.size + count
+    return session, int.from_bytes(frame[offset : offset + SEQ_BYTES], "little")
 
 
 @dataclass(slots=True, eq=False)
 class _Write:
     frame: bytes
+    first_seq: int
     task: asyncio.Task[bytes]
     began_at: float
 
@@ -45,21 +50,23 @@ class LargeWrites:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._in_flight: dict[bytes, list[_Write]] = {}
-        self._active_until: dict[bytes, float] = {}
+        self._active_until: dict[tuple[bytes, int], float] = {}  # The keys are from `first_write_of`.
 
     async def write(self, frame: bytes, age: float, commit: Callable[[], Coroutine[Any, Any, bytes]]) -> bytes:
         """Return the result of `commit`, or that of an equal frame in flight.
 
         The frame must be well-formed. `age` is the time since it was issued, in seconds.
         """
-        session = session_of(frame)
+        session, seq = first_write_of(frame)
+        if session == NO_SESSION:
+            return await commit()  # Such a write is never resent, so an equal frame is another write.
         writes = self._in_flight.setdefault(session, [])
         for write in writes:
             if len(write.frame) == len(frame) and frame.endswith(memoryview(write.frame)[FRAME.size :]):
                 break
         else:
             upload_seconds = min(max(0.0, age), len(frame) / MIN_BYTES_PER_SECOND)
-            write = _Write(frame, self._loop.create_task(commit()), self._loop.time() - upload_seconds)
+            write = _Write(frame, seq, self._loop.create_task(commit()), self._loop.time() - upload_seconds)
             writes.append(write)
             write.task.add_done_callback(partial(self._on_done, session, write))
         return await shielded(write.task)
@@ -68,11 +75,14 @@ class LargeWrites:
         self._in_flight[session].remove(write)
         if not self._in_flight[session]:
             del self._in_flight[session]
-        now = self._loop.time()
-        until = max(now + GRACE_FACTOR * (now - write.began_at), self._active_until.get(session, -inf))
+        now, key = self._loop.time(), (session, write.first_seq)
+        until = max(now + GRACE_FACTOR * (now - write.began_at), self._active_until.get(key, -inf))
         self._active_until = {other: at for other, at in self._active_until.items() if at > now}
-        self._active_until[session] = until
+        self._active_until[key] = until
 
-    def is_active(self, session: bytes) -> bool:
-        """Return whether a large frame of this session is in flight, or the next one may be on its way."""
-        return session in self._in_flight or self._loop.time() < self._active_until.get(session, -inf)
+    def is_active(self, session: bytes, number: int) -> bool:
+        """Return whether the transaction with this part may have a large frame in flight or on its way."""
+        now, end = self._loop.time(), number + MAX_PARTS
+        return any(write.first_seq < end for write in self._in_flight.get(session, ())) or any(
+            other == session and seq < end and now < at for (other, seq), at in self._active_until.items()
+        )

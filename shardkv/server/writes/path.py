@@ -19,7 +19,7 @@ from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
-from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, session_of
+from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
 from shardkv.server.writes.reservations import Waiters, as_votes
 from shardkv.server.writes.turns import Turns
 from shardkv.shardctrler.feature_levels import LevelUpgrader
@@ -83,7 +83,7 @@ class WritePath:
 
     async def resolve(self, frame: bytes) -> bytes:
         """Like `write`, for another group's recovery of a transaction. Raises Busy while parts arrive."""
-        if self.large_writes.is_active(session_of(frame)):
+        if self.large_writes.is_active(*first_write_of(frame)):
             raise Busy("the parts of the transaction are still arriving")
         return await self.write(frame)
 
