@@ -16,13 +16,15 @@ from itertools import islice
 from shardkv.raft.errors import StorageError
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
-from shardkv.state.txn.single_group import MAX_RANGE_BYTES
+from shardkv.state.txn.single_group import MAX_RANGE_BYTES, RANGE_COST_BYTES
+from shardkv.state.write_context import FRAME_BYTES
 from shardkv.state.writes import DELETE_PAGE_KEYS
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.transactions import (
     HEADER,
     KINDS_WITH_BODY,
+    MAX_PART_KEYS,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
     PREPARES,
@@ -35,6 +37,8 @@ from shardkv.wire.util.time_slice import TimeSlice
 KINDS_WITH_RANGES = re.compile(b"%s|[%s]" % (frames.SCANNING_KINDS.pattern, re.escape(bytes(sorted(PREPARES)))))
 # One range in this many is read as a sample. Unless the sample takes `SLOW_SAMPLE_MS`, no others are.
 SAMPLE_STRIDE, SLOW_SAMPLE_MS = 8, 2
+# A frame's work budget ends within this many ranges, even if they are empty. The clerk resends the others.
+MAX_FRAME_RANGES = FRAME_BYTES // RANGE_COST_BYTES + MAX_PART_KEYS
 
 _Range = tuple[bytes, bytes, int]  # The start, the end, and the most pairs that the entry reads there.
 
@@ -43,7 +47,7 @@ def prefetch_ranges(
     machine: ShardMachine, packed_frames: Sequence[bytes], earlier: asyncio.Future[None] | None
 ) -> asyncio.Future[None] | None:
     """Returns a future for `earlier` and the frames' ranges, or just `earlier` if those are quick to read."""
-    ranges = [each for frame in packed_frames for each in _ranges_of(frame)]
+    ranges = [each for frame in packed_frames for each in islice(_ranges_of(frame), MAX_FRAME_RANGES)]
     time = TimeSlice(machine.now_ms, SLOW_SAMPLE_MS)
     for sampled in ranges[SAMPLE_STRIDE - 1 :: SAMPLE_STRIDE]:
         _read(machine, *sampled)
