@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.backup import restore_run
 from shardkv.backup.archive import Archiver
 from shardkv.backup.create import Backup
@@ -13,6 +14,7 @@ from shardkv.backup.leases import RENEW_SECONDS
 from shardkv.observe.migrations import stuck_migrations
 from shardkv.raft import backlog, retention
 from shardkv.raft.protocol.space import Space
+from shardkv.server.log_readers import renew_lease
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.archived_logs import restored
@@ -247,3 +249,12 @@ def test_a_bulk_load_keeps_the_archive(tmp_path):
 
     scenario()
     assert archive.restored(tmp_path) == PAIRS
+
+
+@with_short_logs()
+async def test_a_position_in_the_log_of_an_earlier_group_with_the_same_number_keeps_the_whole_log(world):
+    replica = (await world.leader(1)).raft
+    request = pb.LogRequest(lease=pb.ArchiverLease(archiver=1, incarnation=7, archived_index=1000))
+    for incarnation, position in (7, 1000), (8, 0):
+        renew_lease(replica, request, incarnation)
+        assert list(replica.backlog.leases.positions().values()) == [position]

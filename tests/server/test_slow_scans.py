@@ -15,13 +15,17 @@ from shardkv.client import AsyncShardClerk
 from shardkv.raft.replica import Replica
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.reads.validation import validate_reads
+from shardkv.state import commands, journal
 from shardkv.state.codec import cursor_to_pb, items_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import JOURNAL, Cursor
 from shardkv.storage.memory import MemoryEngine, MemoryView
-from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.frames import PUT, WRITE, pack_frame, pack_section
+from shardkv.wire.kv.transactions import Body, pack, pack_as_expected, pack_comparison
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, SLICE_MS
 from tests.sim.world import World, in_world
+from tests.state.one_machine import entry
 from tests.state.test_journal import Source, write
 
 PAIRS = {b"!%03d" % n: b"%d" % n for n in range(300)}
@@ -154,6 +158,25 @@ def test_a_journal_that_is_slow_to_read_comes_in_short_pages_before_the_freeze()
         position = reply.next.position
         pages.append(list(items_of(reply)))
     assert max(map(len, pages)) <= LONG_SLICE_MS and set(items) <= {item for page in pages for item in page}
+
+
+def test_a_page_that_ends_by_time_skips_no_entry_of_the_journal() -> None:
+    group, keys = Source(), [b"a%02d" % n for n in range(50)]
+    # The keys of one frame have consecutive positions, with no gaps where the session's item used to be.
+    section = pack_section(1, b"s" * 16, 0, bytes([PUT]) * 50, range(1, 51), keys, keys)
+    group.apply([commands.frame(pack_frame(WRITE, 0, 1000, [section]), 1 << 20)])
+    group.machine.now_ms = count().__next__
+    reply = source.pull(group.machine, journal_request(0), MigrationOptions())
+    passed = [item for at, item in journal.since(group.machine.engine, 1, 0) if at < reply.next.position]
+    assert 0 < len(passed) < len(keys) and set(items_of(reply)) == set(passed)
+
+
+def test_a_slow_disk_does_not_fail_the_second_round_of_a_validation() -> None:
+    machine, items = with_journal()
+    machine.now_ms, position = count().__next__, (machine.incarnation, machine.applied.index)
+    request = pack_comparison(position, pack(Body(tuple((item[1:], b"new") for item in items))))
+    _, result, _ = validate_reads(machine, request, lambda index: [entry(index + 1, commands.tick(1, 1))])
+    assert result == pack_as_expected(position, [])
 
 
 def test_the_items_of_the_journal_are_prefetched_while_the_disk_is_slow() -> None:
