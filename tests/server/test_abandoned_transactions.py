@@ -356,7 +356,7 @@ def test_another_group_may_query_statuses_but_not_decide(action: ResolveAction |
     kind, value = (PUT, b"") if action is None else (SETTLE, pack_resolve(action, 1000))
     section = frames.pack_section(1, b"%016d" % 1, 0, bytes([kind]), [1], [b"a"], [value])
     frame = frames.pack_frame(frames.WRITE, 0, 1000, [section], version=frames.VERSION)
-    server: Any = SimpleNamespace(_limits=frames.Limits(), write=write)
+    server: Any = SimpleNamespace(_limits=frames.Limits(), _writes=SimpleNamespace(resolve=write))
     with (
         nullcontext()
         if action in (ResolveAction.QUERY_OR_ABORT, ResolveAction.QUERY_UNDECIDED)
