@@ -119,6 +119,21 @@ def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
     scenario()
 
 
+@pytest.mark.parametrize("load", cases([multi_get, ttls], fast=1))
+def test_a_long_read_costs_no_election_if_its_prefetch_overflows_the_cache(load):
+    @in_world(groups=(1,), controllers=1, shards=1)
+    async def scenario(world: World) -> None:
+        clerk = await store_cold(world, ttl=1000 if load is ttls else None)
+        for process in world.of(1):
+            process.reads.cache_keys = SLICE_PAIRS // 4
+        elections = world.invariants.elections
+        await load(world, clerk)
+        assert blocked_reads(world) < len(KEYS) / 4
+        assert world.invariants.elections == elections
+
+    scenario()
+
+
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_cold_keys_expire_without_stopping_a_replica(world: World) -> None:
     clerk = await store_cold(world, ttl=5)
