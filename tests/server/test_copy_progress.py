@@ -64,6 +64,16 @@ def described(progress: dict[str, object]) -> str:
     return line
 
 
+def test_nothing_is_predicted_from_an_estimate_that_the_copy_has_overtaken() -> None:
+    now = 0.0
+    copy = CopyProgress(lambda: now)
+    for number in range(2 * MIN_RATE_CHUNKS):
+        now += 0.1
+        copy.record_estimate(3_000_000 - number)
+        copy.record_chunk(1_000_000)
+    assert copy.status()["seconds_left"] is None and described(copy.status()).endswith("32.0 MB copied")
+
+
 def test_a_slow_start_does_not_enter_the_predicted_time() -> None:
     now, left = 0.0, 2_000_000_000
     copy = CopyProgress(lambda: now)

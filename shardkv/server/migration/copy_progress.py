@@ -20,6 +20,7 @@ class CopyProgress:
         self._first_estimate = 0
         self._baseline = 0, 0  # The copied and the remaining bytes from which the estimate's scale is measured.
         self.total_bytes = 0  # The estimated size of the whole copy, before compression.
+        self._is_guess = False  # Whether the source's estimate has proved useless so far.
         self._samples = deque[tuple[float, int]](maxlen=MAX_RATE_CHUNKS)  # Times, and the bytes by then.
 
     def record_estimate(self, remaining_bytes: int) -> None:
@@ -31,6 +32,7 @@ class CopyProgress:
         """
         copied, first = self._copied_bytes, self._first_estimate or remaining_bytes
         self.remaining_bytes, self._first_estimate = remaining_bytes, first
+        self._is_guess = copied > first and remaining_bytes > first - first / 20
         if remaining_bytes > first - first / 20:
             self._baseline = copied, remaining_bytes
             # If more has arrived than the whole estimate, it is far too low, so assume that 5 % is copied.
@@ -60,11 +62,11 @@ class CopyProgress:
     def status(self) -> dict[str, object]:
         """The progress fields for the shard's status. The remaining time assumes the recent rate."""
         elapsed, copied = self._now() - self._started_at, self._copied_bytes
-        left, rate = max(0, self.total_bytes - copied), self._bytes_per_second()
+        left, rate = 0 if self._is_guess else max(0, self.total_bytes - copied), self._bytes_per_second()
         return {
             "copied_seconds": round(elapsed, 1),
             "copied_bytes": copied,
             "left_bytes": left,
             "bytes_per_second": rate,
-            "seconds_left": round(left / rate, 1) if rate else None,
+            "seconds_left": round(left / rate, 1) if rate and not self._is_guess else None,
         }
