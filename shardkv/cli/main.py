@@ -219,6 +219,7 @@ def _format_usage_error(error: click.ClickException) -> str:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "shardkv"
     text = re.sub(r"\n\t?", " ", error.format_message())  # click lists choices on separate lines.
+    text = re.sub(r"(\d\.\d+') is not a valid integer( range)?", r"\1 is not a whole number", text)
     text = re.sub(r"is not a valid (integer|float)( range)?", "is not a number", text)
     # The wording of these errors differs between versions of click, so it is replaced.
     problem = (

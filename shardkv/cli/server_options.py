@@ -88,7 +88,7 @@ reserve_mb_option = click.option(
     type=click.IntRange(1, 1 << 40),
     default=512,
     show_default=True,
-    help="Free space in MB below which the group accepts only deletes.",
+    help="Free space in MiB below which the group accepts only deletes.",
 )
 log_format_option = click.option(
     "--log-format",

@@ -79,6 +79,7 @@ def run(line: str) -> Result:
             2,
             "is not a number: `shardkv admin member list GID` shows the numbers",
         ),
+        ("incr k 1.5", 2, "'[BY]': '1.5' is not a whole number. See"),
         ("incr k 3x", 2, "'[BY]': '3x' is not a number. See"),
         ("set k v", 2, "No such command 'set'. Use `shardkv put KEY VALUE`. See"),
         ("watch", 2, "give one PREFIX; '' stands for all keys. See"),

@@ -88,8 +88,8 @@ FOR_CONTROLLER = ("web-host", "web-open")
 @click.option(
     "--cache-mb",
     type=server.CACHE_MB,
-    help="Memory in MiB with which each replica caches data from disk. By default a quarter of what a slot "
-    "has beyond 512 MiB, and at least 64.",
+    help="Memory in MiB with which each replica caches data from disk. The default divides the machine's "
+    "memory by --slots, subtracts 512 MiB, and takes a quarter of the result, but at least 64.",
 )
 @server.read_lease_option
 @server.log_format_option
