@@ -86,7 +86,14 @@ class SnapshotClient:
             await self._begin(self._calls.options.close_seconds)
         except Unavailable:
             return
-        if not await close_snapshot(self._calls, handle.id, [part.gid for part in handle.parts]):
+        close = partial(close_snapshot, self._calls, handle.id, [part.gid for part in handle.parts])
+        try:
+            is_permitted = await close()
+        except asyncio.CancelledError:
+            if not self._calls.is_closed:  # The requests may not have left yet.
+                self._calls.spawn(close())
+            raise
+        if not is_permitted:
             raise PermissionDenied("only the user who has opened a snapshot, or an admin, may close it")
 
     def _release_abandoned(self, handle: SnapshotHandle) -> None:

@@ -44,7 +44,9 @@ class Interrupter:
         previous = sys.gettrace()
         sys.settrace(self._on_call)
         try:
-            call()
+            # A tracer can raise just as an `except` clause ends, which leaves its exception as the one that is
+            # being handled. A generator has that state of its own, so later tests do not inherit it.
+            list(call() for _ in range(1))  # noqa: C400
         except BaseException as caught:
             if self._error is None:
                 raise

@@ -19,7 +19,6 @@ from shardkv.client import OutcomeUnknown, ShardClerk, TransactionConflict, Tran
 from shardkv.client._sync import driver, transactions
 from shardkv.client.transport.options import DirectOptions
 from shardkv.testing import ThrowawayCluster
-from shardkv.wire.kv.snapshots import IDLE_SECONDS
 from tests.cases import cases
 from tests.check.sources import ROOT
 from tests.client.interrupted_calls import AT_MOST_ONCE, HIGH, LOCK, LOW, NAMES, Calls, take_counters
@@ -240,11 +239,12 @@ def test_each_call_survives_a_cancellation_at_every_wait(cancel):
                 await asyncio.sleep(0.1)
                 assert holds_nothing(clerk), (name, number)
                 assert await other.count(prefix=LOCK) == 0, (name, number)
+                assert not any(each.server.snapshots.store.open for each in [*world.of(1), *world.of(2)]), (
+                    number
+                )
                 if not has_happened:
                     assert number, f"{name} has never waited"
                     break
-        await asyncio.sleep(IDLE_SECONDS + 5)
-        assert not any(each.server.snapshots.store.open for each in [*world.of(1), *world.of(2)])
 
     scenario()
 
