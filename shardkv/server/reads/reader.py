@@ -17,7 +17,7 @@ replica would only produce replies that arrive too late.
 
 While the disk is slow, a frame waits before each slice until its keys are cached (`storage/prefetch.py`). It
 never waits within a slice, so a slice still reads at one instant. A small cache may drop the first keys while
-the last are loading, so such a slice also ends after a time, and the frame's next slices are shorter.
+the last are loading, so a slice also ends after a time, and the frame's next slices are then shorter.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ class _Budget:
     slice_bytes: int = SLICE_BYTES
     slice_pairs: int = SLICE_PAIRS
     max_slice_pairs: int = SLICE_PAIRS
+    slice_time: TimeSlice | None = None  # Only a slice that was prefetched has one.
     multi_get_keys: int = MIN_MULTI_GET_KEYS  # The number of keys in the next multi-get.
     is_long: bool = False  # The frame has yielded once, and now holds the turn for long frames.
     is_first: bool = True  # No operation of the frame has been executed yet.
@@ -86,7 +87,7 @@ class _Budget:
     is_stale: bool = False  # A stale read ignores the locks of transactions.
     deadline: float = inf  # The callers' deadline, by the event loop's clock.
     started_at: float = 0.0  # When the frame started its turn, or 0 if it has not.
-    slice_time: Callable[[], TimeSlice] = TimeSlice  # See `Reader._slice_time`.
+    range_time: Callable[[], TimeSlice] = TimeSlice  # See `Reader._range_time`.
     log_after: LogAfter = lambda index: None
     upgrade_is_imminent: Callable[[], bool] = lambda: False  # See `LevelUpgrader.will_upgrade_soon`.
     extra_read_bytes: int = 0  # Bytes that the current operation has read, but that are not in its result.
@@ -112,14 +113,12 @@ class _Budget:
     def spend_pairs(self, pairs: int) -> None:
         self.reply_pairs -= pairs
         self.slice_pairs -= pairs
+        if self.slice_time is not None and self.slice_time.has_elapsed():
+            self.slice_pairs, self.max_slice_pairs = 0, max(MAX_MULTI_GET_KEYS, self.max_slice_pairs // 4)
 
     def begin_slice(self) -> None:
         self.slice_bytes, self.slice_pairs, self.is_slice_new = SLICE_BYTES, self.max_slice_pairs, True
-
-    def end_slice_if_slow(self) -> None:
-        """Call this after each read while the disk is slow."""
-        if self.slice_time().has_elapsed():
-            self.slice_pairs, self.max_slice_pairs = 0, max(MAX_MULTI_GET_KEYS, self.max_slice_pairs // 4)
+        self.slice_time = None
 
 
 class Reader:
@@ -139,7 +138,7 @@ class Reader:
         self._long_frames = FairLock()  # Only one long frame runs at a time.
         self._last_turn_seconds = 0.0  # How long the last long frame ran.
         self._ran_full_slice = False  # Whether a full slice has run in this iteration of the event loop.
-        self._shared_time: TimeSlice | None = None
+        self._ranges: TimeSlice | None = None
 
     async def read(self, frame: bytes, is_stale: bool = False, deadline: float = inf) -> bytes:
         """The reply to a plain read frame (see `check_frame`), including rejections. Raises Busy if it would be
@@ -147,7 +146,7 @@ class Reader:
         """
         budget = _Budget(
             is_stale=is_stale,
-            slice_time=self._slice_time,
+            range_time=self._range_time,
             log_after=self._log_after,
             upgrade_is_imminent=self._upgrade_is_imminent,
             deadline=deadline,
@@ -199,6 +198,7 @@ class Reader:
                     machine.engine.prefetcher.sample(sample)
                 if machine.engine.prefetcher.is_active and not budget.is_spent:
                     await self._prefetch(unread, len(statuses), budget)
+                    budget.slice_time = TimeSlice(self._now_ms)
             descriptor = machine.ownership.descriptors.get(section.shard)
             if descriptor is None or not descriptor.serves:
                 if not statuses:
@@ -254,12 +254,12 @@ class Reader:
         await asyncio.sleep(0)
         budget.begin_slice()
 
-    def _slice_time(self) -> TimeSlice:
-        """The time that all reads share in this iteration of the event loop, if they may have to go to disk."""
-        if self._shared_time is None:
-            self._shared_time = TimeSlice(self._now_ms)
-            asyncio.get_running_loop().call_soon(setattr, self, "_shared_time", None)
-        return self._shared_time
+    def _range_time(self) -> TimeSlice:
+        """The time for all range reads in this iteration of the event loop. Each may have to seek on disk."""
+        if self._ranges is None:
+            self._ranges = TimeSlice(self._now_ms)
+            asyncio.get_running_loop().call_soon(setattr, self, "_ranges", None)
+        return self._ranges
 
     def _on_next_iteration(self) -> None:
         self._ran_full_slice = False
@@ -282,9 +282,6 @@ def _read_slice(  # Hot path: runs per operation.
         and descriptor.contains_all(section.keys)
         and (lock_table is None or lock_table.allows_read(section.keys))
     )
-    prefetcher = machine.engine.prefetcher
-    if prefetcher.is_active:
-        budget.slice_time()  # The time begins before the first read.
     while len(statuses) < count and not budget.slice_is_spent and not budget.is_spent:
         at = len(statuses)
         if only_gets:
@@ -302,8 +299,6 @@ def _read_slice(  # Hot path: runs per operation.
                 statuses += bytes([_NOT_FOUND if value is None else _OK for value in found])
                 values += [value or b"" for value in found]
                 budget.spend(size, len(found))
-                if prefetcher.is_active:
-                    budget.end_slice_if_slow()
                 continue
             results: list[tuple[int, bytes]]
             results = [(Status.NOT_FOUND, b"") if value is None else (Status.OK, value) for value in found]
@@ -326,8 +321,6 @@ def _read_slice(  # Hot path: runs per operation.
             statuses.append(status)
             values.append(value)
             budget.spend(len(value), 1)
-        if prefetcher.is_active:
-            budget.end_slice_if_slow()
 
 
 def _read_one(
@@ -362,7 +355,7 @@ def _read_one(
             return Status.OK, pack_entry(WireEntry(found, ttl_ms, is_lock, stamp))
         remaining_ms = machine.expiry.ttl_ms(key)
         return Status.OK, b"" if remaining_ms is None else pack_ttl(remaining_ms)
-    time, shared_time = TimeSlice(now_ms), budget.slice_time()
+    time, shared_time = TimeSlice(now_ms), budget.range_time()
     try:
         if kind == COMPARE:
             status, result, budget.extra_read_bytes = validate_reads(machine, value, budget.log_after)
