@@ -287,8 +287,8 @@ class Batcher:
         if self._is_first_frame:
             self._is_first_frame = False
             # This replica is a guess, and its machine may be off. A short call must leave time for another.
-            if len(addresses) > 1 and (patience := remaining / 3) < CONNECT_SECONDS:
-                asyncio.get_running_loop().call_later(patience, self._withdraw_at, address)
+            if len(addresses) > 1 and (connect_seconds := remaining / 3) < CONNECT_SECONDS:
+                asyncio.get_running_loop().call_later(connect_seconds, self._withdraw_at, address)
         for excluded in self._replicas.due_probes(addresses):
             on_reply = partial(self._on_probe_reply, excluded)
             self._send_request(excluded, method, frame, options.min_attempt_seconds, on_reply)
