@@ -71,6 +71,8 @@ class SimNetwork:
         self.faults = faults or NetworkFaults()
         # Messages on these (source, target) links are dropped.
         self.blocked_links: set[tuple[str, str]] = set()
+        # A firewall drops the connections for which this is false. Replies on other connections still pass.
+        self.may_connect: Callable[[str, str], bool] = lambda source, target: True
         # Messages on these (source, target) links take this many extra seconds.
         self.slow: dict[tuple[str, str], float] = {}
         self.bytes_per_second: dict[tuple[str, str], float] = {}  # These links have limited bandwidth.
@@ -220,6 +222,8 @@ class SimNetwork:
             asyncio.get_running_loop().call_later(SILENT_SECONDS, lost, context=self.context)
 
     def send_one_way(self, source: str, target: str, method: str, payload: bytes) -> None:
+        if not self.may_connect(source, target):
+            return
         bypass, stream = method == BYPASS, self._closed_streams[source, target]
 
         def receiver() -> _Process | None:
@@ -255,6 +259,9 @@ class SimNetwork:
         )
 
     async def call(self, source: str, target: str, method: str, payload: bytes, timeout: float) -> bytes:
+        if not self.may_connect(source, target):
+            await asyncio.sleep(min(timeout, SILENT_SECONDS))
+            raise Unreachable(f"{target}: the connection has timed out", was_sent=False)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
 

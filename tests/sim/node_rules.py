@@ -21,10 +21,6 @@ RUNS = (State.MEMBER, State.JOINING, State.UNDECIDED)
 SLACK_SECONDS = 8.0
 
 
-def host_of(address):
-    return address.partition(":")[0]
-
-
 def check(rule, condition, text):
     assert condition, f"rule {rule}: {text}"
 
@@ -36,6 +32,7 @@ class NodeRules:
         self.may_plan = True  # It is False from the loss of the controllers until an operator resumes.
         self.gids = {}  # The group of every replica number that was ever assigned.
         self.moves = []  # The time, group, source and target of each planned move.
+        self.levels = Counter()  # The feature level of each group.
         self.foreign_orders = self.deletions = 0
         self._founding, self._generation = 0, 0
         self._created = {}  # The directory of every replica that has ever run.
@@ -61,6 +58,7 @@ class NodeRules:
         def watched(entries):
             if gid:
                 replies = apply(entries)
+                self.levels[gid] = max(self.levels[gid], machine.level)
             elif generation != self._generation:
                 return apply(entries)  # The process is dead, and only shutting down.
             else:
@@ -85,8 +83,8 @@ class NodeRules:
             check(
                 1, len(new.learners) <= 1 and len(new.voters - old.voters) <= 1, f"group {gid} has two changes"
             )
-        hosts = [host_of(new.addresses[number]) for number in new.voters]
-        check(2, len(set(hosts)) == len(hosts), f"two voters of group {gid} share a node")
+        nodes = [self._world.node_at(new.addresses[number]) for number in new.voters]
+        check(2, len(set(nodes)) == len(nodes), f"two voters of group {gid} share a node")
 
     def _on_state(self, state):
         old, new = self.table, copy(state)
@@ -152,6 +150,8 @@ class NodeRules:
 
     # ---- Actions of nodes
 
+    def on_write(self, node, name): ...
+
     def on_create(self, node, replica):
         number, founding = replica.replica, node.agent._stored.founding
         is_founder = any(each.replica == number for each in founding.controllers)
@@ -194,6 +194,10 @@ class NodeRules:
 
     # ---- Periodic checks
 
+    def _are_connected(self, first, second):
+        network, links = self._world.network, ((first, second), (second, first))
+        return all(link not in network.blocked_links and network.may_connect(*link) for link in links)
+
     def sample(self):
         world, now = self._world, world_time()
         elapsed, self._sampled_at = now - self._sampled_at, now
@@ -202,7 +206,7 @@ class NodeRules:
         self._majority_at.update(dict.fromkeys(leaders, now))
         for number, gid in self.gids.items():
             process, leader = running.get(number), leaders.get(gid)
-            if not process or not leader or (leader.address, process.address) in world.network.blocked_links:
+            if not process or not leader or not self._are_connected(leader.address, process.address):
                 self._down_seconds[number] += elapsed if leader else 0.0
                 self._down_at[number] = now
         for node in world.nodes:

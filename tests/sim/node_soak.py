@@ -90,7 +90,7 @@ class History:
         self.new_node()
 
     async def add_full(self):
-        self.new_node().spare_bytes = 0
+        self.world.fill_disk(self.new_node(), rejects_writes=False)
         self._retired.add(self.world.nodes[-1])
 
     async def decommission(self):
@@ -123,7 +123,7 @@ class History:
         if self.rng.random() < 0.3:  # The disk had only failed to mount.
             await asyncio.sleep(self.rng.uniform(0, REPLACE_AFTER / 3))
             self.world.crash_node(node)
-            node.disk, node.directories = old
+            self.world.mount(node, old)
             self.world.start_node(node)
         elif self.rng.random() < 0.3 and not any(each.is_gone for each in self.world.nodes):
             await self.world.init()

@@ -1,34 +1,46 @@
 """A simulated cluster of nodes. The agents, the founding and the planner are the production code.
 
-A machine has a disk, which outlives the runs of its node. Its replicas are the processes of `World`.
-`node_rules.py` checks the safety rules at every step.
+`node_machine.py` has the machines, whose replicas are the processes of `World`. `node_rules.py` checks the
+safety rules at every step.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from contextlib import suppress
+from dataclasses import replace
 from random import Random
 from unittest import mock
 
 from shardkv.node.agent import NodeAgent
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
+from shardkv.process.identity import CannotStart
+from shardkv.raft.errors import StorageError
+from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.features import LEVEL
 from tests.sim import loop
 from tests.sim.disk import SimDisk
-from tests.sim.durability import DurabilityChecker
 from tests.sim.loop import Host, world_time
 from tests.sim.network import SimDialer
-from tests.sim.node_rules import NodeRules, host_of
+from tests.sim.node_machine import (
+    FIRST_PORT,
+    NODE_PORTS,
+    DataDirectory,
+    SimMachine,
+    SimNode,
+    Volume,
+    host_of,
+    in_release,
+    older_release,
+    port_of,
+)
+from tests.sim.node_rules import NodeRules
 from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.world import CLUSTER, World
 
@@ -44,9 +56,7 @@ OPTIONS = NodeOptions(
     stable_seconds=2.0,
 )
 REPLACE_AFTER = 6.0
-REPLICA_BYTES = 1000
 OTHER_FOUNDING = 7  # The founding id of a cluster that was founded by mistake.
-decode_identity = lru_cache(Identity.decode)
 
 
 class HostLinks(set):
@@ -56,91 +66,14 @@ class HostLinks(set):
         return bool(self) and super().__contains__((host_of(link[0]), host_of(link[1])))
 
 
-@dataclass(eq=False)
-class SimNode:
-    """A machine. `agent` is None while its node is down."""
-
-    address: str
-    zone: str
-    slots: int
-    disk: SimDisk
-    directories: dict[int, SimDisk] = field(default_factory=dict)  # The replicas' directories, by number.
-    spare_bytes: int = 1 << 30
-    broken: set[int] = field(default_factory=set)  # The processes of these replicas exit at once.
-    children: dict[int, Process] = field(default_factory=dict)
-    launched: set[int] = field(default_factory=set)  # These replicas were started in this run of the node.
-    started_at: float = 0.0
-    is_gone: bool = False  # Nobody will start it again.
-    host: Host | None = None
-    agent: NodeAgent | None = None
-    task: asyncio.Task | None = None
-
-    def incarnation(self, replica: int) -> int:
-        disk = self.directories.get(replica)
-        if disk is None or IDENTITY not in disk.names:
-            return 0
-        return decode_identity(bytes(disk._names[IDENTITY].cached)).incarnation
-
-
-class SimMachine:
-    """The `Machine` of one run of a node. After that run has ended, its calls have no effect."""
-
-    engine = "memory"
-
-    def __init__(self, world: NodeWorld, node: SimNode, host: Host) -> None:
-        self._world, self._node, self._host = world, node, host
-
-    @contextmanager
-    def create_directory(self, replica):
-        if not self._host.alive:
-            raise OSError("the node is dead")
-        self._world.rules.on_create(self._node, replica)
-        disk = self._node.directories.setdefault(replica.replica, SimDisk(self._world.rng))
-        disk.faults.crash, disk.on_crash_point = self._node.disk.faults.crash, self._node.disk.on_crash_point
-        try:
-            yield disk.open()
-        finally:
-            disk.faults.crash = 0.0
-
-    def incarnation(self, replica):
-        return self._node.incarnation(replica.replica)
-
-    async def delete(self, replica):
-        if self._host.alive and (disk := self._node.directories.get(replica.replica)) is not None:
-            self._world.rules.on_delete(self._node, replica)
-            await disk.open().remove([IDENTITY])
-            del self._node.directories[replica.replica]
-
-    async def run(self, replica, cluster, controllers):
-        world, node, number = self._world, self._node, replica.replica
-        node.launched.add(number)
-        if not self._host.alive or number in node.broken or replica.address in world.processes:
-            return "it cannot start"
-        world.rules.on_run(node, replica)
-        process = Process(replica.gid, number, replica.address, {}, node.directories[number], joining=True)
-        process.promises, process.configured = DurabilityChecker(process.disk), tuple(controllers)
-        process.exited = asyncio.Event()
-        world.processes[process.address] = node.children[number] = process
-        world._spawn(world.launch(process))
-        try:
-            await process.exited.wait()
-        finally:
-            world.kill(process, power=False)
-        return "it was killed"
-
-    def used_bytes(self, replica):
-        return REPLICA_BYTES
-
-    def spare_bytes(self):
-        return self._node.spare_bytes
-
-
 class NodeWorld(World):
     def __init__(self, seed=0, settings=None, founders=3):
         self.nodes: list[SimNode] = []
-        self.join_addresses = [f"n{n}:7400" for n in range(1, founders + 1)]
+        self._node_by_address: dict[str, SimNode] = {}  # It also has the addresses of the nodes' replicas.
+        self.join_addresses = [f"n{n}:{FIRST_PORT}" for n in range(1, founders + 1)]
         super().__init__(seed, replace(settings or Settings(), controllers=0))
         self.network.blocked_links = HostLinks()
+        self.network.may_connect = self._may_connect
         self.rules = NodeRules(self, OPTIONS, REPLACE_AFTER)
         self.on_step = lambda process: None  # It is called when the controllers' leader has committed a step.
         self._watching = asyncio.get_running_loop().create_task(self._watch())
@@ -174,7 +107,17 @@ class NodeWorld(World):
     # ---- Processes
 
     async def _open(self, process, host):
-        server = await super()._open(process, host)
+        level = self.node_of(process).level if process.gid != CONTROLLER else LEVEL
+        try:
+            server = await in_release(level, super()._open(process, host))
+        except StorageError as error:
+            if not self._is_too_old(process):
+                raise
+            raise OSError(str(error)) from error
+        if level < LEVEL:
+            handle, machine = server.handle, server.machine
+            server.handle = lambda method, payload: in_release(level, handle(method, payload))
+            machine._raise_level = older_release(level)(machine._raise_level)
         if process.gid == CONTROLLER:
             server.nodes.executor.options = OPTIONS
             server.nodes.executor.on_event = lambda event: self._on_event(process, event)
@@ -185,7 +128,19 @@ class NodeWorld(World):
         self.note(f"planner: {event.what}: {event.reason}")
         self.on_step(process)
 
-    async def launch(self, process):
+    def _is_too_old(self, process):
+        return process.gid != CONTROLLER and self.node_of(process).level < self.rules.levels[process.gid]
+
+    def _faulted(self, process, host, directory, error):
+        if isinstance(error, StorageError) and self._is_too_old(process):
+            self._die(process, host, str(error))
+        else:
+            super()._faulted(process, host, directory, error)
+
+    async def launch(self, process, seconds):
+        if seconds:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(process.exited.wait(), seconds)
         if not process.exited.is_set():
             await self.start(process)
 
@@ -202,41 +157,55 @@ class NodeWorld(World):
 
     # ---- Nodes
 
-    def add_node(self, slots=1, zone=""):
-        node = SimNode(f"n{len(self.nodes) + 1}:7400", zone, slots, SimDisk(self.rng))
+    def add_node(self, slots=1, zone="", host="", **properties):
+        """Start a node on a new host, or on the next ports of `host`. `properties` are fields of `SimNode`."""
+        host = host or f"n{len({host_of(each.address) for each in self.nodes}) + 1}"
+        address = f"{host}:{FIRST_PORT + NODE_PORTS * len(self.nodes_on(host))}"
+        volumes = Volume(SimDisk(self.rng)), Volume(SimDisk(self.rng))
+        node = SimNode(address, zone, slots, self.join_addresses, *volumes, **properties)
         self.nodes.append(node)
+        self._node_by_address |= {f"{host}:{port}": node for port in node.ports}
         self.start_node(node)
         return node
+
+    def nodes_on(self, host):
+        return [node for node in self.nodes if host_of(node.address) == host]
 
     def start_node(self, node):
         if node.host is None and not node.is_gone:
             host = node.host = Host(node.address)
-            node.disk.on_crash_point = lambda: node.host is host and self.restart_node(node, 0.3)
             node.started_at, node.launched = world_time(), set()
             node.task = asyncio.get_running_loop().create_task(self._run_node(node, host), context=host.context)
 
     async def _run_node(self, node, host):
         description = pb.Node(address=node.address, zone=node.zone, slots=node.slots)
-        description.first_port, description.last_port = 7401, 7412
+        description.first_port, description.last_port = node.ports[1], node.ports[-1]
+        node.locked = node.volume
+        node.disk.on_crash_point = lambda: node.host is host and self.restart_node(node, 0.3)
+        if not node.disk.names:  # Whoever sets up a disk also names nodes that still exist.
+            node.join = self.join_addresses
         dialer, machine = SimDialer(self.network, node.address, host), SimMachine(self, node, host)
         try:
             rng = Random(self.rng.random())
-            directory = node.disk.open()
-            agent = await NodeAgent.open(
-                description, self.join_addresses, directory, machine, dialer, rng, OPTIONS
-            )
+            directory = DataDirectory(self, node)
+            agent = await NodeAgent.open(description, node.join, directory, machine, dialer, rng, OPTIONS)
 
             async def handle(method, payload):
                 return await agent.handle_found(payload) if method == "node.found" else agent.redirect()
 
             node.agent = agent
             self.network.listen(host, handle)
-            await agent.run()
+            await in_release(node.level, agent.run())
         except Exception as error:
-            self._failures.append(error)
+            has_cause = node.volume is not node.locked or node.disk.faults.full
+            if not (has_cause and isinstance(error, CannotStart | OSError | StorageError)):
+                self._failures.append(error)
+            elif node.host is host:
+                self.note(f"{node.address} exits: {error}")
+                self.restart_node(node, 0.3, power=False)  # Its unit restarts it.
 
-    def crash_node(self, node):
-        """The machine loses power."""
+    def crash_node(self, node, power=True):
+        """The node and its replicas die. With `power`, its disks also lose what was not synced."""
         if node.host is not None:
             self.note(f"{node.address} crashes")
             node.host.alive = False
@@ -244,17 +213,18 @@ class NodeWorld(World):
             self.network.hang_up(node.address)
             node.task.cancel()
             for process in node.children.values():
-                self.kill(process, power=True)
-            for disk in (node.disk, *node.directories.values()):
-                disk.crash()
+                self.kill(process, power)
+            for volume in dict.fromkeys(filter(None, (node.volume, node.locked))):
+                for disk in volume.disks:
+                    disk.crash(power)
             node.children.clear()
 
-    def restart_node(self, node, seconds):
+    def restart_node(self, node, seconds, power=True):
         async def start():
             await asyncio.sleep(seconds)
             self.start_node(node)
 
-        self.crash_node(node)
+        self.crash_node(node, power)
         if not self._watching.cancelling():
             self._spawn(start())
 
@@ -265,11 +235,35 @@ class NodeWorld(World):
     def wipe_node(self, node):
         """The node starts on an empty disk. Returns the old one, which may only have failed to mount."""
         self.crash_node(node)
-        self.note(f"{node.address} has an empty disk")
-        old = node.disk, node.directories
-        node.disk, node.directories = SimDisk(self.rng), {}
+        old = self.mount(node, Volume(SimDisk(self.rng)))
         self.start_node(node)
         return old
+
+    def mount(self, node, volume):
+        """Let the node's path lead to another volume, even while it runs. Returns the previous one."""
+        self.note(f"the path of {node.address} leads to {'a used' if volume.disk.names else 'an empty'} disk")
+        old, node.volume = node.volume, volume
+        return old
+
+    def unmount(self, node):
+        """Let the node's path lead to its mount point. Returns the volume that was mounted."""
+        return self.mount(node, node.mount_point)
+
+    def fill_disk(self, node, space=Space.FULL, rejects_writes=True):
+        """Another program fills the disk. With `rejects_writes` it leaves nothing, so that writes fail."""
+        self.note(f"{node.address}: space {space.name}")
+        node.volume.space = space
+        for disk in node.volume.disks:
+            disk.faults.full = rejects_writes and space is Space.FULL
+        for process in node.children.values():
+            process.space = space
+
+    def free_disk(self, node):
+        self.fill_disk(node, Space.ENOUGH)
+
+    def upgrade_node(self, node):
+        self.restart_node(node, 0.1, power=False)
+        node.level = LEVEL
 
     def lose_directory(self, node, replica):
         self.note(f"{node.address} loses the directory of replica {replica}")
@@ -277,9 +271,32 @@ class NodeWorld(World):
             self.kill(node.children[replica])
         del node.directories[replica]
 
+    # ---- The network
+
     def isolate_node(self, node):
         self.note(f"{node.address} is isolated")
         self.network.isolate(host_of(node.address), [host_of(each.address) for each in self.nodes])
+
+    def block(self, sources, targets):
+        """A one-way partition: drop all packets from the hosts of some nodes to those of others."""
+        links = {(host_of(source.address), host_of(target.address)) for source in sources for target in targets}
+        self.note(f"packets are dropped on {sorted(links)}")
+        self.network.blocked_links |= {(source, target) for source, target in links if source != target}
+
+    def close_ports(self, node, only_replicas=False):
+        """A firewall lets the node and its replicas call out, but lets no other host call them."""
+        node.closed_ports = node.ports[1:] if only_replicas else node.ports
+        self.note(f"{node.address} has the closed ports {node.closed_ports[0]} to {node.closed_ports[-1]}")
+
+    def open_ports(self, node):
+        self.note(f"{node.address} opens its ports")
+        node.closed_ports = range(0)
+
+    def _may_connect(self, source, target):
+        node = self._node_by_address.get(target)
+        if node is None or not node.closed_ports:
+            return True
+        return port_of(target) not in node.closed_ports or host_of(source) == host_of(target)
 
     def pose_as_other_cluster(self, address):
         """Listen as a controller of a cluster that was founded by mistake, and that gives orders to anyone."""
@@ -296,8 +313,14 @@ class NodeWorld(World):
 
         self.network.listen(Host(address), handle)
 
-    def node_of(self, replica: pb.Assignment) -> SimNode:
-        return next(node for node in self.nodes if host_of(node.address) == host_of(replica.address))
+    # ---- Queries
+
+    def node_of(self, replica) -> SimNode:
+        """The node of an assignment, a process, or anything else with an address."""
+        return self.node_at(replica.address)
+
+    def node_at(self, address) -> SimNode:
+        return self._node_by_address[address]
 
     def running(self, gid=None) -> list[pb.Assignment]:
         replicas = self.table.replicas.values()

@@ -112,7 +112,7 @@ async def test_copies_of_a_machine_image_are_different_nodes(world):
     await agent.NodeAgent.open(node, world.controllers, image.open(), mock.Mock(), world._dialer, world.rng)
     for _ in range(2):
         world.crash_node(added := world.add_node())
-        added.disk = SimDisk(world.rng)
+        added.volume.disk = SimDisk(world.rng)
         await added.disk.open().replace(agent.NODE_FILE, image.open().read(agent.NODE_FILE))
         world.start_node(added)
     await world.rest()
@@ -275,7 +275,7 @@ async def test_five_controllers_are_repaired_after_two_die(world):
 async def test_a_node_with_a_full_disk_follows_the_controllers_and_can_be_decommissioned(world):
     leader = await world.leader(CONTROLLER)
     full = next(node for node in world.nodes if leader not in node.children.values())
-    full.disk.faults.full, full.spare_bytes = True, 0
+    world.fill_disk(full)
     world.add_node()
     await asyncio.sleep(1)
     id = await world.admin(decommission=full.address)
