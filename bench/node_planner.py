@@ -41,10 +41,12 @@ class Model:
             founding.controllers.add(replica=n, node=n, address=f"n{n}:7401", first_members={1: ""})
         self.table.found(founding, 0)
 
-    def add_node(self, slots: int, zone: str = "") -> int:
+    def add_node(self, slots: int, zone: str = "", host: str = "") -> int:
+        """Add a node, on a host of its own unless one is given."""
         id = len(self.nodes) + 1
+        address, port = (f"{host}:{8000 + 200 * id}", 8000 + 200 * id) if host else (f"n{id}:7400", 7400)
         self.nodes[id] = pb.Node(
-            id=id, address=f"n{id}:7400", zone=zone, slots=slots, first_port=7401, last_port=7500
+            id=id, address=address, zone=zone, slots=slots, first_port=port + 1, last_port=port + 100
         )
         return id
 

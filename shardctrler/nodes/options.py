@@ -7,7 +7,7 @@ from dataclasses import dataclass
 CONTROLLERS = 0  # The group number of the controllers.
 SUPERVISORS = 1 << 63  # A node's supervisor logs in as a member of this group, which no real group can be.
 REPLICAS = 3  # The number of voters in a group.
-MIN_ZONES = 3  # With fewer zones than this, one of them has a majority in any placement.
+MIN_DOMAINS = 3  # With fewer hosts or zones than this, one of them has a majority in any placement.
 REPLACE_AFTER_SECONDS = 1800.0  # The default time after which an unreachable replica counts as dead.
 # A recovery skips this many group and replica numbers, which only unreachable nodes may have seen.
 SKIPPED_NUMBERS = 1000

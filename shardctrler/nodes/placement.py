@@ -1,6 +1,6 @@
 """The placement constraints: which nodes may get a replica, and which of them is best. Pure.
 
-No two voters of a group share a node. With three or more zones, no zone has a majority. A target has the disk
+No two voters of a group share a node, and no host or zone is vital to it (`domains.py`). A target has the disk
 space and a free port. Among the legal targets, the best one has the lowest share of its slots in use. Counts
 include the pending changes, so that one round can plan several steps.
 """
@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import MIN_ZONES
+from shardkv.shardctrler.nodes.domains import ZONE, Domain, domains_of, enforced_kinds, vital_domains
 
 
 @dataclass(slots=True, eq=False)
@@ -21,7 +21,7 @@ class Site:
     node: pb.Node
     address: str
     slots: int
-    zone: str = ""  # It is empty if zones do not constrain this node.
+    domains: tuple[Domain, ...] = ()  # Its host and its zone, as far as the cluster has enough of them.
     heartbeat: pb.Heartbeat | None = None  # It is None if the node is unreachable.
     obstacle: str = ""  # Why the node gets no replicas, as a phrase that follows its address.
     load: int = 0  # The group replicas that it has once the pending changes are done.
@@ -38,9 +38,13 @@ class Site:
         return max(0, self.slots - self.load)
 
     @property
-    def domain(self) -> str:
-        """The failure domain, in which a group of three may have one voter."""
-        return f"zone {self.zone}" if self.zone else self.address
+    def domain(self) -> Domain:
+        """The widest failure domain, in which a group of three may have one voter."""
+        return self.domains[-1] if self.domains else Domain("node", self.address)
+
+    @property
+    def zones(self) -> tuple[Domain, ...]:
+        return tuple(domain for domain in self.domains if domain.kind == ZONE)
 
     def rank(self) -> tuple[float, int, str]:
         return (self.load + 1) / self.slots, self.copies_in, self.address
@@ -61,7 +65,7 @@ def make_sites(
     nodes: Collection[pb.Node], heartbeats: Mapping[int, pb.Heartbeat], used: Iterable[str]
 ) -> dict[int, Site]:
     """The sites of all nodes, by id. `used` has the addresses that replicas have or that the map lists."""
-    zones = {node.zone for node in nodes if node.zone and node.state != pb.Node.REMOVED}
+    kinds = enforced_kinds(nodes)
     ports_by_host: dict[str, dict[str, int]] = {}
     for address in used:
         host, _, port = address.rpartition(":")
@@ -69,9 +73,8 @@ def make_sites(
     sites: dict[int, Site] = {}
     first_at: dict[str, int] = {}
     for node in sorted(nodes, key=lambda node: (node.since, node.id)):
-        site = sites[node.id] = Site(
-            node, node.address, node.slots, node.zone if len(zones) >= MIN_ZONES else ""
-        )
+        domains = tuple(domain for domain in domains_of(node.address, node.zone) if domain.kind in kinds)
+        site = sites[node.id] = Site(node, node.address, node.slots, domains)
         first, last = node.first_port, node.last_port
         on_host = ports_by_host.get(site.address.rpartition(":")[0], {})
         site.used_addresses = {address for address, port in on_host.items() if first <= port <= last}
@@ -88,14 +91,16 @@ def make_sites(
     return sites
 
 
-def conflicts(site: Site, others: Iterable[Site], voters: int) -> bool:
-    """Whether a voter on `site` would share a machine with one of `others`, or give its zone a majority."""
-    in_zone = 1
-    for other in others:
-        if other.address == site.address:
-            return True
-        in_zone += other.zone == site.zone
-    return bool(site.zone) and in_zone > max(1, voters // 2)
+def conflict(site: Site, others: Collection[Site], voters: int) -> Domain | None:
+    """The node, host or zone that would have too many voters with one on `site` and the rest on `others`."""
+    if any(other.address == site.address for other in others):
+        return Domain("node", site.address)
+    return _first_vital(site.domains, others, voters)
+
+
+def _first_vital(own: tuple[Domain, ...], others: Collection[Site], voters: int) -> Domain | None:
+    shared = [domain for other in others for domain in other.domains if domain in own]
+    return next(iter(vital_domains([*own, *shared], voters)), None) if shared else None
 
 
 class Targets:
@@ -104,26 +109,26 @@ class Targets:
     def __init__(self, sites: Collection[Site]) -> None:
         self._all = sites
         self.sites = [site for site in sites if not site.obstacle]
-        self._by_zone: dict[str, list[Site]] = {}
+        self._by_zone: dict[tuple[Domain, ...], list[Site]] = {}
         for site in sorted(self.sites, key=Site.rank):
-            self._by_zone.setdefault(site.zone, []).append(site)
+            self._by_zone.setdefault(site.zones, []).append(site)
 
     def reserve(self, site: Site, load: int, size: float = 0.0) -> None:
         """Count a replica that arrives at a site, or with a negative `load` one that leaves."""
         site.load += load
         site.spare_bytes -= size
-        self._by_zone.get(site.zone, []).sort(key=Site.rank)
+        self._by_zone.get(site.zones, []).sort(key=Site.rank)
 
     def best(
         self, others: Sequence[Site], voters: int, size: float, avoid: Collection[Site] = ()
     ) -> Site | None:
         """The best legal node for one of `voters` voters, whose other voters are on `others`."""
         found = []
-        for zone, sites in self._by_zone.items():
-            if zone and sum(other.zone == zone for other in others) >= max(1, voters // 2):
+        for zones, sites in self._by_zone.items():
+            if _first_vital(zones, others, voters):
                 continue
             for site in sites:
-                if site.can_store(size) and site not in avoid and not conflicts(site, others, voters):
+                if site.can_store(size) and site not in avoid and not conflict(site, others, voters):
                     found.append(site)
                     break
         return min(found, key=Site.rank, default=None)
@@ -137,8 +142,8 @@ class Targets:
                 continue
             if len(reasons) == 3:
                 return "; ".join([*reasons, "and so on"])
-            if conflicts(site, others, voters):
-                reasons.append(f"{site.address} would give zone {site.zone} a majority")
+            if domain := conflict(site, others, voters):
+                reasons.append(f"{site.address} would give {domain} a majority")
             elif site.heartbeat is not None and site.heartbeat.failure:
                 reasons.append(f"{site.address} cannot carry out its orders: {site.heartbeat.failure}")
             else:
@@ -154,7 +159,7 @@ class Targets:
 
     def capacity(self, voters: int) -> int:
         """The number of groups that fit into the slots, with each voter in another failure domain."""
-        slots: dict[str, int] = {}
+        slots: dict[Domain, int] = {}
         for site in self.sites:
             slots[site.domain] = slots.get(site.domain, 0) + site.slots
         # A domain holds at most one replica of each group, so the largest ones may have slots left over.

@@ -23,9 +23,10 @@ from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.bookkeeping import Edits, reconcile, register, retire
+from shardkv.shardctrler.nodes.domains import Domain
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
-from shardkv.shardctrler.nodes.placement import Site, conflicts
+from shardkv.shardctrler.nodes.placement import Site, conflict
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey
 from shardkv.shardctrler.shard_map import Config, Gid
@@ -308,13 +309,13 @@ class _Round:
                     self._must_move(group, number, f"node {site.address} is being decommissioned")
 
     def _make_safe(self, group: PlacedGroup) -> None:
-        domains = {site.domain for site in group.voters.values()}
-        if len(domains) == len(group.voters) or not self._is_calm(group):
-            return
-        for number, site in sorted(group.voters.items(), key=lambda item: item[1].rank(), reverse=True):
-            if conflicts(site, group.others(number), group.wanted):
-                self._must_move(group, number, f"{site.domain} has too many voters of {group.name}")
-                return
+        crowded = [
+            (site.rank(), number, domain)
+            for number, site in group.voters.items()
+            if (domain := conflict(site, group.others(number), group.wanted))
+        ]
+        for _, number, domain in sorted(crowded, reverse=True) if crowded and self._is_calm(group) else ():
+            self._must_move(group, number, f"{domain} has too many voters of {group.name}")
 
     def _is_in_map(self, group: PlacedGroup) -> bool:
         """Whether the map has caught up with the group's last change, so that clients can follow the next."""
@@ -424,8 +425,8 @@ class _Round:
                 self._edits.record(f"{group.name} joins", "its replicas have elected a leader")
                 self._plan.doing.append(f"joining {group.name}")
 
-    def _free_by_domain(self) -> dict[str, int]:
-        free: dict[str, int] = {}
+    def _free_by_domain(self) -> dict[Domain, int]:
+        free: dict[Domain, int] = {}
         for site in self._targets.sites:
             free[site.domain] = free.get(site.domain, 0) + (site.free_slots if site.can_store(0) else 0)
         return free
@@ -433,16 +434,17 @@ class _Round:
     def _create_group(self, may_overcommit: bool) -> bool:
         """Create a group in the domains with the most free slots. Returns False if there is no room."""
         free = self._free_by_domain()
-        chosen: dict[str, Site] = {}
+        chosen: list[Site] = []
         for site in sorted(self._targets.sites, key=lambda site: (-free[site.domain], site.rank())):
-            if site.can_store(0) and (may_overcommit or site.free_slots > site.leaving):
-                chosen.setdefault(site.domain, site)
+            has_room = site.can_store(0) and (may_overcommit or site.free_slots > site.leaving)
+            if len(chosen) < REPLICAS and has_room and not conflict(site, chosen, REPLICAS):
+                chosen.append(site)
         if len(chosen) < REPLICAS:
             return False
         gid = self._edits.settings.next_gid
         self._edits.settings.next_gid += 1
         self._steps += 1
-        replicas = [self._assign(gid, site, 0) for site in list(chosen.values())[:REPLICAS]]
+        replicas = [self._assign(gid, site, 0) for site in chosen]
         for replica in replicas:
             replica.first_members.update({each.replica: each.address for each in replicas})
         reason = "the cluster needs more groups than fit" if may_overcommit else "there are free slots"
@@ -475,7 +477,7 @@ class _Round:
                 continue
             others, avoid = group.others(number), self._troubled_sites(group)
             roomy = (site for site in self._targets.sites if site.free_slots and free[site.domain] > 1)
-            legal = (site for site in roomy if site not in avoid and not conflicts(site, others, group.wanted))
+            legal = (site for site in roomy if site not in avoid and not conflict(site, others, group.wanted))
             if (target := next((site for site in legal if site.can_store(group.size)), None)) is not None:
                 if not self._move(group, number, target, f"node {source.address} makes room for a new group"):
                     return

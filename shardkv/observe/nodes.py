@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.util.address import host_of
 from shardkv.wire.util.text import plural
 
 STATES = ("active", "unreachable", "dead", "decommissioning")
@@ -126,35 +125,45 @@ def placement_problems(
     `voters` has the addresses of all groups and of the controllers, and `only` selects groups to report. A
     cluster on one host or in one zone, and a group with one voter, do not try to survive such a loss.
     """
-    present = _present(nodes) if nodes is not None else []
-    hosts = {address: _machine_of(address) for addresses in voters.values() for address in addresses}
-    zones = {each.address: status.node.zone for status in present for each in status.replicas}
-    places = [("host", hosts)] if len(set(hosts.values())) > 1 else []
-    places += [("zone", zones)] if len({status.node.zone for status in present}) > 1 else []
-    found: dict[tuple[str, str], list[tuple[Gid, str]]] = {}
-    for kind, place_of in places:
-        for gid, addresses in sorted(voters.items()):
-            for place, count in Counter(place_of.get(address, "") for address in addresses).items():
-                is_vital = count > 1 and 2 * count >= len(addresses)
-                if place and is_vital and (only is None or gid in only):
-                    share = f"{count} of the {len(addresses)} voters of {name_of(gid)}"
-                    found.setdefault((kind, place), []).append((gid, share))
-    problems = []
-    for (kind, place), groups in found.items():
-        shares = ", ".join(share for _, share in groups[:MAX_NAMED_GROUPS])
+    listed = nodes or pb.NodeList()
+    present = [status.node for status in _present(listed)]
+    zones = {each.address: status.node.zone for status in _present(listed) for each in status.replicas}
+    located = {
+        # The zone of a replica that an operator has started by hand is unknown.
+        address: domains_of(address, zones[address]) if address in zones else domains_of(address)[:1]
+        for addresses in voters.values()
+        for address in addresses
+    }
+    known = {
+        domain
+        for domains in (*located.values(), *(domains_of(node.address, node.zone) for node in present))
+        for domain in domains
+    }
+    kinds = [kind for kind in (HOST, ZONE) if sum(domain.kind == kind for domain in known) > 1]
+    found: dict[Domain, list[tuple[Gid, str]]] = {}
+    for gid, addresses in sorted(voters.items()):
+        domains = (domain for address in addresses for domain in located[address] if domain.kind in kinds)
+        for domain, count in vital_domains(domains, len(addresses)).items():
+            if only is None or gid in only:
+                share = f"{count} of the {len(addresses)} voters of {name_of(gid)}"
+                found.setdefault(domain, []).append((gid, share))
+    texts, enforced = [], enforced_kinds(present)
+    for domain, groups in found.items():
+        kind, shares = domain.kind, ", ".join(share for _, share in groups[:MAX_NAMED_GROUPS])
         if (more := len(groups) - MAX_NAMED_GROUPS) > 0:
             shares += f", and most voters of {plural(more, 'more group')}"
-        advice = (
-            f"The planner moves replicas once there are nodes in at least three {kind}s"
-            if present
-            else "Start a replica on another machine, and run "
-            f"`shardkv admin member replace {groups[0][0]} OLD NEW=HOST:PORT`"
+        if not present:
+            advice = "Start a replica on another machine, and run "
+            advice += f"`shardkv admin member replace {groups[0][0]} OLD NEW=HOST:PORT`"
+        elif kind in enforced:
+            advice = "The planner moves replicas, or says in `shardkv admin node list` why it waits"
+        else:
+            advice = f"The planner moves replicas once there are nodes in at least three {kind}s"
+        texts.append(f"{domain} has {shares}, so no majority is left if that {kind} fails. {advice}")
+    if ZONE in kinds and only is None and (bare := [node.address for node in present if not node.zone]):
+        names = ", ".join(bare[:MAX_NAMED_GROUPS]) + (", and so on" if len(bare) > MAX_NAMED_GROUPS else "")
+        texts.append(
+            f"the zone of {plural(len(bare), 'node')} is unknown ({names}), so a majority may be in one zone "
+            "unnoticed. Nodes without a zone count as a single zone: restart each of them with --zone"
         )
-        text = f"{kind} {place} has {shares}, so no majority is left if that {kind} fails. {advice}"
-        problems.append(Problem(ProblemKind.PLACEMENT, text))
-    return problems
-
-
-def _machine_of(address: str) -> str:
-    host = host_of(address).lower()
-    return "127.0.0.1" if host in ("localhost", "::1") else host
+    return [Problem(ProblemKind.PLACEMENT, text) for text in texts]
