@@ -255,7 +255,7 @@ class Orders(_message.Message):
     def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., state: _Optional[_Union[Node.State, str]] = ...) -> None: ...
 
 class GroupReport(_message.Message):
-    __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index")
+    __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index", "level")
     GID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -269,6 +269,7 @@ class GroupReport(_message.Message):
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
     IS_IN_USE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
     gid: int
     replica: int
     incarnation: int
@@ -282,23 +283,36 @@ class GroupReport(_message.Message):
     partners: _containers.RepeatedScalarFieldContainer[int]
     is_in_use: bool
     archived_index: int
-    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ..., is_changing: bool = ..., abandoned: _Optional[int] = ..., preferred_leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., config_num: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., is_in_use: bool = ..., archived_index: _Optional[int] = ...) -> None: ...
+    level: int
+    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ..., is_changing: bool = ..., abandoned: _Optional[int] = ..., preferred_leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., config_num: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., is_in_use: bool = ..., archived_index: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("replica", "address", "incarnation", "is_voter", "is_reached", "is_caught_up")
+    __slots__ = ("replica", "address", "incarnation", "is_voter", "is_reached", "is_caught_up", "replication")
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     IS_VOTER_FIELD_NUMBER: _ClassVar[int]
     IS_REACHED_FIELD_NUMBER: _ClassVar[int]
     IS_CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FIELD_NUMBER: _ClassVar[int]
     replica: int
     address: str
     incarnation: int
     is_voter: bool
     is_reached: bool
     is_caught_up: bool
-    def __init__(self, replica: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., is_voter: bool = ..., is_reached: bool = ..., is_caught_up: bool = ...) -> None: ...
+    replication: Replication
+    def __init__(self, replica: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., is_voter: bool = ..., is_reached: bool = ..., is_caught_up: bool = ..., replication: _Optional[_Union[Replication, _Mapping]] = ...) -> None: ...
+
+class Replication(_message.Message):
+    __slots__ = ("match_index", "snapshot_bytes_left", "failed_snapshots")
+    MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_BYTES_LEFT_FIELD_NUMBER: _ClassVar[int]
+    FAILED_SNAPSHOTS_FIELD_NUMBER: _ClassVar[int]
+    match_index: int
+    snapshot_bytes_left: int
+    failed_snapshots: int
+    def __init__(self, match_index: _Optional[int] = ..., snapshot_bytes_left: _Optional[int] = ..., failed_snapshots: _Optional[int] = ...) -> None: ...
 
 class NodeAdminRequest(_message.Message):
     __slots__ = ("decommission", "cancel", "can_stop", "pause", "groups", "user")
