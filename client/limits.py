@@ -15,9 +15,8 @@ from math import inf
 from shardkv.client.errors import PermissionDenied, ShardKVError, Unavailable, ValueTooLarge, with_reason
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 DEFAULT_LIMITS = Limits()
@@ -188,9 +187,10 @@ class LimitLearner:
             cancel(*tasks)
 
     async def _fetch(self, address: str, timeout: float) -> Limits | None:
-        status = await fetch_status(self._dialer, address, "kv.status", WITHOUT_SIZES, timeout)
-        if status is None:
+        from shardkv.wire.rpc.status import request_status  # Few clients need it, so they load it late.
+
+        try:
+            limits = (await request_status(self._dialer, address, "kv.status", timeout, WITHOUT_SIZES)).limits
+        except (Unreachable, ValueError):
             return None
-        if not (reported := status.get("limits")):  # Versions before 0.4 do not report their limits.
-            return DEFAULT_LIMITS
-        return Limits(reported["key_bytes"], reported["value_bytes"], reported["frame_bytes"])
+        return Limits(limits.key_bytes, limits.value_bytes, limits.frame_bytes) if limits else DEFAULT_LIMITS

@@ -20,8 +20,8 @@ from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.reconfigure import reconfigure, transfer_leadership
 from shardkv.raft.replica import Replica
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
-from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.address import check_user_address, split_address
 from shardkv.wire.util.bounded_json import parse_json
@@ -103,29 +103,23 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
     advice = f"start replica {node} there first: on an empty directory, if its disk is lost or its log corrupt"
     try:
         split_address(address)
-        code, body = parse_reply(
-            await dialer.call(address, "kv.status" if gid else "ctl.status", b"", STATUS_TIMEOUT_SECONDS)
+        status = await request_status(
+            dialer, address, "kv.status" if gid else "ctl.status", STATUS_TIMEOUT_SECONDS
         )
     except Unreachable as error:
         raise IncarnationUnavailable(f"no process replies at {address} ({error}): {advice}") from None
-    if code is not Code.OK:
-        raise IncarnationUnavailable(
-            f"{address} rejected the request for its disk ID: {body.decode(errors='replace') or code.name}"
-        )
-    status = parse_json(body)
-    if not isinstance(status, dict) or (status.get("gid", 0), str(status.get("replica"))) != (gid, node):
+    except StatusRejected as error:
+        raise IncarnationUnavailable(f"{address} rejected the request for its disk ID: {error}") from None
+    if (status.gid, str(status.replica)) != (gid, node):
         raise IncarnationUnavailable(f"the process at {address} is not replica {node} of this group: {advice}")
-    return str(status["disks"]["incarnation"])
+    return status.disks.incarnation
 
 
 async def _supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
     """Return the newest feature level of the process at `address`, or None if it reports no status."""
     method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
-    status = await fetch_status(dialer, address, method, request, STATUS_TIMEOUT_SECONDS)
-    if status is None:
-        return None
-    known = status.get("knows_level")
-    return known if isinstance(known, int) else 0  # Groups of version 0.2 have no feature levels.
+    status = await fetch_status(dialer, address, method, STATUS_TIMEOUT_SECONDS, request)
+    return status.knows_level if status else None
 
 
 async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: int, level: int = 0) -> bytes:

@@ -37,7 +37,6 @@ from shardkv.wire.calls import (
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
 from shardkv.wire.rpc.dialer import rtt_lookup_of, start_call_of
 from shardkv.wire.rpc.resolver import timeout_text
-from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, sealed_verifier, unseal_strictly
 from shardkv.wire.util.address import LeaderTracker, split_address
@@ -332,13 +331,13 @@ class ControllerClient:
             await asyncio.gather(*map(self._discover_at_replica, chosen))
 
     async def _discover_at_replica(self, replica: str) -> None:
-        status = await fetch_status(self._dialer, replica, "kv.status", WITHOUT_SIZES, CALL_SECONDS)
-        if status and isinstance(found := status.get("controllers"), list):
-            with suppress(ValueError):
-                hints = [str(address) for address in found[:MAX_HINTS]]
-                for address in hints:
-                    split_address(address)
-                self._try_next(hints)
+        from shardkv.wire.rpc.status import request_status  # Few clients need it, so they load it late.
+
+        with suppress(Unreachable, ValueError):
+            status = await request_status(self._dialer, replica, "kv.status", CALL_SECONDS, WITHOUT_SIZES)
+            for address in (hints := status.controllers[:MAX_HINTS]):
+                split_address(address)
+            self._try_next(hints)
 
     def _try_next(self, hints: Sequence[str]) -> None:
         """Remember addresses that may be out of date, and start the next call at a new one among them."""

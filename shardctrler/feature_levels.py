@@ -119,7 +119,6 @@ class LevelUpgrader:
 
     async def _supported_level(self, address: str) -> int | None:
         """A replica's newest level: 0 if its release has no levels, and None if it does not reply."""
-        status = await fetch_status(self._dialer, address, *self._call, STATUS_TIMEOUT_SECONDS)
-        if not status:
-            return None
-        return level if isinstance(level := status.get("knows_level"), int) else 0
+        method, payload = self._call
+        status = await fetch_status(self._dialer, address, method, STATUS_TIMEOUT_SECONDS, payload)
+        return status.knows_level if status else None

@@ -14,7 +14,6 @@ merges wait for them, as for any change.
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
@@ -23,9 +22,10 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, ShardId
+from shardkv.shardctrler.shard_map import Config, Group, Move, Shard
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, busy_text
 from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util import backoff
 
 STATUS_TIMEOUT_SECONDS = 0.4  # The timeout of a status call to a replica.
@@ -35,8 +35,6 @@ CLIENT_TIMEOUT_FRACTION = 0.8
 # The minimum and maximum backoff between two polls of the group.
 BACKOFF_SECONDS = (0.005, 0.1)
 FORCE_HINT = "with --force the map changes now, and keys are unavailable until the shard has arrived"
-
-Status = dict[str, Any]
 
 
 class SplitMergeGate:
@@ -87,12 +85,12 @@ class SplitMergeGate:
                 if migration is None or await self._has_left(shard, migration, config.num):
                     continue  # Its keys are unavailable without that group anyway.
                 return f"group {group.gid}, which gets shard {shard.id}, does not answer: {FORCE_HINT}"
-            descriptor = _descriptor_of(leader, shard.id)
-            if descriptor.get("state") == "RESTORING":
+            descriptor = leader.shards.get(shard.id)
+            if descriptor and descriptor.state == "RESTORING":
                 continue  # Clients wait for the restore, whatever the map says.
-            if descriptor.get("state") != "SERVING":
+            if not descriptor or descriptor.state != "SERVING":
                 return f"shard {shard.id} is still on its way to group {group.gid}: {FORCE_HINT}"
-            if descriptor["waiting"] or leader["config_num"] < config.num:
+            if descriptor.waiting or leader.config_num < config.num:
                 return f"group {group.gid} has not finished an earlier change of shard {shard.id}"
         return ""
 
@@ -108,32 +106,24 @@ class SplitMergeGate:
         """Whether the source has finished migrating the shard out."""
         assert move.source is not None
         leader = await self._leader_status(self._machine.known_groups.get(move.source.gid, move.source))
-        return leader is not None and leader["config_num"] >= num and not _descriptor_of(leader, move.shard)
+        return leader is not None and leader.config_num >= num and move.shard not in leader.shards
 
-    async def _leader_status(self, group: Group) -> Status | None:
+    async def _leader_status(self, group: Group) -> ReplicaStatus | None:
         """The status of the group's leader; None if it does not answer."""
         calls = [
             asyncio.ensure_future(
-                fetch_status(self._dialer, address, "kv.status", WITHOUT_SIZES, STATUS_TIMEOUT_SECONDS)
+                fetch_status(self._dialer, address, "kv.status", STATUS_TIMEOUT_SECONDS, WITHOUT_SIZES)
             )
             for address in group.addresses
         ]
         try:
             for call in asyncio.as_completed(calls):
-                status = await call or {}
-                if status.get("role") == "leader" and isinstance(status.get("config_num"), int):
+                if (status := await call) and status.is_leader:
                     return status
         finally:
             for task in calls:
                 task.cancel()
         return None
-
-
-def _descriptor_of(status: Status, shard: ShardId) -> Status:
-    """The shard's descriptor in a group's status. It is empty if the group does not hold the shard."""
-    descriptors = status.get("shards")
-    descriptor = descriptors.get(str(shard)) if isinstance(descriptors, dict) else None
-    return descriptor if isinstance(descriptor, dict) else {}
 
 
 def _affected_shards(config: Config, request: pb.AdminRequest) -> list[Shard]:

@@ -268,9 +268,9 @@ class ThrowawayCluster:
         import asyncio
 
         from shardkv.client import Tls
-        from shardkv.observe.overview import fetch_status
-        from shardkv.observe.status import leader_among
         from shardkv.wire.rpc.dialer import TcpDialer
+        from shardkv.wire.rpc.status import fetch_status
+        from shardkv.wire.status import leader_among
 
         cluster = self.cluster()
         role, method = ("group", "kv.status") if gid else ("controller", "ctl.status")

@@ -37,7 +37,7 @@ async def remove_boundaries(
     """
     controller = session.controller
     statuses = (await fetch_controller_statuses(session.dialer, session.addresses)).values()
-    if any(status and status.auto.get("mode") == ON for status in statuses):
+    if any(status and status.auto.mode == ON for status in statuses):
         await asyncio.sleep(LAST_REPORT_SECONDS)
     config = await controller.query(None, timeout)
     boundaries = await _automatic_boundaries(session, since, config, timeout)

@@ -11,8 +11,8 @@ import asyncio
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, query_statuses, require_leader, rpc_name
 from shardkv.admin.session import Session
-from shardkv.observe.status import ReplicaStatus
 from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.status import ReplicaStatus
 
 # The interval between two polls for the new leader.
 POLL_SECONDS = 0.1

@@ -17,12 +17,12 @@ from math import inf
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, require_leader, rpc_name
 from shardkv.admin.session import Session
-from shardkv.observe.overview import fetch_status
 from shardkv.observe.replica_problems import catch_up_obstacle
-from shardkv.observe.status import ReplicaStatus, Statuses
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.service import QUERY_INCARNATION
 from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.text import plural
 
 # The timeout of one request, slightly longer than the server allows for one attempt.
@@ -147,13 +147,11 @@ async def change_members(
             continue
         if before is None or wanted is None:
             before = Members(leader.members.voters, leader.members.learners)
-            disks = {
-                n: disk for n, disk in leader.disks.get("members", {}).items() if n in before.all_replicas()
-            }
+            disks = {n: disk for n, disk in leader.disks.members.items() if n in before.all_replicas()}
             wanted = target(before)
             if address is not None and number is not None:
                 disk = await _query_incarnation(session, gid, number, address, leader)
-                known = leader.disks["members"].get(number, "")
+                known = leader.disks.members.get(number, "")
                 if not replacing and number in before.all_replicas() and disk not in (known, QUERY_INCARNATION):
                     raise Failed(
                         f"replica {number} is a member with disk {known or '(not known yet)'}, and {address} "
@@ -166,17 +164,17 @@ async def change_members(
             if not force:
                 _check_quorum(gid, wanted.voters, replicas, number)
             before = replace_fields(before, disks=disks)
-        progress = leader.catching_up.get(number or "", {})
+        progress = leader.catching_up.get(number or "")
         if progress and waits_for_progress:
             # A transfer that makes no progress fails within seconds, and the lag shrinks only after it.
-            is_same_transfer = progress["is_sending"] and progress["failed_snapshots"] <= failures
-            is_closer = not progress["failed_snapshots"] and progress["lag_entries"] < min_lag
-            max_failures = min(max_failures, progress["failed_snapshots"] + MAX_FAILED_TRANSFERS)
-            is_hopeless = progress["reason"] or progress["failed_snapshots"] >= max_failures
+            is_same_transfer = progress.is_sending and progress.failed_snapshots <= failures
+            is_closer = not progress.failed_snapshots and progress.lag_entries < min_lag
+            max_failures = min(max_failures, progress.failed_snapshots + MAX_FAILED_TRANSFERS)
+            is_hopeless = progress.reason or progress.failed_snapshots >= max_failures
             if (is_same_transfer or is_closer) and not is_hopeless:
                 deadline = loop.time() + timeout
-            min_lag = inf if progress["is_sending"] else min(min_lag, progress["lag_entries"])
-            failures = progress["failed_snapshots"] if progress["is_sending"] else -1
+            min_lag = inf if progress.is_sending else min(min_lag, progress.lag_entries)
+            failures = progress.failed_snapshots if progress.is_sending else -1
         obstacle = catch_up_obstacle(progress, replicas.get(address or ""))
         on_request(wanted)
         request = {**asdict(wanted), "made_for": asdict(before)}
@@ -216,7 +214,7 @@ async def _query_incarnation(
             f"the process at {address} belongs to cluster {cluster!r}: start it on an empty directory with "
             f"--cluster {own}"
         )
-    return str(status.disks["incarnation"])
+    return status.disks.incarnation
 
 
 def _check_quorum(gid: int, wanted: Mapping[str, str], replicas: Statuses, number: str | None) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.logins import LOGIN_ADVICE
-from shardkv.observe.overview import fetch_status
-from shardkv.observe.status import ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.calls import Rejection
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 
 CONTROLLERS = 0  # The group number of the controllers.
 

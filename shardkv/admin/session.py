@@ -7,10 +7,11 @@ from collections.abc import Collection
 from random import Random
 
 from shardkv.observe.departed import DepartedGroup, find_departed
-from shardkv.observe.overview import INTERACTIVE_TIMEOUT_SECONDS, Overview, fetch_overview
+from shardkv.observe.overview import Overview, fetch_overview
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 
 # The delay before tracking the controllers' addresses. Most commands end sooner, and so make no extra call.
 FOLLOW_AFTER_SECONDS = 1.0

@@ -17,7 +17,6 @@ from shardkv.observe.departed import find_departed
 from shardkv.observe.diagnosis import problems, restore_problems
 from shardkv.observe.overview import Overview, fetch_controller_statuses, wait_until_served
 from shardkv.observe.replica_problems import no_leader_problem
-from shardkv.observe.status import reachable
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.identity import Identity, UnsupportedFormat
 from shardkv.process.local_cluster import (
@@ -31,6 +30,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.status import reachable
 
 # How long the cluster gets to elect leaders and serve every shard.
 READY_TIMEOUT_SECONDS = 60.0

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cached_property
 from random import Random
-from typing import Any
 
 from shardkv.client.transport.router import Router
 from shardkv.gateway.logins import MIN_LOGINS, LoginPool
@@ -23,6 +22,7 @@ from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
 from shardkv.wire.kv.frames import unpack_sections
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
+from shardkv.wire.status import ReplicaStatus, leader_among
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -30,7 +30,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 LOAD_SECONDS = 8.0  # The timeout of one attempt to load the shard map.
 STATUS_SECONDS = 0.5  # The timeout for a replica's status, and the time for which the reply is reused.
 
-Statuses = list[dict[str, Any]]
+Statuses = list[ReplicaStatus]
 
 
 class Forwarder:
@@ -147,11 +147,10 @@ class Forwarder:
         """The address of a group's leader, or an empty string if no replica knows one."""
         router = self._router
         router.refresh()  # The caller cannot report back if the group no longer has its key.
-        leaders = [each for each in await self._statuses_of(gid) if each.get("role") == "leader"]
-        if not leaders:
-            router.drop_redirects_to(gid)
-            return ""
-        return str(max(leaders, key=lambda status: status["term"])["leader"])
+        if leader := leader_among(await self._statuses_of(gid)):
+            return leader.leader
+        router.drop_redirects_to(gid)
+        return ""
 
     async def all_upgraded(self, level: int) -> bool:
         """Whether all reachable replicas of all groups support this feature level."""
@@ -162,7 +161,7 @@ class Forwarder:
             return False
         groups = list(config.groups.values())
         replies = await asyncio.gather(*(self._statuses_of(group.gid) for group in groups))
-        levels = [status.get("knows_level", 0) for statuses in replies for status in statuses]
+        levels = [status.knows_level for statuses in replies for status in statuses]
         if len(levels) == sum(len(group.addresses) for group in groups):
             self._common_level = min(levels, default=0)
         return min(levels, default=0) >= level
@@ -178,7 +177,7 @@ class Forwarder:
 
     async def _fetch_statuses(self, gid: int) -> Statuses:
         calls = (
-            fetch_status(self._own_dialer, address, "kv.status", WITHOUT_SIZES, STATUS_SECONDS)
+            fetch_status(self._own_dialer, address, "kv.status", STATUS_SECONDS, WITHOUT_SIZES)
             for address in self._router.addresses(gid)
         )
         return [status for status in await asyncio.gather(*calls) if status is not None]

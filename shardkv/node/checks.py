@@ -140,7 +140,7 @@ async def _login_rejection(dialer: Dialer, address: str) -> str:
     except (Unreachable, ValueError):
         return ""
     if code is not Code.OK:
-        status = await fetch_status(dialer, address, "ctl.status", b"", OPTIONS.call_seconds)
-        if status and status.get("config_num") and not status.get("has_nodes"):
+        status = await fetch_status(dialer, address, "ctl.status", OPTIONS.call_seconds)
+        if status and status.config_num and not status.has_nodes:
             raise CannotStart(f"{address}: {BY_HAND}")
     return f"{address}: {body.decode(errors='replace')}" if code is Code.DENIED else ""

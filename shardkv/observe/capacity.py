@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from shardkv.observe.status import ReplicaStatus
 from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.status import ReplicaStatus
 
 
 def stored_bytes(leader: ReplicaStatus) -> dict[ShardId, int]:
@@ -25,12 +25,12 @@ def describe_shortage(arriving: Mapping[Gid, int], replicas: Mapping[Gid, Iterab
     Each replica on a disk needs its own copy. The space of the sources does not count, even on the same disk,
     because it returns only after the moves.
     """
-    placed = [(gid, status) for gid in sorted(arriving) for status in replicas[gid] if status.volume]
+    placed = [(gid, each, each.volume) for gid in sorted(arriving) for each in replicas[gid] if each.volume]
     needed = Counter[str]()
-    for gid, status in placed:
-        needed[status.volume["id"]] += arriving[gid]
-    for gid, status in placed:
-        size, spare = needed[status.volume["id"]], max(0, status.free_bytes - status.volume["reserve_bytes"])
+    for gid, _, volume in placed:
+        needed[volume.id] += arriving[gid]
+    for gid, status, volume in placed:
+        size, spare = needed[volume.id], max(0, status.free_bytes - volume.reserve_bytes)
         if arriving[gid] and size > spare:
             return (
                 f"the disk of replica {status.replica} of group {gid} would get about {size / 1e6:,.1f} MB, "

@@ -12,11 +12,12 @@ import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview, fetch_status
-from shardkv.observe.status import ReplicaStatus, Statuses, documents, reachable
+from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus, Statuses, documents, reachable
 from shardkv.wire.util.text import plural
 
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
@@ -35,8 +36,8 @@ class DepartedGroup:
         """Describe the snapshots and backups that still read the group's copy of the data."""
         statuses = reachable(self.replicas).values()
         found = []
-        if count := max((status.read_snapshots.get("open", 0) for status in statuses), default=0):
-            holders = sorted({name for status in statuses for name in status.read_snapshots.get("holders", ())})
+        if count := max((status.read_snapshots.open for status in statuses), default=0):
+            holders = sorted({name for status in statuses for name in status.read_snapshots.holders})
             found.append(plural(count, "open snapshot") + (f" held by {', '.join(holders)}" if holders else ""))
         if count := sum(status.backup_views for status in statuses):
             found.append(plural(count, "running backup"))
@@ -74,7 +75,7 @@ async def find_departed(
     The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
     """
     addresses: dict[Gid, Sequence[str]] = {
-        int(gid): where
+        gid: where
         for status in reachable(overview.controllers).values()
         for gid, where in status.departed.items()
     }

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems
-from shardkv.observe.overview import INTERACTIVE_TIMEOUT_SECONDS, Overview, fetch_controller_statuses
+from shardkv.observe.overview import Overview, fetch_controller_statuses
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
     NO_USERS,
@@ -29,11 +29,12 @@ from shardkv.observe.replica_problems import (
     single_voter_problems,
     stale_users_problems,
 )
-from shardkv.observe.status import Statuses, documents, reachable
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
+from shardkv.wire.status import Statuses, documents, reachable
 
 MAX_BALANCER_CHANGES = 3  # Only this many of the balancer's latest changes are shown.
 NODE_RESTARTS = "its node restarts it, and the planner replaces it if it stays down"
@@ -199,10 +200,10 @@ def _undecided_transactions(overview: Overview, gid: Gid) -> list[Problem]:
     leader = overview.leader(gid)
     if not leader or not (oldest := leader.undecided):
         return []
-    held = f"key {oldest['key']!r} of shard {oldest['shard']} for {oldest['seconds']:.0f} s: {oldest['why']}"
+    held = f"key {oldest.key!r} of shard {oldest.shard} for {oldest.seconds:.0f} s: {oldest.why}"
     what = "an undecided transaction has held"
-    if oldest["count"] > 1:
-        what = f"{oldest['count']} undecided transactions hold keys. The oldest one has held"
+    if oldest.count > 1:
+        what = f"{oldest.count} undecided transactions hold keys. The oldest one has held"
     return [
         Problem(
             ProblemKind.UNDECIDED,
@@ -262,17 +263,17 @@ def balancer_notes(overview: Overview) -> list[str]:
     lines = [
         f"shard {shard} is pinned and has about {size >> 20:,} MiB, so the cluster does not split it. "
         f"`shardkv admin unpin {shard}` allows that"
-        for shard in balancer.get("pinned", ())
+        for shard in balancer.pinned
         if (size := _shard_bytes(overview, shard)) >= OPTIONS.split_bytes
     ]
     lines += [
-        f"configuration {change['num']}: {change['kind']} of shard {change['shard']}: {change['reason']}"
-        for change in balancer["done"][-MAX_BALANCER_CHANGES:]
-        if change["at_ms"] + HOUR_MS > leader.wall_ms
+        f"configuration {change.num}: {change.kind} of shard {change.shard}: {change.reason}"
+        for change in balancer.done[-MAX_BALANCER_CHANGES:]
+        if change.at_ms + HOUR_MS > leader.wall_ms
     ]
-    if balancer["would"]:
-        lines.append(f"dry run: would {balancer['would']} (`shardkv admin auto on` allows such changes)")
-    return [*lines, *balancer["notes"]]
+    if balancer.would:
+        lines.append(f"dry run: would {balancer.would} (`shardkv admin auto on` allows such changes)")
+    return [*lines, *balancer.notes]
 
 
 def _shard_bytes(overview: Overview, shard: ShardId) -> int:

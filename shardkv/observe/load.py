@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 from shardkv.observe.overview import Overview
-from shardkv.observe.status import ReplicaStatus, ShardStatus, reachable
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import BUCKETS
+from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 
 KINDS = ("reads", "writes")
 OPERATIONS = -1  # In `Counts`, this pseudo-bucket holds the number of operations.

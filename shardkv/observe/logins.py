@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from shardkv.observe.status import ReplicaStatus
 from shardkv.wire.calls import Reason, Rejection
+from shardkv.wire.status import ReplicaStatus
 
 # These two are shown in place of a replica's role.
 WAITING_FOR_USERS = "waiting for users"

@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import accumulate, pairwise
-from typing import Any, cast
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -49,6 +49,7 @@ from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.status import Connections
 from shardkv.wire.util.shield import shielded
 
 # A scrape fails if the event loop does not gather the values within this time.
@@ -259,43 +260,40 @@ def replica_metrics(replica: Replica) -> Iterator[Metric]:
         yield from _controller_metrics(replica.machine)
 
 
-def acceptor_metrics(status: dict[str, Any]) -> Iterator[Metric]:
-    kinds = ("strangers", "known", "peers")
-    held = {kind: float(status[kind]) for kind in kinds}
+def acceptor_metrics(status: Connections) -> Iterator[Metric]:
+    held: dict[str, float] = {"strangers": status.strangers, "known": status.known, "peers": status.peers}
     yield _labeled_gauge("connections", "Connections by authentication state", "standing", held)
-    slots = dict(zip(kinds, map(float, status["places"]), strict=True))
+    slots = dict(zip(held, map(float, status.places), strict=True))
     yield _labeled_gauge("connection_places", "Connection limits by authentication state", "standing", slots)
-    yield _counter("connections_accepted", "Connections accepted", status["accepted"])
+    yield _counter("connections_accepted", "Connections accepted", status.accepted)
     yield _labeled_gauge(
         "connections_turned_away",
         "Connections that this process closed, by reason",
         "why",
-        {reason: float(count) for reason, count in status["turned_away"].items()},
+        {reason: float(count) for reason, count in status.turned_away.items()},
     )
     yield _counter(
         "tls_handshakes",
         "TLS handshakes started; without TLS, connections from sources with a failed login",
-        status["handshakes_begun"],
+        status.handshakes_begun,
     )
-    yield _gauge("tls_handshakes_waiting", "Connections waiting for a handshake", status["handshakes_waiting"])
-    yield _gauge("connection_held_bytes", "Bytes buffered for connections", status["held_bytes"])
+    yield _gauge("tls_handshakes_waiting", "Connections waiting for a handshake", status.handshakes_waiting)
+    yield _gauge("connection_held_bytes", "Bytes buffered for connections", status.held_bytes)
     yield _counter(
-        "accept_failures", "Accepts that failed for lack of a file descriptor", status["accept_failures"]
+        "accept_failures", "Accepts that failed for lack of a file descriptor", status.accept_failures
     )
 
 
 def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
     status = certificates.status()
     yield _gauge(
-        "certificate_expiry_time_seconds",
-        "Expiry time of the TLS certificate or its CA",
-        cast(float, status["expires_at"]),
+        "certificate_expiry_time_seconds", "Expiry time of the TLS certificate or its CA", status.expires_at
     )
-    if status["revocations_until"] is not None:
+    if status.revocations_until is not None:
         yield _gauge(
             "revocation_list_expiry_time_seconds",
             "Expiry time of the revocation list, after which no certificate is accepted",
-            cast(float, status["revocations_until"]),
+            status.revocations_until,
         )
     yield _counter("certificate_reloads", "Reloads of changed TLS files", certificates.reloads)
     yield _gauge(
@@ -436,13 +434,11 @@ def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
     )
     scrub = machine.engine.scrub_progress()
     if scrub:
-        yield _gauge(
-            "scrub_bytes_checked", "Bytes that the scrub has read in this round", scrub["bytes_checked"]
-        )
-        yield _gauge("scrub_bytes_total", "Bytes that a scrub round reads", scrub["bytes_total"])
-        yield _counter("scrub_rounds", "Scrub rounds since startup without corruption", scrub["rounds"])
-        yield _gauge("scrub_last_round_time_seconds", "End of the last such round", scrub["last_round_at"])
-        yield _gauge("scrub_damaged_files", "Corrupt files found by the scrub", len(scrub["damaged"]))
+        yield _gauge("scrub_bytes_checked", "Bytes that the scrub has read in this round", scrub.bytes_checked)
+        yield _gauge("scrub_bytes_total", "Bytes that a scrub round reads", scrub.bytes_total)
+        yield _counter("scrub_rounds", "Scrub rounds since startup without corruption", scrub.rounds)
+        yield _gauge("scrub_last_round_time_seconds", "End of the last such round", scrub.last_round_at)
+        yield _gauge("scrub_damaged_files", "Corrupt files found by the scrub", len(scrub.damaged))
     if isinstance(machine.engine, RocksEngine):
         for name, help_text in ROCKSDB_PROPERTIES.items():
             yield _gauge(

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
-from shardkv.observe.status import ShardStatus
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import REJECTS_LOGIN
+from shardkv.wire.status import ShardStatus
 
 # This describes each phase of a migration, by the value of `ShardStatus.copying`.
 PHASES = {
@@ -54,7 +54,7 @@ def _progress(target: ShardStatus, source: ShardStatus | None) -> str:
     if remaining is None:
         return f"{text}, {copied / 1e6:,.1f} MB copied"
     text += f", {100 * copied // (copied + remaining)} % copied"
-    if "bytes_per_second" in target.document:
+    if target.bytes_per_second is not None:
         seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
     else:
         seconds = _extrapolate(target.copied_seconds, copied, remaining)

@@ -12,22 +12,17 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
-from shardkv.observe.status import ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
-from shardkv.wire.rpc.candidates import Candidate, candidates_of
-from shardkv.wire.rpc.dialer import rtt_lookup_of
-from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
+from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
+from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
 
 # The timeout of a status request when another process waits for the overview.
 STATUS_TIMEOUT_SECONDS = 1.0
-# The timeout when a person waits. It is longer, so that a distant or busy process is not reported as dead.
-INTERACTIVE_TIMEOUT_SECONDS = 4.0
-FIRST_CALL_RTTS = 4  # The number of round trips until the first call on a new connection has its reply.
-RETRY_SECONDS = 0.05  # The delay before a status request is retried, and the shortest useful timeout.
 # The minimum and maximum interval for polling overviews. Each overview takes server time away from clients.
 POLL_INTERVAL_SECONDS = 0.1, 1.0
 # Between those bounds, the interval is this fraction of the elapsed time, so it prolongs a wait only slightly.
@@ -133,7 +128,7 @@ def format_role(status: ReplicaStatus | None) -> str:
         return "no answer"
     if status.has_wrong_disk:
         return "REFUSED (disk)"
-    if status.damage.get("state_lost"):
+    if status.damage and status.damage.state_lost:
         return f"{status.role}, DAMAGED"
     if status.read_only:
         return f"{status.role}, READ-ONLY"
@@ -143,71 +138,6 @@ def format_role(status: ReplicaStatus | None) -> str:
 
 
 # ---- Collecting statuses
-
-
-async def _call_with_retry(dialer: Dialer, address: str, method: str, timeout: float, payload: bytes) -> bytes:
-    """Make a call, and retry it once if the process may just be distant or busy. Raises Unreachable."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout
-    try:
-        return await dialer.call(address, method, payload, timeout)
-    except Unreachable as error:
-        # A distant process gets as long as its RTT requires. If the request was sent, the dialer may have taken
-        # a busy process for dead: it gets the remaining time.
-        remaining, needed = deadline - loop.time(), FIRST_CALL_RTTS * rtt_lookup_of(dialer)(address)
-        retry_timeout = needed if needed >= timeout else remaining if error.was_sent else 0.0
-        if retry_timeout < RETRY_SECONDS:
-            raise
-        return await dialer.call(address, method, payload, retry_timeout)
-
-
-async def fetch_status(
-    dialer: Dialer,
-    address: str,
-    method: str,
-    timeout: float = INTERACTIVE_TIMEOUT_SECONDS,
-    payload: bytes = b"",
-    rejections: dict[str, Rejection] | None = None,
-    redirects: dict[str, str] | None = None,
-) -> ReplicaStatus | None:
-    """Fetch the status of a process.
-
-    Returns None if it does not reply within `timeout` plus the RTT, or rejects the request. The reason for a
-    rejection is stored in `rejections[address]`. A node's own port names a controller, in `redirects[address]`.
-    """
-    rejections = {} if rejections is None else rejections
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout
-    try:
-        code, body = parse_reply(await _call_with_retry(dialer, address, method, timeout, payload))
-        if redirects is not None and (isinstance(address, Candidate) or candidates_of(dialer, address)):
-            deadline = loop.time()  # Another machine of the name can tell where the controllers are.
-        while code is Code.RETRY and (remaining := deadline - loop.time() - RETRY_SECONDS) > 0:
-            # The process has just started and does not have the users yet. It is not unreachable.
-            rejections[address] = Rejection.parse(code, body.decode(errors="replace"))
-            await asyncio.sleep(RETRY_SECONDS)
-            code, body = parse_reply(await dialer.call(address, method, payload, remaining))
-            rejections.pop(address, None)
-    except HandshakeFailed as error:
-        rejections[address] = Rejection.parse(Code.DENIED, str(error).removeprefix(f"{address}: "))
-        return None
-    except (Unreachable, ValueError):
-        return None
-    if code is not Code.OK:
-        if code is Code.NOT_LEADER and redirects is not None:
-            redirects[address] = body.decode(errors="replace")
-        if code in (Code.DENIED, Code.RETRY):
-            rejections[address] = Rejection.parse(code, body.decode(errors="replace"))
-        return None
-    try:
-        status = ReplicaStatus.parse(parse_json(body))
-    except (AttributeError, ValueError):
-        return None
-    if "wall_ms" in status.document:
-        # The offset is relative to our monotonic clock, which has no epoch. `fetch_overview` subtracts the
-        # median offset.
-        status.document["wall_ahead_ms"] = status.wall_ms - loop.time() * 1000
-    return status
 
 
 async def fetch_overview(
@@ -343,7 +273,7 @@ async def _add_newcomers(overview: Overview, dialer: Dialer, timeout: float) -> 
         for gid, replicas in overview.groups.items()
         if (leader := overview.leader(gid))
         for node, address in leader.members.everyone()
-        if address not in replicas and leader.catching_up.get(node, {}).get("failed_snapshots")
+        if address not in replicas and node in leader.catching_up and leader.catching_up[node].failed_snapshots
     ]
     statuses = await asyncio.gather(
         *(fetch_status(dialer, address, "kv.status", timeout, WITHOUT_SIZES) for address in addresses)
@@ -357,11 +287,11 @@ def _subtract_median_clock(overview: Overview) -> None:
         status
         for replicas in (overview.controllers, *overview.groups.values())
         for status in reachable(replicas).values()
-        if "wall_ahead_ms" in status.document
+        if status.wall_ms
     ]
     median_ms = median(status.wall_ahead_ms for status in statuses) if statuses else 0
     for status in statuses:
-        status.document["wall_ahead_ms"] -= median_ms
+        status.wall_ahead_ms -= median_ms
 
 
 async def wait_until_served(

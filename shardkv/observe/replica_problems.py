@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from enum import StrEnum, auto
 from statistics import median
-from typing import Any, Self
+from typing import Self
 
-from shardkv.observe.status import ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.status import CatchUp, Damage, ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.util.text import plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
@@ -125,22 +125,23 @@ def _describe_space(status: ReplicaStatus) -> str:
 def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
     """Describe each limit that keeps a replica from accepting more connections."""
     connections = status.connections
-    if connections.get("accepting_pauses"):
+    if connections.accepting_pauses:
         yield "accepts no connections now, because it has no free file descriptor"
-    for kind, limit in zip(("strangers", "known"), connections.get("places", ()), strict=False):
-        if connections[kind] >= limit:
+    counts = {"strangers": connections.strangers, "known": connections.known}
+    for (kind, count), limit in zip(counts.items(), connections.places, strict=False):
+        if count >= limit:
             yield f"has reached its limit of connections ({kind}: {limit}), and closes idle ones"
 
 
 def _tls_problems(status: ReplicaStatus) -> Iterator[str]:
     """Describe unusable TLS files, and a certificate or revocation list that expires soon."""
-    if problem := status.certificates.get("problem"):
+    if problem := status.certificates.problem:
         yield f"cannot use its new TLS files, so the old ones stay in use: {problem}"
-    for name, key, min_days in (
-        ("TLS certificate or its CA", "expires_at", CERTIFICATE_DAYS),
-        ("revocation list", "revocations_until", 1),
+    for name, expires_at, min_days in (
+        ("TLS certificate or its CA", status.certificates.expires_at, CERTIFICATE_DAYS),
+        ("revocation list", status.certificates.revocations_until, 1),
     ):
-        if expires_at := status.certificates.get(key):
+        if expires_at:
             days = (expires_at - status.wall_ms / 1000) / 86_400
             if days < min_days:
                 expiry = "has EXPIRED" if days <= 0 else f"expires in {plural(round(days), 'day')},"
@@ -150,23 +151,23 @@ def _tls_problems(status: ReplicaStatus) -> Iterator[str]:
 def _disk_identity_problems(status: ReplicaStatus, has_leader: bool) -> Iterator[Problem]:
     """Report that this replica's disk, or a peer's, is not the one that is registered with the group."""
     disks, gid, replica = status.disks, status.gid, status.replica
-    if disks.get("is_given_up"):
+    if disks.is_given_up:
         yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {_rejoin_advice(gid, replica)}")
     elif status.has_wrong_disk and not has_leader:
         yield Problem(
             ProblemKind.DISK_LOST,
-            f"has lost its disk, and its group has no leader that could accept disk {disks['incarnation']}: "
+            f"has lost its disk, and its group has no leader that could accept disk {disks.incarnation}: "
             "start the group's other replicas first",
         )
     elif status.has_wrong_disk:
         yield Problem(
             ProblemKind.OTHER_DISK,
-            f"takes no part: its disk is {disks['incarnation']}, but the group knows replica {replica} with "
-            f"disk {disks['known_as']}. Start it on that disk's directory, or let the group accept the new "
+            f"takes no part: its disk is {disks.incarnation}, but the group knows replica {replica} with "
+            f"disk {disks.known_as}. Start it on that disk's directory, or let the group accept the new "
             f"one: `shardkv admin member replace {gid} {replica} {replica}=HOST:PORT`",
         )
-    for node, incarnation in disks.get("refuses", {}).items():
-        if int(node) in disks.get("given_up", ()):
+    for node, incarnation in disks.refuses.items():
+        if int(node) in disks.given_up:
             yield Problem(
                 ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {_rejoin_advice(gid, node)}"
             )
@@ -206,36 +207,36 @@ def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None
 
 def corruption_problems(status: ReplicaStatus) -> list[Problem]:
     """Report corruption of a replica's state that is not repaired yet, and a disk that keeps causing it."""
-    found, corruption = [], status.damage
-    if corruption.get("state_lost"):
+    found, corruption = [], status.damage or Damage()
+    if corruption.state_lost:
         found.append(
             Problem(ProblemKind.DAMAGED, f"{_last_corruption(corruption)}; {describe_repair(corruption)}")
         )
-    if corruption.get("suspect_disk"):
+    if corruption.suspect_disk:
         text = "corruption keeps recurring, probably because of the disk: replace the disk"
         found.append(Problem(ProblemKind.SUSPECT_DISK, text))
     return found
 
 
-def _last_corruption(corruption: Mapping[str, Any]) -> str:
-    last = corruption["history"][-1]
-    return f"{last['file']} was found corrupt at {format_local_time(last['found_ms'])} ({last['why']})"
+def _last_corruption(corruption: Damage) -> str:
+    last = corruption.last
+    return f"{last.file} was found corrupt at {format_local_time(last.found_ms)} ({last.why})"
 
 
-def describe_repair(corruption: Mapping[str, Any]) -> str:
+def describe_repair(corruption: Damage) -> str:
     """Describe the progress of the repair of a corrupt state, or what the repair is waiting for."""
-    if corruption.get("refused"):
-        source = f"of replica {corruption['repairing_from']} " if "percent" in corruption else ""
+    if corruption.refused:
+        source = f"of replica {corruption.repairing_from} " if corruption.percent is not None else ""
         return (
-            f"the snapshot {source}cannot be installed: {corruption['refused']}. Free some space. The "
+            f"the snapshot {source}cannot be installed: {corruption.refused}. Free some space. The "
             "quarantined files use space too: if another replica is intact, delete `*.damaged` in the data "
             "directory"
         )
-    if "percent" in corruption:
-        return f"being repaired from replica {corruption['repairing_from']}, {corruption['percent']} %"
-    if corruption["leader"]:
+    if corruption.percent is not None:
+        return f"being repaired from replica {corruption.repairing_from}, {corruption.percent} %"
+    if corruption.leader:
         return "waiting for the leader's snapshot"
-    if corruption["alone"]:
+    if corruption.alone:
         return (
             "no other replica has a copy, so nothing can repair it: the replica serves nothing, and its "
             "corrupt files are kept; restore a backup into a new group"
@@ -333,28 +334,30 @@ def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuse
     return [
         Problem(ProblemKind.BEHIND, f"{name}: replica {node} at {address} cannot catch up: {reason}")
         for node, address in (leader.members.everyone() if leader else ())
-        if leader and (reason := catch_up_obstacle(leader.catching_up.get(node, {}), replicas.get(address)))
+        if leader and (reason := catch_up_obstacle(leader.catching_up.get(node), replicas.get(address)))
     ]
 
 
-def catch_up_obstacle(progress: Mapping[str, Any], status: ReplicaStatus | None) -> str:
+def catch_up_obstacle(progress: CatchUp | None, status: ReplicaStatus | None) -> str:
     """Why a follower cannot catch up, or "". `progress` is the leader's report, and `status` its own."""
-    failures = progress.get("failed_snapshots", 0)
+    if progress is None:
+        return ""
+    failures = progress.failed_snapshots
     if failures and status and status.snapshot_rejection:
         return f"it rejects the snapshot: {status.snapshot_rejection}"
     if failures and status and status.space == "FULL":
         return f"it {_describe_space(status)}. {FREE_SPACE}"
     if failures > 1:
         return f"{failures} transfers of a snapshot have failed. Check that it runs, and read its log"
-    return str(progress.get("reason", ""))
+    return progress.reason
 
 
-def _describe_catch_up(node: str, progress: Mapping[str, Any]) -> str:
-    if not progress["is_sending"]:
-        return f"replica {node} is catching up, and lacks {progress['lag_entries']:,} entries"
-    if progress["snapshot_bytes"] is None:
+def _describe_catch_up(node: str, progress: CatchUp) -> str:
+    if not progress.is_sending:
+        return f"replica {node} is catching up, and lacks {progress.lag_entries:,} entries"
+    if progress.snapshot_bytes is None:
         return f"replica {node} gets a snapshot once the leader has verified it"
-    sent, total = progress["sent_bytes"], progress["snapshot_bytes"]
+    sent, total = progress.sent_bytes or 0, progress.snapshot_bytes
     return f"replica {node} has received {100 * sent // max(1, total)} % of a snapshot of {total / 1e6:,.1f} MB"
 
 
@@ -381,7 +384,7 @@ def map_problems(controllers: Statuses) -> list[Problem]:
             "them, and serve meanwhile: run `shardkv admin rebuild-map`"
         )
         return [Problem(ProblemKind.MAP_IN_DOUBT, text)]
-    foreign = {group["gid"]: ", ".join(group["addresses"]) for status in statuses for group in status.strangers}
+    foreign = {group.gid: ", ".join(group.addresses) for status in statuses for group in status.strangers}
     if not foreign or any(status.has_map for status in statuses):
         return [
             Problem(
@@ -407,16 +410,16 @@ def map_problems(controllers: Statuses) -> list[Problem]:
 def replica_notes(status: ReplicaStatus) -> list[str]:
     """Format the notes about one replica."""
     lines, corruption, truncation = [], status.damage, status.log_cut
-    if corruption and not corruption["state_lost"]:
-        last = corruption["history"][-1]
-        if _is_recent(corruption["now_ms"], last["repaired_ms"]):
-            source = f" from replica {last['repaired_from']}" if last["repaired_from"] else " from its log"
+    if corruption and not corruption.state_lost:
+        last = corruption.last
+        if _is_recent(corruption.now_ms, last.repaired_ms):
+            source = f" from replica {last.repaired_from}" if last.repaired_from else " from its log"
             lines.append(
-                f"{_last_corruption(corruption)}; repaired{source} at {format_local_time(last['repaired_ms'])}"
+                f"{_last_corruption(corruption)}; repaired{source} at {format_local_time(last.repaired_ms)}"
             )
-    if truncation and _is_recent(status.wall_ms, truncation["at_ms"]):
+    if truncation and _is_recent(status.wall_ms, truncation.at_ms):
         lines.append(
-            f"its start at {format_local_time(truncation['at_ms'])} cut {truncation['bytes']:,} bytes of an "
+            f"its start at {format_local_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
             "unfinished write from the end of its log, as after a crash (corruption there looks the same, "
             "and the leader resends what is missing)"
         )

@@ -18,8 +18,7 @@ from google.protobuf.message import DecodeError
 from shardkv.observe.http import serve_http
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.metrics import Metrics, MetricsServer
-from shardkv.observe.overview import fetch_overview, fetch_status
-from shardkv.observe.status import ReplicaStatus
+from shardkv.observe.overview import fetch_overview
 from shardkv.process.identity import CannotStart
 from shardkv.process.options import ProcessOptions
 from shardkv.process.wiring import Server
@@ -46,11 +45,13 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.resolver import is_loopback
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Audit, NodeName, is_valid_for, node_names_in
 from shardkv.wire.security.sealing import Sealing, no_sealing, seal, unseal
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS, RotationFailed, SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import host_of, split_address
 from shardkv.wire.util.extras import install_advice
 

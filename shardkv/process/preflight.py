@@ -18,8 +18,7 @@ from shardkv.observe.capacity import describe_shortage, stored_bytes
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations
 from shardkv.observe.nodes import placement_problems
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview, fetch_status
-from shardkv.observe.status import ReplicaStatus, leader_among
+from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.raft.replica import all_addresses, voters
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -28,6 +27,8 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus, leader_among
 from shardkv.wire.util.address import check_user_address
 from shardkv.wire.util.bounded_json import parse_json
 

@@ -11,11 +11,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from shardkv.observe.replica_problems import lost_group_advice
-from shardkv.observe.status import Statuses
 from shardkv.process.local_cluster import (
     Cluster,
     Process,
 )
+from shardkv.wire.status import Statuses
 
 
 def lost_replicas(cluster: Cluster) -> list[Process]:

@@ -363,12 +363,12 @@ async def _listen(
     listeners = Listeners(options, options.descriptors, audit)
 
     def process_status() -> dict[str, object]:
-        status = static_status | {"secrets": secrets.ids, "connections": listener.acceptor.status()}
+        status = static_status | {"secrets": secrets.ids, "connections": listener.acceptor.status().as_json()}
         status |= {"latency": metrics.latency(), "knows_users": authorizer.has_users}
         status["lacks"] = listeners.missing_protections(authorizer) + (
             ["strong secret"] if secrets.any_guessable else []
         )
-        return status if certificates is None else status | {"certificates": certificates.status()}
+        return status if certificates is None else status | {"certificates": certificates.status().as_json()}
 
     server.process_status = process_status
     if certificates is not None:

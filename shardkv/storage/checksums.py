@@ -27,11 +27,12 @@ import threading
 import time
 from collections.abc import Callable, Collection, Set
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
 from shardkv.storage.tables import Interrupted, Throttle, no_throttle
+from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
 from shardkv.wire.util.platform import drop_cached_pages, sync_file
@@ -306,16 +307,15 @@ class Scrub:
         self._thread.start()
 
     @property
-    def progress(self) -> dict[str, Any]:
-        """The progress, for `admin status`. Times are in seconds since 1970."""
-        return {
-            "bytes_checked": self._checked,  # This counts the current round only.
-            "bytes_total": self._total,
-            "bytes_per_second": self._rate,
-            "rounds": self._rounds,
-            "last_round_at": self._last_round,
-            "damaged": list(self._corrupt_files),
-        }
+    def progress(self) -> ScrubProgress:
+        return ScrubProgress(
+            bytes_checked=self._checked,
+            bytes_total=self._total,
+            bytes_per_second=self._rate,
+            rounds=self._rounds,
+            last_round_at=self._last_round,
+            damaged=list(self._corrupt_files),
+        )
 
     def stop(self) -> None:
         """Stop the scrub, and wait until its thread has ended."""

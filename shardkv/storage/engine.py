@@ -10,11 +10,12 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
 from shardkv.storage.prefetch import Prefetcher
+from shardkv.wire.status import ScrubProgress
 
 Range = tuple[bytes, bytes]
 # Up to this many new keys are inserted into the sorted list one by one. For more, sorting again is faster.
@@ -156,7 +157,7 @@ class Engine(Protocol):
 
     async def flush(self) -> Index: ...
 
-    def scrub_progress(self) -> dict[str, Any]:
+    def scrub_progress(self) -> ScrubProgress:
         """The progress of the background check of all files (`checksums.Scrub`). Empty if there is none."""
 
     def estimate_bytes(self, start: bytes, end: bytes) -> int:

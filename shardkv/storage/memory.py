@@ -13,6 +13,7 @@ from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.storage.engine import Range, Table, TableWriter, View, ViewGone
 from shardkv.storage.prefetch import Prefetcher
+from shardkv.wire.status import ScrubProgress
 
 PAIR_LENGTHS = struct.Struct("<II")
 
@@ -97,8 +98,8 @@ class MemoryEngine(InMemoryMachine):
     def discard_arrived(self) -> None:
         pass
 
-    def scrub_progress(self) -> dict[str, Any]:
-        return {}
+    def scrub_progress(self) -> ScrubProgress:
+        return ScrubProgress()
 
     def estimate_bytes(self, start: bytes, end: bytes) -> int:
         count, sample = self.estimate_keys(start, end), list(islice(self.scan(start, end), 100))

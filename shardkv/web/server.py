@@ -28,7 +28,6 @@ from shardkv.observe.load import Load
 from shardkv.observe.logs import TracebackToWarning
 from shardkv.observe.nodes import node_notes, node_rows
 from shardkv.observe.overview import Overview
-from shardkv.observe.status import ReplicaStatus, Statuses
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
@@ -40,6 +39,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
+from shardkv.wire.status import ReplicaStatus, Statuses
 
 log = logging.getLogger(__name__)
 
@@ -223,15 +223,17 @@ def filter_for_user(
 
     def filter_group(status: ReplicaStatus) -> ReplicaStatus:
         rows = {
-            str(id): visibility.redact_shard(shards[id].start, shards[id].end, row.document)
+            str(id): visibility.redact_shard(shards[id].start, shards[id].end, row.as_json())
             for id, row in status.shards.items()
             if id in shards
         }
-        undecided = visibility.redact_undecided(status.undecided)
-        return ReplicaStatus.parse(status.document | {"shards": rows, "undecided": undecided})
+        undecided = visibility.redact_undecided(status.undecided.as_json())
+        return ReplicaStatus.parse(status.as_json() | {"shards": rows, "undecided": undecided})
 
     controllers = {
-        address: ReplicaStatus.parse(status.document | {"auto": visibility.redact_balancer(status.auto)})
+        address: ReplicaStatus.parse(
+            status.as_json() | {"auto": visibility.redact_balancer(status.auto.as_json())}
+        )
         if status and status.auto
         else status
         for address, status in overview.controllers.items()
@@ -318,11 +320,7 @@ def _at_owner(leader: ReplicaStatus | None, shard: int) -> dict[str, Any]:
     row = leader.shards.get(shard)
     if row is None:  # The group has not applied that configuration yet.
         return {"state": "AWAITED"}
-    return {
-        key: row.document[key]
-        for key in ("state", "bytes", "keys", "partial", "estimated", "writes", "reads")
-        if key in row.document
-    }
+    return row.counters_json()
 
 
 def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
@@ -336,7 +334,7 @@ def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
             "term": status.term,
             "behind": commit_index - status.applied_index,
             "space": status.space,
-            "room": status.document.get("room"),  # Scripts may still use this older name of `space`.
+            "room": status.room,  # Scripts may still use this older name of `space`.
             "read_only": status.read_only,
             "free_bytes": status.free_bytes,
             "watchers": status.watchers,

@@ -7,7 +7,7 @@ from typing import Any
 
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import Problem, ProblemKind
-from shardkv.observe.status import reachable
+from shardkv.wire.status import reachable
 
 # With these problems, a group or some keys accept no reads or no writes. With all others, clients are still
 # served, but redundancy or safety is reduced.

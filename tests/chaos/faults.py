@@ -16,12 +16,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from shardkv.observe.overview import fetch_status
 from shardkv.process.local_cluster import Process
 from shardkv.raft.corruption import SUSPECT_DISK_EVENTS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.storage.rocks import read_current
+from shardkv.wire.rpc.status import fetch_status
 from tests.chaos.site import CLIENTS, Site
 
 FLIPPED_BYTES = 16
@@ -170,7 +170,7 @@ class Faults:
             method = "kv.status" if process.gid else "ctl.status"
             status = await fetch_status(self._site.dialer, process.listen, method)
             if status is not None:
-                return status.document
+                return status.as_json()
             await asyncio.sleep(0.2)
 
     def _partition(self) -> None:

@@ -32,11 +32,11 @@ from shardkv.__main__ import open_standard_files
 from shardkv.admin.session import Session
 from shardkv.cli import output
 from shardkv.cli.main import SHARED_OPTIONS, main
-from shardkv.observe.status import ReplicaStatus
 from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.local_cluster import Cluster
 from shardkv.shardctrler.shard_map import Change
 from shardkv.testing import SHARDKV
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.cli.commands import CLOSED_ADDRESS, COMMANDS, forget
 from tests.observe.statuses import parsed

@@ -11,12 +11,12 @@ import pytest
 
 from shardkv.observe.diagnosis import notes
 from shardkv.observe.replica_problems import NOTE_LIFETIME_MS, corruption_problems, replica_notes
-from shardkv.observe.status import ReplicaStatus
 from shardkv.process.wiring import with_relative_path
 from shardkv.raft.errors import CorruptState
 from shardkv.shardctrler.balance.state import HOUR_MS
 from shardkv.shardctrler.shard_map import Config
 from shardkv.storage.tables import classify_error, describe_corruption
+from shardkv.wire.status import Damage, ReplicaStatus
 from tests.observe.statuses import overview_of
 
 NOW = 10 * NOTE_LIFETIME_MS
@@ -38,7 +38,7 @@ def test_corruption_is_a_problem_until_it_is_repaired_and_then_a_note_for_a_day(
     assert replica_notes(present) == []
     (line,) = corruption_problems(present)
     assert "000008.sst was found corrupt" in line and "waiting for the leader's snapshot" in line
-    present.damage.update(refused="it needs 150.0 MB", repairing_from=2, percent=0)
+    present.damage |= Damage(refused="it needs 150.0 MB", repairing_from=2, percent=0)
     assert (
         "the snapshot of replica 2 cannot be installed: it needs 150.0 MB." in corruption_problems(present)[0]
     )

@@ -27,7 +27,6 @@ from shardkv.cli.commands.up import _print_repair_advice, _wait_ready
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk, Unavailable
 from shardkv.observe.overview import Overview, fetch_overview
-from shardkv.observe.status import ReplicaStatus
 from shardkv.process.local_cluster import Cluster, ClusterError, Process, acquire_start_lock, sync_members
 from shardkv.process.repair import has_lost_quorum, lost_replicas
 from shardkv.process.supervision import ExitMonitor
@@ -35,6 +34,7 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.status import ReplicaStatus
 from tests import nursery
 from tests.live_files import contents
 from tests.wire.certificates import certify, flags

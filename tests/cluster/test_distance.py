@@ -15,8 +15,9 @@ from shardkv.backup.create import Backup
 from shardkv.client import AsyncShardClerk
 from shardkv.client.operations import TRAFFIC_BY_CONSISTENCY
 from shardkv.client.transport.replica_selector import RTT_CHECK_SECONDS
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, fetch_status
+from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.rpc.status import fetch_status
 from tests.backup.in_memory import InMemory
 from tests.sim.network import NetworkFaults, three_sites
 from tests.sim.raft_world import RaftWorld

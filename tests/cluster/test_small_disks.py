@@ -8,9 +8,9 @@ import pytest
 
 from shardkv.observe.capacity import describe_shortage
 from shardkv.observe.diagnosis import notes, problems
-from shardkv.observe.status import ReplicaStatus
 from shardkv.process.preflight import PreflightChecks
 from shardkv.shardctrler.client import AdminRefused
+from shardkv.wire.status import ReplicaStatus
 from tests.sim.console import Console
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.observe.overview import Overview
-from shardkv.observe.status import Json, ReplicaStatus, Statuses
 from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.status import ReplicaStatus, Statuses
+from shardkv.wire.util.document import Json
 
 Documents = Mapping[str, Json | None]
 

@@ -31,10 +31,11 @@ from shardkv.client import ShardClerk
 from shardkv.observe.diagnosis import balancer_notes, problems, restore_problems, status_json, unserved_reasons
 from shardkv.observe.load import Load, LoadTracker
 from shardkv.observe.migrations import describe_migrations
-from shardkv.observe.overview import Overview, fetch_status, wait_until_served
+from shardkv.observe.overview import Overview, wait_until_served
 from shardkv.observe.replica_problems import ProblemKind
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject
+from shardkv.wire.rpc.status import fetch_status
 from tests.check.sources import ROOT
 from tests.dialling import Scripted
 from tests.observe.scraping import scrape
@@ -395,7 +396,7 @@ def test_a_status_of_another_release_is_parsed_and_printed_unchanged() -> None:
     reply = {"role": "leader", "new": 1, "damage": None, "members": {"new": {}}, "shards": {"7": {"new": 2}}}
     overview = overview_of(Config(), {}, {1: {"a:1": reply, "a:2": None}})
     leader = overview.leader(1)
-    assert leader.knows_users and leader.damage == {} and not leader.shards[7].has_size
+    assert leader.knows_users and leader.damage is None and not leader.shards[7].has_size
     assert status_json(overview)["groups"] == {"1": {"a:1": reply, "a:2": None}}
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.observe.status import Json
 from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.util.document import Json
 from tests.observe.statuses import overview_of
 
 

@@ -105,7 +105,7 @@ def test_every_reader_of_a_table_reports_its_bad_sector(tmp_path: Path, bad: Bad
 def test_the_scrub_stops_at_a_bad_sector_and_names_the_file(tmp_path: Path, bad: BadSectors) -> None:
     engine = running(tmp_path / "rocks", bad)
     scrub = Scrub(engine, 100 << 20, interval_seconds=0.01)
-    wait_until(lambda: scrub.progress["damaged"] == [table_of(tmp_path / "rocks").name])
+    wait_until(lambda: scrub.progress.damaged == [table_of(tmp_path / "rocks").name])
     scrub.stop()
     engine.close()
 

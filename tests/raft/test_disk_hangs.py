@@ -13,7 +13,6 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.observe.overview import format_role
-from shardkv.observe.status import ReplicaStatus
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import (
     AppendEntries,
@@ -23,6 +22,7 @@ from shardkv.raft.protocol.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from shardkv.wire.status import ReplicaStatus
 from tests.raft.bare import Core
 from tests.sim.raft_world import RaftWorld, in_world
 

@@ -11,13 +11,13 @@ from random import Random
 import pytest
 
 from shardkv.observe.replica_problems import replica_notes
-from shardkv.observe.status import ReplicaStatus
 from shardkv.process.identity import Identity, claim_directory
 from shardkv.raft import replica
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
+from shardkv.wire.status import ReplicaStatus
 from tests.sim.disk import last_batch
 from tests.sim.raft_world import RaftWorld, in_world
 

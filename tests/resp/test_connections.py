@@ -40,7 +40,7 @@ def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline(
         proxy, loop = RedisProxy(["127.0.0.1:1"], 1.0), asyncio.get_running_loop()
         await proxy._acceptor.open("127.0.0.1", 0)
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        while not proxy._acceptor.status()["strangers"]:
+        while not proxy._acceptor.status().strangers:
             await asyncio.sleep(0.01)
         clock = loop.time
         loop.time = lambda: clock() + 100 * acceptor.OPTIONS.login_timeout_seconds

@@ -15,8 +15,8 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.observe.status import ReplicaStatus
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.sim.world import World, in_world
 

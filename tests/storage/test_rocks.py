@@ -211,15 +211,15 @@ def test_the_scrub_runs_in_rounds_and_stops_at_corruption(tmp_path: Path) -> Non
     reported: list[BaseException] = []
     engine.on_fault = reported.append
     scrub = Scrub(engine, 100 << 20, interval_seconds=0.01)
-    wait_until(lambda: scrub.progress["rounds"] >= 2)
-    assert scrub.progress["bytes_total"] > table_of(tmp_path).stat().st_size
-    assert time.time() - scrub.progress["last_round_at"] < 10
+    wait_until(lambda: scrub.progress.rounds >= 2)
+    assert scrub.progress.bytes_total > table_of(tmp_path).stat().st_size
+    assert time.time() - scrub.progress.last_round_at < 10
     assert not reported
     # Corrupt the filter, which no read would report.
     flip(table_of(tmp_path), table_of(tmp_path).stat().st_size - 4000, 1)
     wait_until(lambda: reported)
     assert isinstance(reported[0], CorruptState) and reported[0].file == str(table_of(tmp_path))
-    wait_until(lambda: scrub.progress["damaged"] == [table_of(tmp_path).name])
+    wait_until(lambda: scrub.progress.damaged == [table_of(tmp_path).name])
     scrub.stop()
     engine.close()
 
@@ -229,9 +229,9 @@ def test_the_scrub_keeps_to_its_rate_and_is_stopped_by_close(tmp_path: Path) -> 
     engine.start_scrub(100_000)
     size = sum(engine.files().values())
     began = time.monotonic()
-    wait_until(lambda: engine.scrub_progress()["bytes_checked"] > 50_000)
-    assert engine.scrub_progress()["bytes_checked"] < size, "the scrub has kept to its rate"
-    assert engine.scrub_progress()["bytes_total"] == size
+    wait_until(lambda: engine.scrub_progress().bytes_checked > 50_000)
+    assert engine.scrub_progress().bytes_checked < size, "the scrub has kept to its rate"
+    assert engine.scrub_progress().bytes_total == size
     engine.close()
     assert time.monotonic() - began < 10
 
@@ -260,9 +260,9 @@ def test_the_scrub_meets_compactions_and_an_installed_snapshot_without_a_false_a
                 source.close()
 
     asyncio.run(work())
-    wait_until(lambda: scrub.progress["rounds"] >= 1)
+    wait_until(lambda: scrub.progress.rounds >= 1)
     scrub.stop()
-    assert not reported and not scrub.progress["damaged"]
+    assert not reported and not scrub.progress.damaged
     receiver.close()
     sender.close()
     assert not reported

@@ -174,12 +174,12 @@ def test_a_table_that_is_created_between_scrub_rounds_is_hashed_soon(tmp_path: P
     monkeypatch.setattr("shardkv.storage.checksums.POLL_SECONDS", 0.05)
     engine = filled(tmp_path)
     scrub = Scrub(engine, 1 << 30, interval_seconds=60.0)
-    wait_until(lambda: scrub.progress["rounds"])
+    wait_until(lambda: scrub.progress.rounds)
     engine.write([], {b"dnew": b"1"}, SnapshotMeta(8, 2))
     engine._db.flush()  # RocksDB does this by itself when its memtables are full.
     (new,) = live_tables(engine._db) - engine.files().keys()
     wait_until(lambda: new in engine.files())
-    assert scrub.progress["rounds"] == 1
+    assert scrub.progress.rounds == 1
     scrub.stop()
     engine.close()
 

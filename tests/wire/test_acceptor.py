@@ -42,14 +42,13 @@ def test_silent_connections_of_one_source_lock_out_neither_clients_nor_peers() -
         peer, user = await scene.login("node"), await scene.login("user")
         await scene.until(
             lambda: (
-                scene.listener.acceptor.status()["turned_away"].get("the limit of connections is reached", 0)
-                >= 46
+                scene.listener.acceptor.status().turned_away.get("the limit of connections is reached", 0) >= 46
             )
         )
         flood += [scene.connect("127.0.0.2") for _ in range(50)]
         assert await scene.call(peer) == await scene.call(user) == b"x"
         assert await scene.is_closed(flood[0])
-        assert scene.listener.acceptor.status()["strangers"] <= 4
+        assert scene.listener.acceptor.status().strangers <= 4
         lines = [line for line in scene.notes.lines if line["kind"] == "connection"]
         assert lines and all(line["address"].startswith("127.0.0.2:") and not line["allowed"] for line in lines)
         assert {line["what"] for line in lines} == {"stranger"}, "programs read this value in the audit log"
@@ -70,7 +69,7 @@ def test_a_user_with_too_many_connections_loses_the_idlest_of_them() -> None:
         assert await scene.is_closed(users[1]), "the first was used last, the second is the idlest"
         for connection in (users[0], *users[2:], *peers):
             assert await scene.call(connection) == b"x"
-        assert scene.listener.acceptor.status()["peers"] == 2
+        assert scene.listener.acceptor.status().peers == 2
 
     run_scenario(work)
 
@@ -86,7 +85,7 @@ def test_idle_callers_and_those_that_do_not_log_in_in_time_are_disconnected() ->
         for connection in (silent, half, hello, user):
             assert await scene.is_closed(connection)
         assert await scene.call(peer) == b"x", "a peer may be idle"
-        whys = scene.listener.acceptor.status()["turned_away"]
+        whys = scene.listener.acceptor.status().turned_away
         assert whys == {"it did not log in in time": 3, "it was idle for too long": 1}
 
     run_scenario(work)
@@ -101,7 +100,7 @@ def test_a_caller_that_logs_in_before_a_replica_has_loaded_its_users_stays(
             patch.setattr(LoginAuthorizer, "auth_state", lambda *_: (AuthState.UNAUTHENTICATED, ""))
             user = await scene.login("user")
         acceptor = scene.listener.acceptor
-        await scene.until(lambda: acceptor.status()["known"] == 1 or bool(acceptor.turned_away))
+        await scene.until(lambda: acceptor.status().known == 1 or bool(acceptor.turned_away))
         assert await scene.call(user) == b"x"
 
     run_scenario(work)
@@ -113,7 +112,7 @@ def test_connections_that_time_out_together_are_not_closed_in_one_loop_iteration
     async def work(scene: Scene) -> None:
         await scene.open(unauthenticated=100, hello_seconds=0.3)
         late = [scene.connect("127.0.0.2") for _ in range(60)]
-        unauthenticated = lambda: scene.listener.acceptor.status()["strangers"]  # noqa: E731
+        unauthenticated = lambda: scene.listener.acceptor.status().strangers  # noqa: E731
         await scene.until(lambda: unauthenticated() == len(late))
         while (before := unauthenticated()) > 0:
             await asyncio.sleep(0)
@@ -125,7 +124,7 @@ def test_connections_that_time_out_together_are_not_closed_in_one_loop_iteration
 def test_an_unauthenticated_connection_gets_no_memory_and_frames_of_users_are_counted() -> None:
     async def work(scene: Scene) -> None:
         await scene.open()
-        held = lambda: scene.listener.acceptor.status()["held_bytes"]  # noqa: E731
+        held = lambda: scene.listener.acceptor.status().held_bytes  # noqa: E731
         nobody = scene.connect()
         await asyncio.get_running_loop().sock_sendall(
             nobody,
@@ -165,22 +164,22 @@ def test_a_listener_without_a_free_descriptor_closes_its_oldest_unauthenticated_
         await scene.open(unauthenticated=50)
         unauthenticated = [scene.connect("127.0.0.2") for _ in range(5)]
         user = await scene.login("user")
-        await scene.until(lambda: scene.listener.acceptor.status()["strangers"] == 5)
+        await scene.until(lambda: scene.listener.acceptor.status().strangers == 5)
         # These wait in the backlog until the next loop iteration.
         waiting = [scene.connect("127.0.0.3") for _ in range(3)]
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))) + 1, hard))
         try:
             fill_up(scene._held)
-            await scene.until(lambda: scene.listener.acceptor.status()["accept_failures"] > 0)
-            assert scene.listener.acceptor.status()["accepting_pauses"]
+            await scene.until(lambda: scene.listener.acceptor.status().accept_failures > 0)
+            assert scene.listener.acceptor.status().accepting_pauses
             assert await scene.call(user) == b"x"
-            await scene.until(lambda: scene.listener.acceptor.status()["accepted"] == 9)
+            await scene.until(lambda: scene.listener.acceptor.status().accepted == 9)
             assert await scene.is_closed(unauthenticated[0])
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         assert await scene.call(user) == b"x"
-        await scene.until(lambda: not scene.listener.acceptor.status()["accepting_pauses"])
+        await scene.until(lambda: not scene.listener.acceptor.status().accepting_pauses)
         assert all(connection.fileno() >= 0 for connection in waiting)
 
     run_scenario(work)
@@ -219,18 +218,16 @@ def test_half_open_handshakes_block_no_other_and_each_rejection_logs_one_line(
             connection.send(whole if number % 10 == 0 else whole[:100])
         await asyncio.to_thread(shake_hands, scene, node.client(), "127.0.0.1")
         status = scene.listener.acceptor.status()
-        assert status["strangers"] >= 350, (
-            "the connections are still open, so no client waited for their timeout"
-        )
-        assert status["handshakes_under_way"] <= 128 and status["strangers"] <= 400
-        assert status["handshakes_begun"] <= 21, "half a ClientHello starts no handshake"
-        assert scene.listener.acceptor.status()["turned_away"].get("TLS", 0) == 0
+        assert status.strangers >= 350, "the connections are still open, so no client waited for their timeout"
+        assert status.handshakes_under_way <= 128 and status.strangers <= 400
+        assert status.handshakes_begun <= 21, "half a ClientHello starts no handshake"
+        assert scene.listener.acceptor.status().turned_away.get("TLS", 0) == 0
         other = certify(tmp_path, "stranger")
         client = Tls(other.cert, other.key, node.ca).client()
         with pytest.raises(OSError):
             await asyncio.to_thread(shake_hands, scene, client, "127.0.0.4")
         await asyncio.to_thread(shake_hands, scene, node.client(), "127.0.0.4")
-        assert scene.listener.acceptor.status()["strangers"] >= 350
+        assert scene.listener.acceptor.status().strangers >= 350
         plain = scene.connect("127.0.0.5")
         plain.send(anonymous_hello("c"))
         assert await scene.is_closed(plain)
@@ -240,10 +237,10 @@ def test_half_open_handshakes_block_no_other_and_each_rejection_logs_one_line(
             "certificate" in by_source["127.0.0.4"] and by_source["127.0.0.5"] == "the client did not use TLS"
         )
         assert len(lines) == 2 and silent
-        before, there = len(os.listdir("/proc/self/fd")), scene.listener.acceptor.status()["strangers"]
+        before, there = len(os.listdir("/proc/self/fd")), scene.listener.acceptor.status().strangers
         assert there >= 200
         scene.listener.acceptor._hello_seconds = 0.0
-        await scene.until(lambda: scene.listener.acceptor.status()["strangers"] == 0)
+        await scene.until(lambda: scene.listener.acceptor.status().strangers == 0)
         await scene.until(lambda: len(os.listdir("/proc/self/fd")) <= before - there)
 
     run_scenario(work)

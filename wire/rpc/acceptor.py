@@ -33,6 +33,7 @@ from typing import Any, NamedTuple, Protocol
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.tls_handshakes import HandshakeScheduler
 from shardkv.wire.security.auth import Audit, AuthState, NoAudit
+from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
 from shardkv.wire.util.tasks import cancel
 
@@ -521,21 +522,21 @@ class Acceptor:
     def port(self) -> int:
         return self._listening.port
 
-    def status(self) -> dict[str, Any]:
-        return {
-            "strangers": len(self._unauthenticated),
-            "known": len(self._clients),
-            "peers": len(self._peers),
-            "places": [self._unauthenticated.capacity, self._clients.capacity, self._peers.capacity],
-            "handshakes_waiting": self._handshakes.waiting,
-            "handshakes_under_way": self._handshakes.in_progress,
-            "handshakes_begun": self._handshakes.begun,
-            "held_bytes": self._memory.total,
-            "accepted": self._listening.accepted,
-            "turned_away": dict(self.turned_away),
-            "accept_failures": self._listening.failures,
-            "accepting_pauses": self._listening.paused,
-        }
+    def status(self) -> Connections:
+        return Connections(
+            strangers=len(self._unauthenticated),
+            known=len(self._clients),
+            peers=len(self._peers),
+            places=[self._unauthenticated.capacity, self._clients.capacity, self._peers.capacity],
+            handshakes_waiting=self._handshakes.waiting,
+            handshakes_under_way=self._handshakes.in_progress,
+            handshakes_begun=self._handshakes.begun,
+            held_bytes=self._memory.total,
+            accepted=self._listening.accepted,
+            turned_away=dict(self.turned_away),
+            accept_failures=self._listening.failures,
+            accepting_pauses=self._listening.paused,
+        )
 
     # ---- New connections
 

@@ -1,18 +1,85 @@
-"""Fetches the status document of a replica, for callers that treat every failure alike."""
+"""Requests the status of a replica. `fetch_status` is for callers that need no exception for each failure."""
 
-from contextlib import suppress
-from typing import Any
+from __future__ import annotations
 
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+import asyncio
+
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import Candidate, candidates_of
+from shardkv.wire.rpc.dialer import rtt_lookup_of
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.bounded_json import parse_json
+
+# The timeout when a person waits. It is long, so that a distant or busy process is not reported as dead.
+INTERACTIVE_TIMEOUT_SECONDS = 4.0
+FIRST_CALL_RTTS = 4  # The number of round trips until the first call on a new connection has its reply.
+RETRY_SECONDS = 0.05  # The delay before a status request is retried, and the shortest useful timeout.
+
+
+class StatusRejected(ValueError):
+    """The process runs, but has replied with an error code."""
+
+    def __init__(self, code: Code, text: str) -> None:
+        super().__init__(text or code.name)
+        self.code, self.text = code, text
+
+
+async def request_status(
+    dialer: Dialer, address: str, method: str, timeout: float, payload: bytes = b""
+) -> ReplicaStatus:
+    """Make one call. Raises Unreachable, StatusRejected, or another ValueError if the reply is malformed."""
+    code, body = parse_reply(await dialer.call(address, method, payload, timeout))
+    if code is not Code.OK:
+        raise StatusRejected(code, body.decode(errors="replace"))
+    return ReplicaStatus.parse(parse_json(body))
 
 
 async def fetch_status(
-    dialer: Dialer, address: str, method: str, payload: bytes, timeout: float
-) -> dict[str, Any] | None:
-    """Return the replica's status, or None if it is unreachable, rejects the call, or sends something else."""
-    with suppress(Unreachable, ValueError):
-        code, body = parse_reply(await dialer.call(address, method, payload, timeout))
-        if code is Code.OK and isinstance(status := parse_json(body), dict):
+    dialer: Dialer,
+    address: str,
+    method: str,
+    timeout: float = INTERACTIVE_TIMEOUT_SECONDS,
+    payload: bytes = b"",
+    rejections: dict[str, Rejection] | None = None,
+    redirects: dict[str, str] | None = None,
+) -> ReplicaStatus | None:
+    """Request the status of a process, and retry if it may just be distant, busy or starting.
+
+    Returns None if it does not reply within `timeout` plus the RTT, or rejects the request. The reason for a
+    rejection is stored in `rejections[address]`. A node's own port names a controller, in `redirects[address]`.
+    """
+    rejections = {} if rejections is None else rejections
+    loop = asyncio.get_running_loop()
+    deadline, is_first = loop.time() + timeout, True
+    while True:
+        try:
+            status = await request_status(dialer, address, method, timeout, payload)
+        except HandshakeFailed as error:
+            rejections[address] = Rejection.parse(Code.DENIED, str(error).removeprefix(f"{address}: "))
+            return None
+        except Unreachable as error:
+            # A distant process gets as long as its RTT requires. If the request was sent, the dialer may have
+            # taken a busy process for dead: it gets the remaining time.
+            needed = FIRST_CALL_RTTS * rtt_lookup_of(dialer)(address)
+            timeout = needed if needed >= timeout else deadline - loop.time() if error.was_sent else 0.0
+            if not is_first or timeout < RETRY_SECONDS:
+                return None
+        except StatusRejected as error:
+            rejections.pop(address, None)
+            if error.code in (Code.DENIED, Code.RETRY):
+                rejections[address] = Rejection.parse(error.code, error.text)
+            if redirects is not None and error.code is Code.NOT_LEADER:
+                redirects[address] = error.text
+            if redirects is not None and (isinstance(address, Candidate) or candidates_of(dialer, address)):
+                return None  # Another machine of the name can tell where the controllers are.
+            if error.code is not Code.RETRY or (timeout := deadline - loop.time() - RETRY_SECONDS) <= 0:
+                return None
+            await asyncio.sleep(RETRY_SECONDS)  # The process has just started, and does not have the users yet.
+        except ValueError:
+            return None
+        else:
+            rejections.pop(address, None)
+            if status.wall_ms:  # Our monotonic clock has no epoch, so only differences between replicas count.
+                status.wall_ahead_ms = status.wall_ms - loop.time() * 1000
             return status
-    return None
+        is_first = False

@@ -31,6 +31,8 @@ from shardkv.wire.util.text_files import read_text
 if TYPE_CHECKING:
     from cryptography.x509 import CertificateRevocationList
 
+    from shardkv.wire.status import Certificates
+
 log = logging.getLogger(__name__)
 
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not export.
@@ -243,15 +245,17 @@ class TlsFiles:
     def client(self) -> ssl.SSLContext:
         return self._loaded.client
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> Certificates:
+        from shardkv.wire.status import Certificates  # Only servers need it, so clients do not load it.
+
         loaded = self._loaded
-        return {
-            "expires_at": loaded.expires_at,
-            "expires_in_seconds": loaded.expires_at - time.time(),
-            "revocations_until": loaded.crl_expires_at,
-            "reloads": self.reloads,
-            "problem": self.problem,
-        }
+        return Certificates(
+            expires_at=loaded.expires_at,
+            expires_in_seconds=loaded.expires_at - time.time(),
+            revocations_until=loaded.crl_expires_at,
+            reloads=self.reloads,
+            problem=self.problem,
+        )
 
     async def watch(self) -> None:
         """Check the files for as long as this process runs."""

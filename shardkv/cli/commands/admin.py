@@ -53,7 +53,6 @@ from shardkv.observe.overview import (
     wait_until_served,
 )
 from shardkv.observe.replica_problems import format_local_time
-from shardkv.observe.status import ReplicaStatus, Statuses, reachable
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER, MODES
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
@@ -61,6 +60,7 @@ from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Config, summarize_change
+from shardkv.wire.status import BalancerStatus, ReplicaStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
 from shardkv.wire.util.text import plural
@@ -650,10 +650,10 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
 
 def _describe_read_snapshots(replicas: Statuses) -> str:
     """Summarize a group's open read snapshots, by the replica that has the most. Empty if there are none."""
-    reports = [status.read_snapshots for status in replicas.values() if status and status.read_snapshots]
-    if not (count := max((report["open"] for report in reports), default=0)):
+    reports = [status.read_snapshots for status in replicas.values() if status]
+    if not (count := max((report.open for report in reports), default=0)):
         return ""
-    seconds, size = (max(report[key] for report in reports) for key in ("oldest_seconds", "held_bytes"))
+    seconds, size = max(each.oldest_seconds for each in reports), max(each.held_bytes for each in reports)
     return f"{plural(count, 'open snapshot')}, the oldest for {seconds} s, holding about {decimal(size)}"
 
 
@@ -739,7 +739,7 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
       shardkv admin auto dry-run
     """
 
-    async def run(session: Session) -> dict[str, Any]:
+    async def run(session: Session) -> BalancerStatus:
         if mode is not None:
             await session.controller.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode=mode)), timeout)
         statuses = reachable(await fetch_controller_statuses(session.dialer, session.addresses)).values()
@@ -755,32 +755,32 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
             raise Failed(
                 "the controllers' leader runs a version without automatic balancing: upgrade the controllers"
             )
-        return leader.auto | ({"mode": mode} if mode is not None else {})
+        return leader.auto | BalancerStatus(mode=mode or leader.auto.mode)
 
     state = with_session(controllers, run)
     if output == "json":
-        print_json(state)
+        print_json(state.as_json())
         return
-    print_line(f"mode: {state['mode']}")
-    if state["pinned"]:
-        print_line(f"pinned shards: {', '.join(map(str, state['pinned']))}")
-    if state["would"]:
-        print_line(f"dry run: would {state['would']}")
-    if state["waits"]:
-        print_line(f"no change now: {state['waits']}")
-    for note in state["notes"]:
+    print_line(f"mode: {state.mode}")
+    if state.pinned:
+        print_line(f"pinned shards: {', '.join(map(str, state.pinned))}")
+    if state.would:
+        print_line(f"dry run: would {state.would}")
+    if state.waits:
+        print_line(f"no change now: {state.waits}")
+    for note in state.notes:
         print_line(note)
-    if state["done"]:
+    if state.done:
         print_table(
             ("time", "configuration", "change", "reason"),
             [
                 (
-                    format_local_time(done["at_ms"]),
-                    done["num"],
-                    f"{done['kind']} shard {done['shard']}",
-                    done["reason"],
+                    format_local_time(done.at_ms),
+                    done.num,
+                    f"{done.kind} shard {done.shard}",
+                    done.reason,
                 )
-                for done in state["done"]
+                for done in state.done
             ],
         )
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -35,6 +34,7 @@ from shardkv.process.local_cluster import sync_members
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.wire.calls import Rejection
+from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util.address import single_address
 
 GID = Number(0)
@@ -352,10 +352,10 @@ def damage(controllers: str | None, timeout: float, output: str) -> None:
       shardkv admin damage
     """
 
-    async def run(session: Session) -> list[dict[str, Any]]:
+    async def run(session: Session) -> list[tuple[str, str, Damage]]:
         overview = await session.overview(timeout)
         return [
-            {"process": f"group {gid}" if gid else "controller", "address": address, **status.damage}
+            (f"group {gid}" if gid else "controller", address, status.damage)
             for gid in (0, *sorted(overview.groups))
             for address, status in overview.replicas(gid).items()
             if status and status.damage
@@ -363,25 +363,25 @@ def damage(controllers: str | None, timeout: float, output: str) -> None:
 
     reports = with_session(controllers, run)
     if output == "json":
-        print_json(reports)
+        print_json([{"process": name, "address": at, **report.as_json()} for name, at, report in reports])
         return
     if not reports:
         click.echo("no replica that replies has found corruption")
-    for report in reports:
-        print_line(f"{report['process']}: {report['address']}")
-        for position, item in enumerate(report["history"]):
-            is_last = position == len(report["history"]) - 1
-            state = describe_repair(report) if is_last and report["state_lost"] else _describe_repair(item)
+    for name, address, report in reports:
+        print_line(f"{name}: {address}")
+        for item in report.history:
+            is_last = item is report.last
+            state = describe_repair(report) if is_last and report.state_lost else _describe_repair(item)
             # A table would break these long cells in the middle of words.
-            print_line(f"  {format_local_time(item['found_ms'])}  {item['file']}: {item['why']}")
+            print_line(f"  {format_local_time(item.found_ms)}  {item.file}: {item.why}")
             print_line(f"      {state}")
-    for report in reports:
-        if report["suspect_disk"]:
-            print_line(f"! {report['process']}: {report['address']}: replace the disk: it is the likely cause")
+    for name, address, report in reports:
+        if report.suspect_disk:
+            print_line(f"! {name}: {address}: replace the disk: it is the likely cause")
 
 
-def _describe_repair(item: dict[str, Any]) -> str:
-    if not item["repaired_ms"]:
+def _describe_repair(item: DamageEvent) -> str:
+    if not item.repaired_ms:
         return "by a later repair"
-    source = f" from replica {item['repaired_from']}" if item["repaired_from"] else ""
-    return f"repaired{source} at {format_local_time(item['repaired_ms'])}"
+    source = f" from replica {item.repaired_from}" if item.repaired_from else ""
+    return f"repaired{source} at {format_local_time(item.repaired_ms)}"

@@ -13,9 +13,9 @@ from shardkv.cli.common import Number, handle_errors, output_option_with, timeou
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import print_json, print_line
 from shardkv.cli.session import with_session
-from shardkv.observe.status import Statuses
 from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, parse_reply
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.status import Statuses
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
 

@@ -24,8 +24,8 @@ from shardkv.observe.diagnosis import problems, status_json
 from shardkv.observe.load import Load, LoadTracker
 from shardkv.observe.nodes import node_rows, planner_lines
 from shardkv.observe.overview import Overview
-from shardkv.observe.status import ReplicaStatus
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.wire.status import ReplicaStatus
 
 # These columns are left-aligned. All others hold numbers.
 TEXT_COLUMNS = ("group", "replica", "address", "role", "node", "state", "zone")

@@ -47,7 +47,7 @@ from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
 from shardkv.client import ShardClerk, ShardKVError
 from shardkv.observe.diagnosis import problems
-from shardkv.observe.overview import INTERACTIVE_TIMEOUT_SECONDS, Overview
+from shardkv.observe.overview import Overview
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import (
     REDIS_PROXY,
@@ -73,6 +73,7 @@ from shardkv.process.supervision import (
 from shardkv.shardctrler.balance.state import MODES, ON
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import BadCertificate
 from shardkv.wire.util.address import split_address

@@ -1,0 +1,350 @@
+"""The status that a replica returns for `kv.status` and `ctl.status`. `rpc/status.py` fetches it.
+
+Each field is named after its JSON key, so it can be neither renamed nor given another type. A cluster may run
+several releases at once, so a field's default must be right for a release that does not send it.
+"""
+
+# ruff: noqa: RUF012
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any
+
+from shardkv.wire.util.document import Document, Json
+
+Number = Annotated[str, int]  # The number of a replica or a group, as text.
+Hex = Annotated[str, lambda text: int(text or "0", 16)]
+
+
+class ShardStatus(Document):
+    """The state of one shard at one replica."""
+
+    state: str = ""  # The name of an `ownership.State`, or RESTORING.
+    restoring: str = ""  # The name of the restore lock.
+    epoch: int = 0
+    waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
+    reads: int = 0
+    writes: int = 0
+    # Only a leader measures the size. While `partial` is set, the values are lower bounds.
+    bytes: int = 0
+    keys: int = 0
+    partial: bool = False
+    estimated: bool = False  # The values come from table files, or the shard has changed since its scan.
+    # During a migration, these give the other group, the phase of the copy, and its progress.
+    peer: int = 0
+    copying: str = ""
+    copied_bytes: int = 0
+    copied_seconds: float = 0.0
+    left_bytes: int = 0
+    bytes_per_second: int | None = None  # It is 0 until the rate is known. Older servers send none.
+    seconds_left: float | None = None
+    # For a stuck migration, these give its age, a message, and a code. Older servers send no code.
+    stuck_seconds: float = 0.0
+    why: str = ""
+    reason: str = ""
+
+    @property
+    def has_size(self) -> bool:
+        return "bytes" in vars(self)
+
+    @property
+    def is_size_partial(self) -> bool:
+        """Whether the shard has its data here, but only a lower bound of its size is known so far."""
+        return self.state not in ("PULLING", "ABSENT") and (self.partial or not self.has_size)
+
+    def counters_json(self) -> Json:
+        """The state, the size and the counters, as far as they were reported."""
+        wanted = ("state", "bytes", "keys", "partial", "estimated", "writes", "reads")
+        return {key: value for key, value in vars(self).items() if key in wanted}
+
+
+class Members(Document):
+    """A Raft membership. Each field maps replica numbers to addresses, or to "" if unknown."""
+
+    voters: dict[Number, str] = {}
+    outgoing: dict[Number, str] = {}  # The old voters, during joint consensus.
+    learners: dict[Number, str] = {}
+
+    def everyone(self) -> list[tuple[str, str]]:
+        """(replica number, address) for the members of all three kinds."""
+        return [*self.voters.items(), *self.outgoing.items(), *self.learners.items()]
+
+
+class DiskIdentities(Document):
+    """The incarnations of a replica's disk and of the other members' disks."""
+
+    incarnation: str = ""
+    known_as: str = ""  # The group has registered this other disk for the replica, and so rejects it.
+    is_given_up: bool = False
+    members: dict[Number, str] = {}
+    refuses: dict[Number, str] = {}  # The disks whose messages this replica drops.
+    refused_mail: int = 0
+    given_up: list[int] = []  # These replicas were abandoned by `shardkv recover`, but are running.
+
+
+class VolumeStatus(Document):
+    """The file system of a data directory."""
+
+    id: Hex = ""
+    total_bytes: int = 0
+    reserve_bytes: int = 0
+
+
+class CatchUp(Document):
+    """The leader's view of a follower that needs a Raft snapshot or the entries after it."""
+
+    is_sending: bool = False
+    sent_bytes: int | None = None
+    snapshot_bytes: int | None = None  # It is None until the leader has verified the snapshot.
+    lag_entries: int = 0
+    failed_snapshots: int = 0
+    reason: str = ""
+
+
+class DamageEvent(Document):
+    """One file that failed its checksum. See `raft/corruption.py`."""
+
+    file: str = ""
+    why: str = ""
+    found_ms: int = 0
+    set_aside: bool = False
+    repaired_ms: int = 0
+    repaired_from: int = 0
+
+
+class Damage(Document):
+    """The history of corruption at a replica, and the progress of its repair."""
+
+    now_ms: int = 0
+    found: int = 0
+    repaired: int = 0
+    suspect_disk: bool = False
+    history: list[DamageEvent] = []
+    state_lost: bool = False
+    leader: int = 0
+    alone: bool = False  # The replica is the only voter.
+    refused: str = ""  # Why the leader's snapshot cannot be installed.
+    repairing_from: int = 0
+    percent: int | None = None  # It is set while a snapshot arrives.
+
+    @property
+    def last(self) -> DamageEvent:
+        return self.history[-1] if self.history else DamageEvent()
+
+
+class LogCut(Document):
+    """The torn write that was truncated from the log at startup."""
+
+    bytes: int = 0
+    at_ms: int = 0
+
+
+class ScrubProgress(Document):
+    """The background check of all table files."""
+
+    bytes_checked: int = 0  # This counts the current round only.
+    bytes_total: int = 0
+    bytes_per_second: float = 0
+    rounds: int = 0
+    last_round_at: float = 0  # Seconds since 1970.
+    damaged: list[str] = []
+
+
+class Connections(Document):
+    """The counters of `rpc/acceptor.py`."""
+
+    strangers: int = 0
+    known: int = 0
+    peers: int = 0
+    places: list[int] = []  # The limits of the three counts above.
+    handshakes_waiting: int = 0
+    handshakes_under_way: int = 0
+    handshakes_begun: int = 0
+    held_bytes: int = 0
+    accepted: int = 0
+    turned_away: dict[str, int] = {}
+    accept_failures: int = 0
+    accepting_pauses: bool = False
+
+
+class Certificates(Document):
+    """The TLS files in use. Times are in seconds since 1970."""
+
+    expires_at: float = 0
+    expires_in_seconds: float = 0
+    revocations_until: float | None = None
+    reloads: int = 0
+    problem: str = ""  # Why the changed files cannot be used.
+
+
+class SizeLimits(Document):
+    key_bytes: int = 0
+    value_bytes: int = 0
+    frame_bytes: int = 0
+
+
+class Undecided(Document):
+    """The number of transactions that cannot be resolved, and the oldest of them."""
+
+    count: int = 0
+    seconds: float = 0
+    shard: int = 0
+    key: str = ""
+    why: str = ""
+
+
+class ReadSnapshots(Document):
+    open: int = 0
+    oldest_seconds: int = 0
+    holders: list[str] = []
+    held_bytes: int = 0
+    barriers: int = 0
+
+
+class BalancerChange(Document):
+    at_ms: int = 0
+    num: int = 0
+    kind: str = ""
+    shard: int = 0
+    reason: str = ""
+
+
+class BalancerStatus(Document):
+    mode: str = ""
+    pinned: list[int] = []
+    done: list[BalancerChange] = []
+    would: str = ""  # The change that a dry run would make.
+    notes: list[str] = []
+    waits: str = ""
+
+
+class ForeignGroup(Document):
+    gid: int = 0
+    addresses: list[str] = []
+
+
+class _SpaceOfOlderRelease:
+    """The default of `space`. Older releases send only `room`, with PLENTY for ENOUGH."""
+
+    def __get__(self, status: Any, owner: type) -> str:
+        return "ENOUGH" if status is None or status.room in (None, "PLENTY") else status.room
+
+
+_SPACE_OF_OLDER_RELEASE: Any = _SpaceOfOlderRelease()
+
+
+class ReplicaStatus(Document):
+    """The status of one replica of a group or of the controller."""
+
+    # ---- Raft
+    gid: int = 0  # The controller sends none.
+    replica: int = 0
+    role: str = ""
+    leader: str = ""  # The leader's address, if it is known.
+    preferred_leader: int = 0
+    term: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
+    last_index: int = 0
+    last_term: int | None = None
+    log_bytes: int = 0
+    backlog_bytes: int = 0
+    members: Members = Members()
+    lost_replicas: list[int] = []  # `shardkv recover` has removed these voters.
+
+    # ---- Storage
+    space: str = _SPACE_OF_OLDER_RELEASE  # ENOUGH, LOW or FULL.
+    room: str | None = None
+    free_bytes: int = 0
+    volume: VolumeStatus | None = None
+    state_bytes: int = 0
+    snapshot_rejection: str = ""  # Why this replica has rejected the last Raft snapshot.
+    catching_up: dict[Number, CatchUp] = {}
+    read_only: bool = False
+    disk: str = "ok"  # Any other text describes a disk that hangs.
+    disks: DiskIdentities = DiskIdentities()
+    damage: Damage | None = None
+    log_cut: LogCut | None = None
+    forgot: dict[Number, int] = {}  # Acknowledged entries that were lost, by follower.
+
+    # ---- Process and security
+    cluster: str = ""
+    version: str = ""
+    knows_level: int = 0  # The newest feature level that the process supports.
+    wall_ms: int = 0
+    wall_ahead_ms: float = 0  # The reader sets this. In an overview, it is relative to the cluster's median.
+    connections: Connections = Connections()
+    certificates: Certificates = Certificates()  # Empty without TLS.
+    secrets: list[str] | None = None  # The ids of the cluster secrets that the process accepts.
+    lacks: list[str] = []  # The protections that an exposed process is missing.
+    knows_users: bool = True
+    knows_processes: bool = False
+    users_version: int | None = None
+    latency: dict[str, list[int]] = {}  # Histograms for "reads" and "writes".
+    config_num: int = 0
+
+    # ---- Groups only
+    controllers: list[str] = []
+    incarnation: Hex | None = None
+    joined: int = 0  # The configuration of the group's last join.
+    level: int = 0
+    limits: SizeLimits = SizeLimits()  # Releases before 0.4 send none.
+    operations: int = 0
+    shards: dict[int, ShardStatus] = {}
+    scrub: ScrubProgress = ScrubProgress()
+    undecided: Undecided = Undecided()
+    locks: int = 0
+    watchers: int = 0
+    watch_window_seconds: int | None = None
+    expiry_late_ms: int = 0
+    read_snapshots: ReadSnapshots = ReadSnapshots()
+    backup_views: int = 0  # The number of backups that are reading from this replica.
+
+    # ---- Controller only
+    auto: BalancerStatus = BalancerStatus()
+    has_map: bool = False
+    has_nodes: bool = False
+    in_doubt: bool = False  # After `shardkv recover`, the latest map changes may be missing.
+    strangers: list[ForeignGroup] = []  # The groups that follow another shard map.
+    departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
+    recently_departed: list[int] = []
+    users_age_seconds: float = 0.0
+
+    def __bool__(self) -> bool:
+        return True  # Only None stands for a replica that did not reply.
+
+    @property
+    def is_leader(self) -> bool:
+        return self.role == "leader"
+
+    @property
+    def log_position(self) -> tuple[int, int]:
+        """Orders logs as Raft's election restriction does. Older releases do not report their last entry."""
+        if self.last_term is None:
+            return self.term, self.last_index or self.applied_index
+        return self.last_term, self.last_index
+
+    @property
+    def has_wrong_disk(self) -> bool:
+        return bool(self.disks.known_as)
+
+
+# The statuses of replicas by address. None stands for a replica that did not reply.
+Statuses = dict[str, ReplicaStatus | None]
+
+
+def leader_among(statuses: Iterable[ReplicaStatus | None]) -> ReplicaStatus | None:
+    """The leader's status. If several replicas claim to lead, the one with the highest term wins."""
+    leaders = [status for status in statuses if status and status.is_leader]
+    return max(leaders, key=lambda status: status.term, default=None)
+
+
+def reachable(replicas: Mapping[str, ReplicaStatus | None]) -> dict[str, ReplicaStatus]:
+    """The statuses of the replicas that replied, by address."""
+    return {address: status for address, status in replicas.items() if status}
+
+
+def documents(replicas: Statuses) -> dict[str, Json | None]:
+    """The replies by address, for JSON output."""
+    return {address: status.as_json() if status else None for address, status in replicas.items()}
