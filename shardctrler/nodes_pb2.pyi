@@ -173,21 +173,23 @@ class FoundRequest(_message.Message):
     def __init__(self, founding: _Optional[_Union[Founding, _Mapping]] = ..., start: bool = ...) -> None: ...
 
 class NodeInfo(_message.Message):
-    __slots__ = ("heartbeat", "founding", "join", "is_started", "has_controllers")
+    __slots__ = ("heartbeat", "founding", "join", "is_started", "has_controllers", "is_exposed")
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     IS_STARTED_FIELD_NUMBER: _ClassVar[int]
     HAS_CONTROLLERS_FIELD_NUMBER: _ClassVar[int]
+    IS_EXPOSED_FIELD_NUMBER: _ClassVar[int]
     heartbeat: Heartbeat
     founding: Founding
     join: _containers.RepeatedScalarFieldContainer[str]
     is_started: bool
     has_controllers: bool
-    def __init__(self, heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., join: _Optional[_Iterable[str]] = ..., is_started: bool = ..., has_controllers: bool = ...) -> None: ...
+    is_exposed: bool
+    def __init__(self, heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., join: _Optional[_Iterable[str]] = ..., is_started: bool = ..., has_controllers: bool = ..., is_exposed: bool = ...) -> None: ...
 
 class NodeFile(_message.Message):
-    __slots__ = ("id", "address", "founding", "is_started", "settings", "replicas", "controllers", "state")
+    __slots__ = ("id", "address", "founding", "is_started", "settings", "replicas", "controllers", "state", "nodes")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
@@ -196,6 +198,7 @@ class NodeFile(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     CONTROLLERS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     founding: Founding
@@ -204,10 +207,11 @@ class NodeFile(_message.Message):
     replicas: _containers.RepeatedCompositeFieldContainer[Assignment]
     controllers: _containers.RepeatedScalarFieldContainer[str]
     state: Node.State
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ...) -> None: ...
+    nodes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure")
+    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -215,6 +219,7 @@ class Heartbeat(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    NODES_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     node: Node
@@ -222,7 +227,8 @@ class Heartbeat(_message.Message):
     replicas: _containers.RepeatedCompositeFieldContainer[LocalReplica]
     spare_bytes: int
     failure: str
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+    nodes_checksum: int
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ...) -> None: ...
 
 class LocalReplica(_message.Message):
     __slots__ = ("assignment", "is_missing", "failure", "bytes")
@@ -237,7 +243,7 @@ class LocalReplica(_message.Message):
     def __init__(self, assignment: _Optional[_Union[Assignment, _Mapping]] = ..., is_missing: bool = ..., failure: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class Orders(_message.Message):
-    __slots__ = ("founding", "generation", "cluster", "controllers", "settings", "replicas", "state")
+    __slots__ = ("founding", "generation", "cluster", "controllers", "settings", "replicas", "state", "nodes")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +251,7 @@ class Orders(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     cluster: str
@@ -252,7 +259,8 @@ class Orders(_message.Message):
     settings: Settings
     replicas: _containers.RepeatedCompositeFieldContainer[Assignment]
     state: Node.State
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., state: _Optional[_Union[Node.State, str]] = ...) -> None: ...
+    nodes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GroupReport(_message.Message):
     __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index", "level")
