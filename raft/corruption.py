@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
 
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import NodeId
+from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util import backoff
 from shardkv.wire.util.bounded_json import parse_json
 
@@ -82,15 +82,15 @@ class CorruptionHistory:
         excess = self.count_recent(now_ms) - SUSPECT_DISK_EVENTS
         return 0.0 if excess < 0 else backoff.delay_after(excess, BACKOFF_SECONDS)
 
-    def status(self, now_ms: int) -> dict[str, Any]:
+    def status(self, now_ms: int) -> Damage:
         """Return the history as it appears in the status and the metrics."""
-        return {
-            "now_ms": now_ms,
-            "found": self.found,
-            "repaired": self.repaired,
-            "suspect_disk": self.count_recent(now_ms) >= SUSPECT_DISK_EVENTS,
-            "history": [asdict(event) for event in self.history],
-        }
+        return Damage(
+            now_ms=now_ms,
+            found=self.found,
+            repaired=self.repaired,
+            suspect_disk=self.count_recent(now_ms) >= SUSPECT_DISK_EVENTS,
+            history=[DamageEvent(**asdict(event)) for event in self.history],
+        )
 
     async def record_found(self, error: CorruptState, now_ms: int) -> None:
         """Record corruption. From now on, no start uses the current state."""

@@ -49,6 +49,7 @@ from shardkv.raft.protocol.messages import (
     RequestVoteReply,
     Term,
 )
+from shardkv.wire.status import DiskIdentities
 
 log = logging.getLogger(__name__)
 
@@ -286,23 +287,20 @@ class IncarnationTracker:
             return None
         return replace(membership, addresses=addresses, incarnations={**membership.incarnations, **disks})
 
-    def status(self, membership: Membership) -> dict[str, object]:
+    def status(self, membership: Membership) -> DiskIdentities:
         """Return the incarnations as they appear in `admin status`."""
         conflicting = self.conflicting_incarnation(membership)
-        return {
-            "incarnation": format_incarnation(self.own),
-            "known_as": format_incarnation(conflicting)
-            if conflicting
-            else "",  # If this is not empty, the replica is excluded.
-            "is_given_up": conflicting == ABANDONED,
-            "refuses": {str(node): format_incarnation(disk) for node, disk in sorted(self.rejected.items())},
-            "refused_mail": self.rejected_messages,
-            # These replicas were abandoned by `shardkv recover`, but are running.
-            "given_up": sorted(membership.abandoned.keys() & self.rejected.keys()),
-            "members": {
+        return DiskIdentities(
+            incarnation=format_incarnation(self.own),
+            known_as=format_incarnation(conflicting) if conflicting else "",
+            is_given_up=conflicting == ABANDONED,
+            refuses={str(node): format_incarnation(disk) for node, disk in sorted(self.rejected.items())},
+            refused_mail=self.rejected_messages,
+            given_up=sorted(membership.abandoned.keys() & self.rejected.keys()),
+            members={
                 str(node): format_incarnation(disk) for node, disk in sorted(membership.incarnations.items())
             },
-        }
+        )
 
 
 def _committed_index(message: Message) -> Index:

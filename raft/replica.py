@@ -54,6 +54,7 @@ from shardkv.raft.protocol.state import Leader, Role
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
 from shardkv.raft.stall import StallDetector
 from shardkv.raft.wal import RecoveredLog, open_wal
+from shardkv.wire.status import CatchUp, Damage, LogCut, Members, ReplicaStatus, VolumeStatus
 from shardkv.wire.util.platform import boot_time
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -123,7 +124,7 @@ class Replica:
         self.volume: Volume | None = None  # `monitor_disk_space` sets this.
         self.corruption_history: CorruptionHistory | None = None  # `repair.open_or_repair` sets this.
         # The status shows how many bytes of a torn write were truncated at startup, and when.
-        self.torn_write: dict[str, int] | None = None
+        self.torn_write: LogCut | None = None
         self.preferred_leader: NodeId = NO_NODE  # See `preference.py`.
         self.on_repaired: Callable[[NodeId], Coroutine[Any, Any, None]] | None = None
         # This holds the membership change in progress, once for each caller of `reconfigure`.
@@ -214,32 +215,24 @@ class Replica:
         return self.core.id
 
     @property
-    def members(self) -> dict[str, dict[str, str]]:
-        """The addresses of voters and learners, for `admin status`."""
+    def members(self) -> Members:
+        """The addresses of voters and learners."""
         membership = self.core.membership
-        return {
-            kind: {str(node): membership.addresses.get(node, "") for node in sorted(nodes)}
-            for kind, nodes in (
-                ("voters", membership.voters),
-                ("outgoing", membership.outgoing),
-                ("learners", membership.learners),
-            )
-        }
+        voters, outgoing, learners = (
+            {str(node): membership.addresses.get(node, "") for node in sorted(nodes)}
+            for nodes in (membership.voters, membership.outgoing, membership.learners)
+        )
+        return Members(voters=voters, outgoing=outgoing, learners=learners)
 
     @property
-    def disks(self) -> dict[str, object]:
-        """The incarnations of this replica's disk and of the others', for `admin status`."""
-        return self.node.disks.status(self.core.membership)
-
-    @property
-    def space_status(self) -> dict[str, object]:
+    def space_status(self) -> ReplicaStatus:
         """The free space of this replica's disk and, if it is monitored, a description of its file system."""
         free, spare = self.node.free_bytes, self.node.spare_bytes
         if self.volume is None or spare is None:
-            return {"free_bytes": free, "volume": None}
+            return ReplicaStatus(free_bytes=free, volume=None)
         id, total = self.volume
-        volume = {"id": f"{id:016x}", "total_bytes": total, "reserve_bytes": free - spare}
-        return {"free_bytes": free, "volume": volume}
+        volume = VolumeStatus(id=f"{id:016x}", total_bytes=total, reserve_bytes=free - spare)
+        return ReplicaStatus(free_bytes=free, volume=volume)
 
     @property
     def has_moved(self) -> bool:
@@ -371,21 +364,17 @@ class Replica:
         if self.core.state_lost:
             raise NotLeader(self.core.leader)
 
-    def corruption_status(self) -> dict[str, Any] | None:
+    def corruption_status(self) -> Damage | None:
         """Return the corruption found here and the progress of its repair, or None if there never was any."""
         if self.corruption_history is None or not self.corruption_history.history:
             return None
-        core = self.core
-        report = {
-            **self.corruption_history.status(self.wall_ms()),
-            "state_lost": core.state_lost,
-            "leader": core.leader,
-        }
-        report["alone"] = (core.membership.voters or self._bootstrap.voters) == {core.id}
-        report["refused"] = self.node.receiver.rejection_reason
+        core, report = self.core, self.corruption_history.status(self.wall_ms())
+        report.state_lost, report.leader = core.state_lost, core.leader
+        report.alone = (core.membership.voters or self._bootstrap.voters) == {core.id}
+        report.refused = self.node.receiver.rejection_reason
         if core.state_lost and (received := self.node.receiver.received):
-            percent = 100 * received[0] // max(1, received[1])
-            report |= {"repairing_from": self.node.receiving_from, "percent": percent}
+            report.repairing_from = self.node.receiving_from
+            report.percent = 100 * received[0] // max(1, received[1])
         return report
 
     @contextmanager
@@ -592,7 +581,7 @@ async def open_replica(
     recovered.hard_state = await wal.raise_term_to(applied.term)
     core = recovered_core(id, recovered, applied, known, rng, options.node.core, lost)
     replica = Replica(core, machine, bootstrap, clock_ms, options.compact_bytes, rng)
-    replica.torn_write = {"bytes": recovered.torn_bytes, "at_ms": clock_ms()} if recovered.torn_bytes else None
+    replica.torn_write = LogCut(bytes=recovered.torn_bytes, at_ms=clock_ms()) if recovered.torn_bytes else None
     replica.node = Node(core, wal, transport, replica, options.node, rng, disks)
     replica.applier = Applier(replica.node, replica.apply_now, replica.on_ready_processed, clock_ms)
     replica.backlog = Backlog(
@@ -743,53 +732,52 @@ def _progress(role: Role) -> Mapping[NodeId, Progress]:
 LEGACY_SPACE_NAMES = {Space.ENOUGH: "PLENTY", Space.LOW: "LOW", Space.FULL: "FULL"}
 
 
-def status(replica: Replica) -> dict[str, object]:
+def status(replica: Replica) -> ReplicaStatus:
     """Return what `admin status` shows for a replica of a group or of the controller."""
     core = replica.core
-    return {
-        "replica": core.id,
-        "role": "leader" if replica.is_leader else "follower",
-        "leader": replica.leader_address,
-        "term": core.term,
-        "members": replica.members,
-        "disks": replica.disks,
-        "lost_replicas": sorted(core.membership.abandoned),  # `shardkv recover` has removed them.
-        "commit_index": core.commit_index,
-        "applied_index": replica.machine.applied.index,
-        "last_index": core.log.last_index,
-        "last_term": core.log.last_term,
-        "log_bytes": core.log.size_bytes,
-        "wall_ms": replica.wall_ms(),
-        "space": replica.node.space.name,
-        "room": LEGACY_SPACE_NAMES[replica.node.space],
-        "disk": replica.node.disk_status,
-        **replica.space_status,
-        "state_bytes": replica.machine.size_bytes,
-        "backlog_bytes": replica.backlog.size_bytes,
-        "catching_up": _catch_up_status(replica),
-        "snapshot_rejection": replica.node.receiver.rejection_reason,
-        "damage": replica.corruption_status(),
-        "log_cut": replica.torn_write,
-        "preferred_leader": replica.preferred_leader,
-        "forgot": {str(n): p.lost_index for n, p in _progress(core.role).items() if p.lost_index},
-    }
+    return replica.space_status | ReplicaStatus(
+        replica=core.id,
+        role="leader" if replica.is_leader else "follower",
+        leader=replica.leader_address,
+        term=core.term,
+        members=replica.members,
+        disks=replica.node.disks.status(core.membership),
+        lost_replicas=sorted(core.membership.abandoned),
+        commit_index=core.commit_index,
+        applied_index=replica.machine.applied.index,
+        last_index=core.log.last_index,
+        last_term=core.log.last_term,
+        log_bytes=core.log.size_bytes,
+        wall_ms=replica.wall_ms(),
+        space=replica.node.space.name,
+        room=LEGACY_SPACE_NAMES[replica.node.space],
+        disk=replica.node.disk_status,
+        state_bytes=replica.machine.size_bytes,
+        backlog_bytes=replica.backlog.size_bytes,
+        catching_up=_catch_up_status(replica),
+        snapshot_rejection=replica.node.receiver.rejection_reason,
+        damage=replica.corruption_status(),
+        log_cut=replica.torn_write,
+        preferred_leader=replica.preferred_leader,
+        forgot={str(n): p.lost_index for n, p in _progress(core.role).items() if p.lost_index},
+    )
 
 
-def _catch_up_status(replica: Replica) -> dict[str, dict[str, object]]:
+def _catch_up_status(replica: Replica) -> dict[str, CatchUp]:
     """Describe each follower that needs a snapshot, or the entries after one. Only a leader knows them."""
-    log, found = replica.core.log, dict[str, dict[str, object]]()
+    log, found = replica.core.log, dict[str, CatchUp]()
     for node, peer in _progress(replica.core.role).items():
         is_far_behind = peer.match_index < log.base_index and (peer.catching_up or bool(peer.failed_snapshots))
         if is_far_behind or peer.snapshot_in_flight:
             sent_bytes, snapshot_bytes = replica.node.snapshot_progress(node) or (None, None)
-            found[str(node)] = {
-                "is_sending": peer.snapshot_in_flight,
-                "sent_bytes": sent_bytes,
-                "snapshot_bytes": snapshot_bytes,
-                "lag_entries": log.last_index - peer.match_index,
-                "failed_snapshots": peer.failed_snapshots,
-                "reason": peer.lag_reason,
-            }
+            found[str(node)] = CatchUp(
+                is_sending=peer.snapshot_in_flight,
+                sent_bytes=sent_bytes,
+                snapshot_bytes=snapshot_bytes,
+                lag_entries=log.last_index - peer.match_index,
+                failed_snapshots=peer.failed_snapshots,
+                reason=peer.lag_reason,
+            )
     return found
 
 

@@ -20,7 +20,7 @@ from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.reconfigure import reconfigure, transfer_leadership
 from shardkv.raft.replica import Replica
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, reject
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.address import check_user_address, split_address
@@ -106,10 +106,10 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
         status = await request_status(
             dialer, address, "kv.status" if gid else "ctl.status", STATUS_TIMEOUT_SECONDS
         )
+    except (HandshakeFailed, StatusRejected) as error:
+        raise IncarnationUnavailable(f"{address} rejected the request for its disk ID: {error}") from None
     except Unreachable as error:
         raise IncarnationUnavailable(f"no process replies at {address} ({error}): {advice}") from None
-    except StatusRejected as error:
-        raise IncarnationUnavailable(f"{address} rejected the request for its disk ID: {error}") from None
     if (status.gid, str(status.replica)) != (gid, node):
         raise IncarnationUnavailable(f"the process at {address} is not replica {node} of this group: {advice}")
     return status.disks.incarnation

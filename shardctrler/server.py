@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from google.protobuf.message import DecodeError
 
@@ -52,6 +52,7 @@ from shardkv.wire.security.sealing import (
 )
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.security.secrets import VERIFIER_BYTES, Secrets
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel
@@ -147,7 +148,7 @@ class ControllerServer:
         self._clock = asyncio.get_running_loop().time
         self._users_applied_at = self._clock()
         # Returns details of this process, for its status.
-        self.process_status: Callable[[], dict[str, object]] = dict
+        self.process_status: Callable[[], ReplicaStatus] = ReplicaStatus
         self.secrets: Iterable[str] = ()  # The cluster secrets that this process has now.
         # See `wire/security/secret_rotation.py`.
         self.secret_step: Callable[[bytes], Awaitable[bytes]] = reject_rotation
@@ -217,7 +218,7 @@ class ControllerServer:
 
     def _successor(self) -> str:
         """The address of a voter, if this controller was removed. Its caller may have no other address."""
-        voters = self.replica.members["voters"]
+        voters = self.replica.members.voters
         return "" if self.replica.is_voter else next(reversed(voters.values()), "")
 
     async def _on_admin(self, payload: bytes) -> bytes:
@@ -276,7 +277,7 @@ class ControllerServer:
         return ok_reply(json.dumps(listing).encode())
 
     async def _on_status(self, payload: bytes) -> bytes:
-        return ok_reply(json.dumps(self.status(KeyVisibility.unpack(payload))).encode())
+        return ok_reply(self.status(KeyVisibility.unpack(payload)).encode())
 
     async def _on_backed_up(self, payload: bytes) -> bytes:
         await self.on_backup(payload)
@@ -543,30 +544,28 @@ class ControllerServer:
             json.dumps({"index": applied, "digest": self._digest[1].hex(), "members": members}).encode()
         )
 
-    def status(self, visibility: KeyVisibility = ALL_KEYS) -> dict[str, Any]:
+    def status(self, visibility: KeyVisibility = ALL_KEYS) -> ReplicaStatus:
         """The status of this replica, for `admin status` and for tests, as far as the caller may see it."""
-        result: dict[str, Any] = {
-            **replica.status(self.replica),
-            **self.process_status(),
-            "config_num": self.machine.config.num,
-            "knows_level": LEVEL,
-            "users_version": self.machine.accounts.version,
-            "users_age_seconds": round(self._clock() - self._users_applied_at, 1),
-            "strangers": self.foreign_groups.status(),
-            "in_doubt": self.machine.in_doubt,
-            "has_nodes": bool(self.machine.nodes.founding),
-            "has_map": self.machine.has_claims,
-            "departed": {
-                str(gid): list(group.addresses)
+        shared = replica.status(self.replica) | self.process_status()
+        return shared | ReplicaStatus(
+            config_num=self.machine.config.num,
+            knows_level=LEVEL,
+            users_version=self.machine.accounts.version,
+            users_age_seconds=round(self._clock() - self._users_applied_at, 1),
+            strangers=self.foreign_groups.status(),
+            in_doubt=self.machine.in_doubt,
+            has_nodes=bool(self.machine.nodes.founding),
+            has_map=self.machine.has_claims,
+            departed={
+                gid: list(group.addresses)
                 for gid, group in self.machine.known_groups.items()
                 if gid not in self.machine.config.groups
             },
-            "recently_departed": sorted(
+            recently_departed=sorted(
                 self.machine.left_since(self.replica.now_ms() - OPTIONS.recently_departed_ms)
             ),
-        }
-        result["auto"] = visibility.redact_balancer(self._balancer.status())
-        return result
+            auto=visibility.redact_balancer(self._balancer.status()),
+        )
 
     def _watched_versions(self) -> tuple[int, bytes, int, int, bool, bool]:
         """The versions of everything that clients wait for, and whether this replica can serve them."""

@@ -16,11 +16,11 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from shardkv.shardctrler.access.accounts import prefix_end, prefixes_cover
 from shardkv.shardctrler.balance.heat import coarsen_bands, refine_bands
 from shardkv.shardctrler.shard_map import quote_key
+from shardkv.wire.status import BalancerChange, BalancerStatus, ShardStatus, Undecided
 from shardkv.wire.util.bounded_json import parse_json
 
 # The calls whose replies depend on what the caller may see.
@@ -49,18 +49,16 @@ class KeyVisibility:
             raise ValueError("the prefixes of a caller are not a list")
         return cls(tuple(bytes.fromhex(str(prefix)) for prefix in prefixes))
 
-    def redact_balancer(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Redact the balancer's status."""
-        return status | {
-            "done": [done | {"reason": self.redact(done["reason"])} for done in status["done"]],
-            "would": self.redact(status["would"]),
-            "notes": list(map(self.redact, status["notes"])),
-        }
+    def redact_balancer(self, status: BalancerStatus) -> BalancerStatus:
+        return status | BalancerStatus(
+            done=[done | BalancerChange(reason=self.redact(done.reason)) for done in status.done],
+            would=self.redact(status.would),
+            notes=list(map(self.redact, status.notes)),
+        )
 
-    def redact_undecided(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Redact the status of undecided transactions that hold keys."""
-        hidden = self.prefixes and status and not status["key"].encode().startswith(self.prefixes)
-        return status | {"key": "(of another user)"} if hidden else status
+    def redact_undecided(self, status: Undecided) -> Undecided:
+        hidden = self.prefixes and status and not status.key.encode().startswith(self.prefixes)
+        return status | Undecided(key="(of another user)") if hidden else status
 
     def redact(self, text: str) -> str:
         """Replace the quoted keys in a message that the user may not see."""
@@ -73,16 +71,14 @@ class KeyVisibility:
         """Round a count of operations that includes those of other users."""
         return total // COUNTER_GRANULARITY * COUNTER_GRANULARITY if self.prefixes else total
 
-    def redact_shard(self, start: bytes, end: bytes, status: dict[str, Any]) -> dict[str, Any]:
+    def redact_shard(self, start: bytes, end: bytes, status: ShardStatus) -> ShardStatus:
         """The status of a shard, rounded unless the prefixes cover all of its keys."""
         if not self.prefixes or prefixes_cover(self.prefixes, start, end):
             return status
-        sizes = {name: round_up(status[name]) for name in ("keys", "bytes") if name in status}
-        return (
-            status
-            | sizes
-            | {name: self.round_counter(status[name]) for name in ("reads", "writes") if name in status}
-        )
+        if status.has_size:
+            status |= ShardStatus(keys=round_up(status.keys), bytes=round_up(status.bytes))
+        reads, writes = self.round_counter(status.reads), self.round_counter(status.writes)
+        return status | ShardStatus(reads=reads, writes=writes)
 
     def redact_heat(
         self, starts: Sequence[bytes], works: Sequence[Sequence[float]]

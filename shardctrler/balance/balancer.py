@@ -26,6 +26,7 @@ from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
 from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Config, Gid, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
+from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -211,7 +212,7 @@ class Balancer:
     async def stop(self) -> None:
         await cancel_and_wait(self._operation_task, self._heat_task)
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> BalancerStatus:
         """The balancer's part of `admin status`. It is the same at every replica, except that the leader adds
         its last decision.
         """
@@ -220,27 +221,26 @@ class Balancer:
             current = self._decision
             if asyncio.get_running_loop().time() - self._last_report_at > OPTIONS.no_reports_seconds:
                 current = Decision(wait_reason="no group reports its load")
-        return {
-            "mode": auto.mode,
-            "pinned": sorted(auto.pinned),
-            "done": [
-                {
-                    "at_ms": record.at_ms,
-                    "num": record.num,
-                    "kind": {"tail": "split", "shed": "move"}.get(record.kind, record.kind),
-                    "shard": record.shard,
-                    "reason": record.reason,
-                }
-                for record in [record for record in auto.operations if record.reason][
-                    -MAX_OPERATIONS_IN_STATUS:
-                ]
+        explained = [record for record in auto.operations if record.reason]
+        return BalancerStatus(
+            mode=auto.mode,
+            pinned=sorted(auto.pinned),
+            done=[
+                BalancerChange(
+                    at_ms=record.at_ms,
+                    num=record.num,
+                    kind={"tail": "split", "shed": "move"}.get(record.kind, record.kind),
+                    shard=record.shard,
+                    reason=record.reason,
+                )
+                for record in explained[-MAX_OPERATIONS_IN_STATUS:]
             ],
-            "would": describe_operation(current.operation)
+            would=describe_operation(current.operation)
             if current.operation is not None and auto.mode == DRY_RUN
             else "",
-            "notes": list(current.notes),
-            "waits": current.wait_reason,
-        }
+            notes=list(current.notes),
+            waits=current.wait_reason,
+        )
 
 
 def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Window:

@@ -29,6 +29,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.security.sealing import Sealing, no_sealing
+from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
 
 CALL_TIMEOUT_SECONDS = 2.0  # The timeout of a call to a replica of a group.
@@ -85,10 +86,11 @@ class ForeignGroups:
             if seen_at >= until and not self._machine.is_history_of(group, since)
         ]
 
-    def status(self) -> list[dict[str, object]]:
+    def status(self) -> list[ForeignGroup]:
         """For `status`: the groups that follow another history, with their addresses."""
         return [
-            {"gid": group.gid, "addresses": list(group.addresses)} for group in self._recent(DISCOVERY_SECONDS)
+            ForeignGroup(gid=group.gid, addresses=list(group.addresses))
+            for group in self._recent(DISCOVERY_SECONDS)
         ]
 
     @property

@@ -25,8 +25,8 @@ from shardkv.shardctrler.recovery.foreign_groups import CALL_TIMEOUT_SECONDS, as
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Move, ShardId
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse_reply
-from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
+from shardkv.wire.rpc.status import request_status
 from shardkv.wire.util.key_text import range_arguments
 
 Join = tuple[Gid, int]  # A group's number, and the configuration in which it joined.
@@ -185,24 +185,20 @@ class GroupLossRecovery:
         majority, a replica cannot determine how much of its log is committed, so all of its data may be there.
         """
         try:
-            code, body = parse_reply(await self._dialer.call(address, "kv.status", b"", CALL_TIMEOUT_SECONDS))
-            if code is Code.DENIED:
-                raise HandshakeFailed(f"{address}: {body.decode(errors='replace')}")
-            status = parse_json(body) if code is Code.OK else {}
-            held = int(status.get("incarnation") or "0", 16), int(status.get("joined") or 0)
-            has_unapplied_log = not held[0] and int(status.get("last_index") or 0) > 0
+            status = await request_status(self._dialer, address, "kv.status", CALL_TIMEOUT_SECONDS)
         except HandshakeFailed as error:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"a replica is running and may have the data, but rejects the login ({error}): give it "
                 "the cluster's --secret-file or TLS files, or stop it",
             ) from None
-        except (Unreachable, ValueError, AttributeError):
+        except (Unreachable, ValueError):
             return 0, 0
-        if has_unapplied_log:
+        incarnation = int(status.incarnation or "0", 16)
+        if not incarnation and status.last_index:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"{address} has a log that it cannot use alone, and that may have the data: start the group's "
                 "other replicas, or let that one continue alone (`shardkv recover`)",
             )
-        return held
+        return incarnation, status.joined

@@ -356,7 +356,7 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         "replica",
         rejected,
     )
-    members = {kind: float(len(nodes)) for kind, nodes in replica.members.items()}
+    members = {kind: float(len(nodes)) for kind, nodes in vars(replica.members).items()}
     yield _labeled_gauge("raft_members", "Replicas of the group", "kind", members)
     if raft.uncommitted_bytes is not None:
         yield _gauge("raft_uncommitted_bytes", "Proposed and not yet committed", raft.uncommitted_bytes)

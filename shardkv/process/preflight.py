@@ -26,11 +26,10 @@ from shardkv.shardctrler.machine import ANY_INCARNATION
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
-from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Rejection, Unreachable
+from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
 from shardkv.wire.status import ReplicaStatus, leader_among
 from shardkv.wire.util.address import check_user_address
-from shardkv.wire.util.bounded_json import parse_json
 
 CALL_SECONDS = 2.0
 # The longest time that a join waits for a group that is still starting.
@@ -219,17 +218,12 @@ class PreflightChecks:
         must not join.
         """
         try:
-            code, body = parse_reply(await self._dialer.call(address, "kv.status", b"", CALL_SECONDS))
-            if code is Code.BAD_REQUEST:  # Every replica of a group implements this call.
+            status = await request_status(self._dialer, address, "kv.status", CALL_SECONDS)
+        except StatusRejected as error:
+            if error.code is Code.BAD_REQUEST:  # Every replica of a group implements this call.
                 reason = f"{address} is a controller, not a replica of group {gid}: correct the address"
-                raise AdminRejection(RejectionCode.UNSAFE, reason)
-            if code is Code.DENIED:
-                raise HandshakeFailed(f"{address}: {body.decode(errors='replace')}")
-            if code is not Code.OK:
-                return f"{address} refuses: {body.decode(errors='replace') or code.name}"
-            status = parse_json(body)
-            actual_gid, leader = status["gid"], status["leader"]
-            incarnation = int(status["incarnation"], 16) if status.get("joined") else 0
+                raise AdminRejection(RejectionCode.UNSAFE, reason) from None
+            return f"{address} refuses: {error}"
         except HandshakeFailed as error:
             reason = (
                 f"a replica of group {gid} is running, but the login between it and the controllers fails "
@@ -238,11 +232,12 @@ class PreflightChecks:
             raise AdminRejection(RejectionCode.UNSAFE, f"{reason}. {LOGIN_ADVICE}") from None
         except Unreachable as error:
             return str(error)
-        except (ValueError, LookupError, TypeError):
+        except ValueError:
             return f"{address} is not a replica of a group"
-        if actual_gid != gid:
-            reason = f"{address} is a replica of group {actual_gid}, not of group {gid}: correct the address"
+        if status.gid != gid:
+            reason = f"{address} is a replica of group {status.gid}, not of group {gid}: correct the address"
             raise AdminRejection(RejectionCode.UNSAFE, reason)
+        incarnation = int(status.incarnation or "0", 16) if status.joined else 0
         if incarnation and not self._has_joined_here(gid, incarnation):
             reason = (
                 f"group {gid} at {address} follows another map: it left before `shardkv admin rebuild-map`, "
@@ -250,7 +245,7 @@ class PreflightChecks:
                 "away, start it on empty ones, and join it then"
             )
             raise AdminRejection(RejectionCode.UNSAFE, reason)
-        return None if leader else f"{address} knows no leader"
+        return None if status.leader else f"{address} knows no leader"
 
     def _has_joined_here(self, gid: Gid, incarnation: int) -> bool:
         claims = self._server.machine.claims()

@@ -91,6 +91,7 @@ from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secret_rotation import SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel, resolve
@@ -354,21 +355,19 @@ async def _listen(
         server.reporter.sample_machine = CpuSampler().sample
     listener.acceptor.max_connections_of = authorizer.quotas.max_connections
     listener.acceptor.has_users = lambda: authorizer.has_users
-    static_status = {
-        "cluster": options.cluster,
-        "knows_processes": authorizer.authenticates_processes,
-        "version": version("shardkv"),
-    }
+    static_status = ReplicaStatus(
+        cluster=options.cluster,
+        knows_processes=authorizer.authenticates_processes,
+        version=version("shardkv"),
+    )
 
     listeners = Listeners(options, options.descriptors, audit)
 
-    def process_status() -> dict[str, object]:
-        status = static_status | {"secrets": secrets.ids, "connections": listener.acceptor.status().as_json()}
-        status |= {"latency": metrics.latency(), "knows_users": authorizer.has_users}
-        status["lacks"] = listeners.missing_protections(authorizer) + (
-            ["strong secret"] if secrets.any_guessable else []
-        )
-        return status if certificates is None else status | {"certificates": certificates.status().as_json()}
+    def process_status() -> ReplicaStatus:
+        status = static_status | ReplicaStatus(secrets=secrets.ids, connections=listener.acceptor.status())
+        status.latency, status.knows_users = metrics.latency(), authorizer.has_users
+        status.lacks = listeners.missing_protections(authorizer) + ["strong secret"] * secrets.any_guessable
+        return status if certificates is None else status | ReplicaStatus(certificates=certificates.status())
 
     server.process_status = process_status
     if certificates is not None:

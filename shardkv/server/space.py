@@ -8,19 +8,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
-from typing import Any
 
 from shardkv.raft.errors import OutcomeUnknown
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
 from shardkv.raft.replica import SPACE_POLL_SECONDS, Replica
 from shardkv.state import layout
 from shardkv.storage.engine import Engine, Range
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, parse_reply
-from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
+from shardkv.wire.rpc.status import request_status
 
 log = logging.getLogger(__name__)
 
-STATUS_TIMEOUT_SECONDS = 1.0
+TIMEOUT_SECONDS = 1.0  # The timeout of a status request to another replica of the group.
 
 
 class SpaceReclaimer:
@@ -87,14 +86,12 @@ class FullQuorumDetector:
         try:
             while replica.has_low_follower:
                 members, own = replica.members, str(replica.id)
-                others = {**members["voters"], **members["outgoing"]}
+                others = members.voters | members.outgoing
                 others.pop(own, None)
                 spaces = dict(
                     zip(others, await asyncio.gather(*map(self._space, others.values())), strict=True)
                 )
-                is_blocked = any(
-                    _is_blocked(members[voter_set], spaces) for voter_set in ("voters", "outgoing")
-                )
+                is_blocked = any(_is_blocked(voters, spaces) for voters in (members.voters, members.outgoing))
                 if is_blocked and not self.blocks_commits:
                     # Fail the pending writes. A client sends nothing more while its frames await replies, so it
                     # would otherwise never see the cause.
@@ -106,20 +103,13 @@ class FullQuorumDetector:
 
     async def _space(self, address: str) -> str | None:
         """The replica's space level: ENOUGH, LOW or FULL. None if the replica is unreachable."""
-        status = await fetch_peer_status(self._dialer, address)
-        return None if status is None else str(status.get("space") or status.get("room"))
-
-
-async def fetch_peer_status(dialer: Dialer, address: str) -> Mapping[str, Any] | None:
-    """The status of another replica of this group. None if it is unreachable, and empty if it gives none."""
-    try:
-        code, body = parse_reply(await dialer.call(address, "kv.status", WITHOUT_SIZES, STATUS_TIMEOUT_SECONDS))
-        status = parse_json(body) if code is Code.OK else {}
-    except Unreachable:
-        return None
-    except ValueError:
-        return {}
-    return status if isinstance(status, dict) else {}
+        try:
+            status = await request_status(self._dialer, address, "kv.status", TIMEOUT_SECONDS, WITHOUT_SIZES)
+        except Unreachable:
+            return None
+        except ValueError:
+            return "ENOUGH"  # It runs, and so may accept entries.
+        return status.space
 
 
 def _is_blocked(voters: Mapping[str, str], spaces: Mapping[str, str | None]) -> bool:

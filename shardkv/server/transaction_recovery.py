@@ -43,6 +43,7 @@ from shardkv.wire.kv.transactions import (
     unpack_participant_reply,
     unresolved_start,
 )
+from shardkv.wire.status import Undecided
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
@@ -140,7 +141,7 @@ class TransactionResolver:
         self._due = []
         await cancel_and_wait(*self._tasks.values(), self._scan_task)
 
-    def stuck(self) -> dict[str, object]:
+    def stuck(self) -> Undecided:
         """Summarize the stuck transactions that lock keys here: their number, the oldest one, and the reason.
         The result is empty if there are none.
         """
@@ -151,18 +152,18 @@ class TransactionResolver:
             if key[3] is ParticipantState.PREPARED and now - since >= OPTIONS.stuck_seconds
         ]
         if not overdue:
-            return {}
+            return Undecided()
         since, key = min(overdue)
         participant = self._find(*key)
         if participant is None:
-            return {}
-        return {
-            "count": len(overdue),
-            "seconds": now - since,
-            "shard": key[0],
-            "key": participant.first_key.decode(errors="backslashreplace"),
-            "why": self.findings(key).reason or "the other groups are being queried",
-        }
+            return Undecided()
+        return Undecided(
+            count=len(overdue),
+            seconds=now - since,
+            shard=key[0],
+            key=participant.first_key.decode(errors="backslashreplace"),
+            why=self.findings(key).reason or "the other groups are being queried",
+        )
 
     def findings(self, key: ParticipantKey) -> Findings:
         return self._findings.get(key) or Findings()

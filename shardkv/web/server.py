@@ -223,17 +223,14 @@ def filter_for_user(
 
     def filter_group(status: ReplicaStatus) -> ReplicaStatus:
         rows = {
-            str(id): visibility.redact_shard(shards[id].start, shards[id].end, row.as_json())
+            id: visibility.redact_shard(shards[id].start, shards[id].end, row)
             for id, row in status.shards.items()
             if id in shards
         }
-        undecided = visibility.redact_undecided(status.undecided.as_json())
-        return ReplicaStatus.parse(status.as_json() | {"shards": rows, "undecided": undecided})
+        return status | ReplicaStatus(shards=rows, undecided=visibility.redact_undecided(status.undecided))
 
     controllers = {
-        address: ReplicaStatus.parse(
-            status.as_json() | {"auto": visibility.redact_balancer(status.auto.as_json())}
-        )
+        address: status | ReplicaStatus(auto=visibility.redact_balancer(status.auto))
         if status and status.auto
         else status
         for address, status in overview.controllers.items()

@@ -270,7 +270,7 @@ def test_an_interrupted_restore_ends_although_a_group_has_left(
         target = (await world.leader(3)).server
         assert isinstance(target, GroupServer)
         stuck = [
-            target.leader_tasks.status(row)["why"] for row in target.machine.ownership.in_state(State.PULLING)
+            target.leader_tasks.status(row).why for row in target.machine.ownership.in_state(State.PULLING)
         ]
         assert stuck and all("keeps it until a restore ends" in why for why in stuck)
         await ends_by(world)

@@ -37,6 +37,7 @@ from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
@@ -95,7 +96,7 @@ class Operator(Console):
     def add_status_fields(self, process: Process, **facts: Callable[[], Any]) -> None:
         """Add the status fields that come from the operating system, which is not simulated."""
         assert process.server is not None
-        process.server.process_status = lambda: {name: fact() for name, fact in facts.items()}
+        process.server.process_status = lambda: ReplicaStatus.parse({key: get() for key, get in facts.items()})
 
 
 Scenario = Callable[[Operator], Awaitable[None]]

@@ -34,6 +34,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_renew, pack_ttl
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.sim.disk import SimDisk
 from tests.sim.world import in_world
@@ -287,5 +288,7 @@ def test_entries_work_in_transactions_during_an_upgrade_and_are_validated_right_
                 await clerk.expire("k", 100)
                 tx.put("j", "1")
 
-    with mock.patch.object(GroupServer, "status", lambda *all: status(*all) | {"knows_level": known[0]}):
+    with mock.patch.object(
+        GroupServer, "status", lambda *all: status(*all) | ReplicaStatus(knows_level=known[0])
+    ):
         scenario()

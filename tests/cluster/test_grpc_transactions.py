@@ -12,6 +12,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.wire.kv.features import RELEASE_LEVELS
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.cluster.grpc_world import HERE, THERE, Context, failure, follower, identity, leader, service_at
 from tests.sim.world import World, in_world
@@ -133,7 +134,7 @@ def test_a_prepare_that_finds_its_keys_locked_is_retried(
 ) -> None:
     """An older server would report the first attempt's conflict as final, so then all servers have to."""
     status, known = GroupServer.status, RELEASE_LEVELS["0.5" if all_upgraded else "0.4"]
-    monkeypatch.setattr(GroupServer, "status", lambda *args: status(*args) | {"knows_level": known})
+    monkeypatch.setattr(GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=known))
 
     @in_world()
     async def scenario(world: World) -> None:

@@ -76,7 +76,7 @@ class Scene:
         self.arrives.set()
         await self.world.converge()
         await self.world.until(lambda: not any(self.files(node) for node in self.world.ids))
-        await self.world.until(lambda: not status(self.leader)["catching_up"])
+        await self.world.until(lambda: not status(self.leader).catching_up)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_one_snapshot_is_enough_although_clients_write_more_than_memory_holds(fa
         adding = await scene.add_replica()
         await scene.write(3 * SMALL_STATE_LIMIT)
         assert scene.leader.backlog.size_bytes > 2 * SMALL_STATE_LIMIT
-        assert status(scene.leader)["catching_up"]["4"]["reason"] == ""
+        assert status(scene.leader).catching_up["4"].reason == ""
         scene.arrives.set()
         while not adding.done():
             await scene.write(UNIT)
@@ -164,7 +164,7 @@ def test_the_backlog_is_bounded_and_the_status_says_by_what(state_units, spare_u
         for _ in range(30):
             await scene.write(UNIT)
             assert scene.leader.backlog.size_bytes <= min(2 * state_units, spare_units) * UNIT
-        assert reason in status(scene.leader)["catching_up"]["4"]["reason"] and not scene.files()
+        assert reason in status(scene.leader).catching_up["4"].reason and not scene.files()
         scene.arrives.set()
         await adding
         await scene.finish()

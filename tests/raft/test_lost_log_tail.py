@@ -17,7 +17,6 @@ from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
-from shardkv.wire.status import ReplicaStatus
 from tests.sim.disk import last_batch
 from tests.sim.raft_world import RaftWorld, in_world
 
@@ -95,5 +94,5 @@ async def test_a_leader_resends_entries_that_a_follower_has_lost(world: RaftWorl
     await world.start([node])
     await world.converge(timeout=5.0)
     assert await world.leader() == leader
-    (line,) = replica_notes(ReplicaStatus.parse(replica.status(world.replicas[leader])))
+    (line,) = replica_notes(replica.status(world.replicas[leader]))
     assert f"replica {node} had lost the end of its log" in line

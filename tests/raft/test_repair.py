@@ -180,7 +180,7 @@ async def test_a_single_replica_loses_nothing_and_serves_nothing(world: RaftWorl
         await asyncio.sleep(10.0)
         assert world.core(1).state_lost and not world.core(1).is_leader
         status = world.replicas[1].corruption_status()
-        assert status is not None and status["alone"] and status["state_lost"] and not status["leader"]
+        assert status is not None and status.alone and status.state_lost and not status.leader
         assert world.disks[1].files[QUARANTINED_STATE_FILE] == damaged, (
             "the corrupt file is kept for manual recovery"
         )
@@ -308,12 +308,12 @@ def test_repeated_corruption_makes_the_disk_suspect() -> None:
             await damage.record_quarantined()
             await damage.record_repaired(2_000_000, 2)
         damage = CorruptionHistory.load(directory)
-        assert damage.status(2_000_000)["suspect_disk"] and damage.backoff_seconds(2_000_000) > 0
+        assert damage.status(2_000_000).suspect_disk and damage.backoff_seconds(2_000_000) > 0
         later = 2_000_000 + 2 * 60 * 60 * 1000
-        assert not damage.status(later)["suspect_disk"] and damage.backoff_seconds(later) == 0
+        assert not damage.status(later).suspect_disk and damage.backoff_seconds(later) == 0
         # Its clock was two hours ahead when it found them, and was set right since.
         right = 1_000_000 - 2 * 60 * 60 * 1000
-        assert not damage.status(right)["suspect_disk"] and damage.backoff_seconds(right) == 0
+        assert not damage.status(right).suspect_disk and damage.backoff_seconds(right) == 0
 
     loop.run(scenario())
 
@@ -349,9 +349,9 @@ async def test_a_replica_that_finds_corruption_while_running_stops_and_never_reu
             await asyncio.sleep(0.05)
     assert victim.raft.machine is not machine
     status = victim.raft.corruption_status()
-    assert status is not None and status["found"] == 1
-    assert status["history"][0]["file"] == "rocks/db-1/000007.sst"
-    assert status["history"][0]["repaired_from"] in (1, 2, 3)
+    assert status is not None and status.found == 1
+    assert status.history[0].file == "rocks/db-1/000007.sst"
+    assert status.history[0].repaired_from in (1, 2, 3)
     await world.converge(60.0)
     world.compare_replicas()
     lines = notes(await world.overview())

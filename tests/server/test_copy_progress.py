@@ -16,7 +16,7 @@ def test_the_remainder_is_scaled_to_the_bytes_that_arrive(bytes_on_disk: int) ->
         for chunks_left in range(10, 0, -1):
             copy.record_estimate(chunks_left * bytes_on_disk)
             copy.record_chunk(1000)
-            found.append(copy.status()["left_bytes"])
+            found.append(copy.status().left_bytes)
         return found
 
     assert loop.run(remainders())[1:] == pytest.approx(range(8000, -1, -1000), abs=1)
@@ -71,7 +71,7 @@ def test_nothing_is_predicted_from_an_estimate_that_the_copy_has_overtaken() -> 
         now += 0.1
         copy.record_estimate(3_000_000 - number)
         copy.record_chunk(1_000_000)
-    assert copy.status()["seconds_left"] is None and described(copy.status()).endswith("32.0 MB copied")
+    assert copy.status().seconds_left is None and described(copy.status().as_json()).endswith("32.0 MB copied")
 
 
 def test_a_slow_start_does_not_enter_the_predicted_time() -> None:
@@ -85,13 +85,13 @@ def test_a_slow_start_does_not_enter_the_predicted_time() -> None:
         copy.record_chunk(size)
 
     copy_chunk(57_000, 4.0)
-    assert copy.status()["seconds_left"] is None and described(copy.status()).endswith("0 % copied")
+    assert copy.status().seconds_left is None and described(copy.status().as_json()).endswith("0 % copied")
     copy.reset_rate()
     copy_chunk(500_000, 10.0)
     for _ in range(MIN_RATE_CHUNKS):
         copy_chunk(4_000_000, 0.2)
-    assert copy.status()["seconds_left"] == pytest.approx(left / 20e6, abs=0.1)
-    assert described(copy.status()).endswith("3 % copied, about 97 s left")
+    assert copy.status().seconds_left == pytest.approx(left / 20e6, abs=0.1)
+    assert described(copy.status().as_json()).endswith("3 % copied, about 97 s left")
 
 
 def test_the_average_rate_of_an_older_server_predicts_nothing_at_first() -> None:

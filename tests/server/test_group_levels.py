@@ -12,6 +12,7 @@ import pytest
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.sim.world import Process, World, in_world
 
@@ -20,7 +21,9 @@ from tests.sim.world import Process, World, in_world
 def supporting(level: int) -> Iterator[None]:
     """Make every replica report this level as its highest."""
     status = GroupServer.status
-    with mock.patch.object(GroupServer, "status", lambda *args: status(*args) | {"knows_level": level}):
+    with mock.patch.object(
+        GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=level)
+    ):
         yield
 
 

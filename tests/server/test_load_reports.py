@@ -31,6 +31,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import TableExtent, middle_between
 from shardkv.wire.kv.frames import NO_SESSION, PUT, Section
+from shardkv.wire.status import ReplicaStatus
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
@@ -86,7 +87,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
     )
     replica: Any = SimpleNamespace(term=1, node=SimpleNamespace(space=Space.ENOUGH), is_leader=True)
     controller: Any = None
-    replica.space_status = {}
+    replica.space_status = ReplicaStatus()
     return LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock()), machine, replica
 
 

@@ -145,7 +145,7 @@ def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: py
         await world.split((await world.config()).lookup(b"a").id, b"m")
         await world.settle()
         await asyncio.sleep(2 * DEFAULT_OPTIONS.stuck_seconds)
-        shards = group.status()["shards"]
+        shards = group.status().as_json()["shards"]
         assert refused == 1 and len(shards) == 2
         assert not [shard for shard in shards.values() if "why" in shard], shards
 
@@ -176,7 +176,7 @@ def test_the_status_of_a_stuck_shard_says_why_the_source_sends_no_chunk(
         monkeypatch.setattr(source, "pull", lambda *_: reply)
         await world.move(shard.id, target)
         await asyncio.sleep(DEFAULT_OPTIONS.stuck_seconds + 2)
-        status = (await world.leader(target)).group.status()["shards"][str(shard.id)]
+        status = (await world.leader(target)).group.status().as_json()["shards"][str(shard.id)]
         assert status["reason"] == reason and phrase in status["why"], status
         monkeypatch.undo()
 

@@ -35,7 +35,7 @@ def running(world: World):
 
 
 def open_counts(world: World) -> set[int]:
-    return {group.status()["read_snapshots"]["open"] for group in running(world)}
+    return {group.status().read_snapshots.open for group in running(world)}
 
 
 def barriers_raised(world: World) -> int:

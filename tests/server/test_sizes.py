@@ -120,10 +120,10 @@ async def test_a_command_that_waits_gets_the_known_size_of_a_moving_shard(world:
     world.kill(await world.leader(2))
     await world.move(1, 2)
     await asyncio.sleep(2 * sizes.IDLE_SECONDS)
-    shard = source.status(with_sizes=False)["shards"]["1"]
+    shard = source.status(with_sizes=False).as_json()["shards"]["1"]
     assert (shard["state"], shard["bytes"]) == ("LENDING", exact.size)
     await world.clerk().delete_prefix("users/")
-    assert "bytes" not in source.status(with_sizes=False)["shards"]["1"], "that size is outdated"
+    assert "bytes" not in source.status(with_sizes=False).as_json()["shards"]["1"], "that size is outdated"
 
 
 def test_a_split_shard_does_not_keep_the_size_of_the_whole(small_limits) -> None:

@@ -93,10 +93,7 @@ async def a_dry_run_only_reports() -> None:
     await write(clerk, 4.0)
     assert not [change for change in await changes(world) if change.reason]
     notes = [
-        note
-        for process in world.of(CONTROLLER)
-        for note in [process.controller.status()["auto"]["would"]]
-        if note
+        note for process in world.of(CONTROLLER) for note in [process.controller.status().auto.would] if note
     ]
     assert len(notes) == 1 and notes[0].startswith("split shard 2 at ")
     await world.close()
@@ -123,7 +120,7 @@ async def a_group_that_is_down_blocks_no_other() -> None:
     assert set(held) == {1, 2, 3, 4} - {down} and min(held.values()) >= 150, held
     assert {shard.id for shard in config.by_id.values() if shard.gid == down} == own
     leads = next(process for process in world.of(CONTROLLER) if process.raft.is_leader)
-    assert f"group {down} has not reported" in leads.controller.status()["auto"]["notes"][0]
+    assert f"group {down} has not reported" in leads.controller.status().auto.notes[0]
     for process in world.of(down):
         await world.start(process)
     await write(clerk, 30.0)

@@ -107,9 +107,9 @@ def test_a_dry_run_logs_an_operation_once(caplog: pytest.LogCaptureFixture) -> N
         for number in range(1, 40):
             made._decided_at = -100.0
             send_reports(made, leader, config, number, 3000 + 500 * (number % 3))
-        assert made.status()["would"]
+        assert made.status().would
         machine.auto.mode = OFF
-        assert not made.status()["would"] and not made.status()["notes"] and not made.status()["waits"]
+        assert not made.status().would and not made.status().notes and not made.status().waits
         await made.stop()
 
     with caplog.at_level(logging.INFO, balancer.__name__):

@@ -15,6 +15,7 @@ from shardkv.shardctrler import feature_levels, server
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, MOVE_RATE_LEVEL
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
@@ -55,7 +56,7 @@ def test_a_level_starts_when_all_controllers_support_it() -> None:
 
     def patched_status(self, *visibility):
         address = self.replica.core.membership.addresses[self.replica.core.id]
-        return status(self, *visibility) | {"knows_level": known[address]}
+        return status(self, *visibility) | ReplicaStatus(knows_level=known[address])
 
     @in_world(groups=(1,), controllers=3, replicas=1)
     async def scenario(world: World) -> None:
@@ -94,7 +95,9 @@ def test_only_a_valid_limit_on_moves_raises_the_level_and_only_if_all_controller
     known, status = [AUTOMATIC_LEVEL], server.ControllerServer.status
 
     def patched_status(self, *visibility):
-        return status(self, *visibility) | {"knows_level": known[0] if self.replica.id == 3 else LEVEL}
+        return status(self, *visibility) | ReplicaStatus(
+            knows_level=known[0] if self.replica.id == 3 else LEVEL
+        )
 
     @in_world(groups=(1,), controllers=3, replicas=1, compact_bytes=200)
     async def scenario(world: World) -> None:
@@ -129,7 +132,7 @@ def test_controllers_agree_while_the_level_rises_amid_crashes_and_new_members(se
     known, status = [0], server.ControllerServer.status
 
     def patched_status(self, *visibility):
-        return status(self, *visibility) | {"knows_level": known[0]}
+        return status(self, *visibility) | ReplicaStatus(knows_level=known[0])
 
     # Snapshots are frequent, so that replicas come to the new level by the log and by a snapshot.
     @in_world(groups=(1,), controllers=3, replicas=1, seed=seed, compact_bytes=2000)

@@ -185,7 +185,7 @@ async def test_changes_that_wait_for_an_unreachable_group_do_not_block_the_other
     await world.split(third.id, third.start + b"0", force=True)
     await asyncio.sleep(OPTIONS.unreachable_after_ms / 1000 + 30)
     leader = await world.leader(CONTROLLER)
-    assert leader.controller.status()["auto"]["waits"] == "the load is too low to need balancing"
+    assert leader.controller.status().auto.waits == "the load is too low to need balancing"
 
 
 def test_a_shard_that_waits_is_left_alone() -> None:
@@ -354,18 +354,18 @@ def test_the_log_and_the_status_name_the_groups(caplog: pytest.LogCaptureFixture
         config = three_groups()
         made, leader, machine = balancer_of(config, DRY_RUN)
         machine.known_groups = config.groups | {9: Group(9, ("g9:1",))}
-        assert made.status()["waits"] == "", "the balancer has not tried to decide yet"
+        assert made.status().waits == "", "the balancer has not tried to decide yet"
         for number in range(1, 140):
             made._decided_at = -100.0
             send_reports(made, leader, config, number)
             if number == 50:
                 made.report(pb.LoadReport(gid=9, num=2, window_ms=1000, settled=True))
         status = made.status()
-        assert status["would"] and "group 3 has not reported" in str(status["notes"])
+        assert status.would and "group 3 has not reported" in str(status.notes)
         assert made._loads is not None and list(made._loads.windows) == [1, 2], "group 9 has left"
         assert made._loads.liveness.excluded([3, 9], leader.at_ms).unreachable == {3}
         made._last_report_at -= OPTIONS.no_reports_seconds + 1
-        assert made.status()["waits"] == "no group reports its load"
+        assert made.status().waits == "no group reports its load"
         await made.stop()
 
     with caplog.at_level(logging.INFO, "shardkv.shardctrler.balance.balancer"):
@@ -426,7 +426,7 @@ def test_an_unreachable_group_that_has_left_does_not_block_the_balancer() -> Non
                         steady_ms=3_600_000,
                     )
                 )
-            assert ("load reports from group 1" in str(made.status()["waits"])) == (
+            assert ("load reports from group 1" in str(made.status().waits)) == (
                 number <= OPTIONS.unreachable_after_ms // 1000 + 1
             )
         await made.stop()

@@ -26,7 +26,7 @@ def test_a_new_controller_leader_detects_a_group_that_has_just_returned(seed: in
 async def _silence_and_new_leaders(world: World) -> None:
     async def left_out() -> bool:
         leader = await world.leader(CONTROLLER)
-        auto = leader.controller.status()["auto"]
+        auto = leader.controller.status().as_json()["auto"]
         assert "waiting for group" not in auto["waits"]
         return any("group 3 has only just begun to report again" in note for note in auto["notes"])
 

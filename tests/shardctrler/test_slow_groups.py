@@ -153,7 +153,7 @@ def test_the_controller_leader_checks_the_feature_level_of_the_state() -> None:
                 )
                 report.shards.add(shard=gid, work=30, size=MB)
                 balancer.report(report)
-        return "group 3 is slow" in str(balancer.status()["would"])
+        return "group 3 is slow" in str(balancer.status().would)
 
     async def main() -> None:
         assert [await would(level) for level in (1, 2)] == [False, True]

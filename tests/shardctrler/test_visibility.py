@@ -19,11 +19,12 @@ from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
+from shardkv.wire.status import ShardStatus, Undecided
 from tests.observe.statuses import overview_of
 from tests.sim.world import in_world
 
 APP = KeyVisibility((b"app/",))
-ROW = {"state": "SERVING", "keys": 1234, "bytes": 98_765, "reads": 4321, "writes": 17}
+ROW = ShardStatus(state="SERVING", keys=1234, bytes=98_765, reads=4321, writes=17)
 
 
 def test_the_called_process_determines_what_its_caller_may_see():
@@ -76,7 +77,7 @@ async def test_reasons_in_the_history_and_the_status_name_no_keys_of_others(worl
 async def test_a_group_gives_users_no_exact_count_of_all_operations(world):
     await world.clerk().put(b"crm/ada", b"1")
     group = (await world.leader(1)).group
-    assert (group.status(visibility=ALL_KEYS)["operations"], group.status(visibility=APP)["operations"]) == (
+    assert (group.status(visibility=ALL_KEYS).operations, group.status(visibility=APP).operations) == (
         1,
         0,
     )
@@ -86,7 +87,7 @@ def test_shards_within_the_prefix_are_exact_and_others_are_rounded():
     for start, end in ((b"app/", b"app0"), (b"app/a", b"app/b")):
         assert APP.redact_shard(start, end, ROW) == ROW
     for start, end in ((b"", b""), (b"app/", b""), (b"app/", b"b"), (b"crm/", b"crm0")):
-        rounded = {"state": "SERVING", "keys": 2000, "bytes": 100_000, "reads": 4300, "writes": 0}
+        rounded = ShardStatus(state="SERVING", keys=2000, bytes=100_000, reads=4300, writes=0)
         assert APP.redact_shard(start, end, ROW) == rounded
         assert ALL_KEYS.redact_shard(start, end, ROW) == ROW
     assert (APP.round_counter(1241), ALL_KEYS.round_counter(1241)) == (1200, 1241)
@@ -100,12 +101,12 @@ def test_messages_name_only_keys_of_the_user(key):
     assert APP.redact(reported.format(quote_key(key))) == reported.format("a key")
     assert ALL_KEYS.redact(reported.format(quote_key(key))) == reported.format(quote_key(key))
     assert APP.redact(reported.format(quote_key(b"app/" + key))) == reported.format(quote_key(b"app/" + key))
-    assert APP.redact_undecided({"key": "crm/1", "count": 1})["key"] != "crm/1"
-    assert APP.redact_undecided({"key": "app/1", "count": 1})["key"] == "app/1"
+    assert APP.redact_undecided(Undecided(key="crm/1", count=1)).key != "crm/1"
+    assert APP.redact_undecided(Undecided(key="app/1", count=1)).key == "app/1"
 
 
 def test_the_page_shows_no_keys_of_others():
-    group = {"shards": {"1": ROW}, "undecided": {"key": "crm/1", "count": 1}}
+    group = {"shards": {"1": ROW.as_json()}, "undecided": {"key": "crm/1", "count": 1}}
     auto = {
         "done": [],
         "would": f"split at {quote_key(b'crm/2')}",

@@ -46,6 +46,7 @@ from shardkv.wire.kv.transactions import (
     pack_comparison,
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_ttl, pack_with_ttl
+from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import KEYS, restore
 from tests.cases import cases
 from tests.sim import lateness, loop
@@ -257,9 +258,9 @@ def running_0_3(old: set[str]) -> Any:
     """Make these replicas report feature level 2 as their highest."""
     status = GroupServer.status
 
-    def reported(self: GroupServer, *rest: Any) -> dict[str, object]:
+    def reported(self: GroupServer, *rest: Any) -> ReplicaStatus:
         address = self.replica.core.membership.addresses[self.replica.core.id]
-        return status(self, *rest) | ({"knows_level": 2} if address in old else {})
+        return status(self, *rest) | (ReplicaStatus(knows_level=2) if address in old else ReplicaStatus())
 
     return mock.patch.object(GroupServer, "status", reported)
 

@@ -70,6 +70,7 @@ from shardkv.wire.kv.ttl import (
     pack_ttl,
     pack_with_ttl,
 )
+from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import KEYS, LAST_FENCE, restore
 from tests.cases import cases
 from tests.client.one_clerk import against_one_group
@@ -544,9 +545,9 @@ def without_level(old: set[str]) -> Any:
     """Make these replicas report a release without TTLs."""
     status = GroupServer.status
 
-    def reported(self: GroupServer, *rest: Any) -> dict[str, object]:
+    def reported(self: GroupServer, *rest: Any) -> ReplicaStatus:
         address = self.replica.core.membership.addresses[self.replica.core.id]
-        return status(self, *rest) | ({"knows_level": 0} if address in old else {})
+        return status(self, *rest) | (ReplicaStatus(knows_level=0) if address in old else ReplicaStatus())
 
     return mock.patch.object(GroupServer, "status", reported)
 
@@ -598,7 +599,7 @@ def test_a_shard_with_ttls_waits_for_a_target_that_supports_them() -> None:
         await clerk.put(key, "1", ttl=1000)
         await world.move(mine.id, 2)
         await asyncio.sleep(20)
-        reported = world.of(2)[0].group.status()["shards"][str(mine.id)]  # type: ignore[index]
+        reported = world.of(2)[0].group.status().as_json()["shards"][str(mine.id)]  # type: ignore[index]
         assert reported["state"] == "PULLING" and "has keys that expire" in reported["why"]
         assert await clerk.get(key) == b"1", "the source serves"
         old.clear()

@@ -27,8 +27,10 @@ class StatusRejected(ValueError):
 async def request_status(
     dialer: Dialer, address: str, method: str, timeout: float, payload: bytes = b""
 ) -> ReplicaStatus:
-    """Make one call. Raises Unreachable, StatusRejected, or another ValueError if the reply is malformed."""
+    """Call once. Raises Unreachable, HandshakeFailed, StatusRejected, or ValueError if it is malformed."""
     code, body = parse_reply(await dialer.call(address, method, payload, timeout))
+    if code is Code.DENIED:  # A login may also be rejected after the handshake.
+        raise HandshakeFailed(f"{address}: {body.decode(errors='replace')}")
     if code is not Code.OK:
         raise StatusRejected(code, body.decode(errors="replace"))
     return ReplicaStatus.parse(parse_json(body))
@@ -66,7 +68,7 @@ async def fetch_status(
                 return None
         except StatusRejected as error:
             rejections.pop(address, None)
-            if error.code in (Code.DENIED, Code.RETRY):
+            if error.code is Code.RETRY:
                 rejections[address] = Rejection.parse(error.code, error.text)
             if redirects is not None and error.code is Code.NOT_LEADER:
                 redirects[address] = error.text

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from shardkv.wire.status import ShardStatus
+
 # The rate is measured over at most this many of the latest chunks, so that it follows the clients' load.
 MAX_RATE_CHUNKS = 64
 # Fewer chunks give no rate: the first ones are small, and several are in flight at once.
@@ -59,14 +61,14 @@ class CopyProgress:
         seconds = self._now() - since
         return int((self._copied_bytes - copied_before) / seconds) if seconds else 0
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> ShardStatus:
         """The progress fields for the shard's status. The remaining time assumes the recent rate."""
         elapsed, copied = self._now() - self._started_at, self._copied_bytes
         left, rate = 0 if self._is_guess else max(0, self.total_bytes - copied), self._bytes_per_second()
-        return {
-            "copied_seconds": round(elapsed, 1),
-            "copied_bytes": copied,
-            "left_bytes": left,
-            "bytes_per_second": rate,
-            "seconds_left": round(left / rate, 1) if rate and not self._is_guess else None,
-        }
+        return ShardStatus(
+            copied_seconds=round(elapsed, 1),
+            copied_bytes=copied,
+            left_bytes=left,
+            bytes_per_second=rate,
+            seconds_left=round(left / rate, 1) if rate and not self._is_guess else None,
+        )

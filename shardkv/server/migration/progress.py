@@ -18,6 +18,7 @@ from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
+from shardkv.wire.status import ShardStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
 log = logging.getLogger(__name__)
@@ -105,12 +106,12 @@ class StallTracker:
         stall = self.stalls.get((shard, epoch))
         return asyncio.get_running_loop().time() - stall.since if stall else 0.0
 
-    def status(self, shard: int, epoch: int) -> dict[str, object]:
+    def status(self, shard: int, epoch: int) -> ShardStatus:
         """The fields that a stuck migration adds to the status of its shard. Empty if it is not stuck."""
         stall, seconds = self.stalls.get((shard, epoch)), self.seconds(shard, epoch)
         if stall is None or not stall.message or seconds < self._options.stuck_seconds:
-            return {}
-        return {"stuck_seconds": seconds, "why": stall.message, "reason": stall.reason.value}
+            return ShardStatus()
+        return ShardStatus(stuck_seconds=seconds, why=stall.message, reason=stall.reason.value)
 
     async def is_peer_lost(self, descriptor: ShardDescriptor) -> bool:
         """Whether an admin has declared that the peer group of a stalled migration lost all of its disks.

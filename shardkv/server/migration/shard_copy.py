@@ -13,6 +13,7 @@ from shardkv.state.codec import cursor_from_pb, items_of
 from shardkv.state.commands import split_table
 from shardkv.state.ownership import Cursor
 from shardkv.state.table_sizing import TableSizer
+from shardkv.wire.status import ShardStatus
 
 
 class ShardCopy:
@@ -27,9 +28,10 @@ class ShardCopy:
         self.expects_log_reader = False  # Whether the source has reported that its log is being read.
         self.awaits_tables = False  # Whether it waits until another copy has sent its tables.
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> ShardStatus:
         """The fields that the copy adds to the status of its shard."""
-        return {**({"copying": "waiting for its turn"} if self.awaits_tables else {}), **self.progress.status()}
+        status = self.progress.status()
+        return status | ShardStatus(copying="waiting for its turn") if self.awaits_tables else status
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,6 +41,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 
 log = logging.getLogger(__name__)
@@ -98,11 +99,11 @@ class LeaderTasks:
         migrating = [descriptor for descriptor in descriptors.values() if descriptor.state in MIGRATING_STATES]
         self._log.update(migrating, descriptors)
 
-    def status(self, descriptor: ShardDescriptor) -> dict[str, object]:
+    def status(self, descriptor: ShardDescriptor) -> ShardStatus:
         """The fields that a migration adds to the status of its shard: the copy's progress, and any stall."""
         copy = self._fetcher.copies.get((descriptor.shard, descriptor.epoch))
-        progress = copy.status() if copy and descriptor.state is State.PULLING else {}
-        return progress | self._tracker.status(descriptor.shard, descriptor.epoch)
+        stall = self._tracker.status(descriptor.shard, descriptor.epoch)
+        return copy.status() | stall if copy and descriptor.state is State.PULLING else stall
 
     async def stop(self) -> None:
         tasks = list(self._tasks.values())

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from contextlib import suppress
 from math import inf
-from typing import Any
 
 from shardkv.raft.replica import Replica
-from shardkv.server.space import fetch_peer_status
+from shardkv.server.space import TIMEOUT_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.wire.calls import Dialer
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import ReplicaStatus
 
 POLL_SECONDS = 10.0
 
@@ -26,7 +27,7 @@ class DiskSurvey:
     def disks(self, now: float) -> list[ctl.ReplicaDisk]:
         """The known disks of this replica and of the other voters. Starts a poll if one is due."""
         replica = self._replica
-        own = _parse_disk(replica.space_status)
+        own = _disk_of(replica.space_status)
         if own is None:
             return []
         if now - self._polled_at >= POLL_SECONDS:
@@ -35,21 +36,22 @@ class DiskSurvey:
         return [own, *self._followers]
 
     async def _poll(self) -> None:
-        voters = self._replica.members["voters"]
+        voters = self._replica.members.voters
         others = [address for node, address in voters.items() if node != str(self._replica.id)]
-        statuses = await asyncio.gather(*(fetch_peer_status(self._dialer, address) for address in others))
-        self._followers = [disk for status in statuses if (disk := _parse_disk(status or {})) is not None]
-
-
-def _parse_disk(status: Mapping[str, Any]) -> ctl.ReplicaDisk | None:
-    """The disk in a replica's status. Older releases report none."""
-    try:
-        volume = status["volume"]
-        return ctl.ReplicaDisk(
-            id=int(volume["id"], 16),
-            total_bytes=volume["total_bytes"],
-            free_bytes=status["free_bytes"],
-            reserve_bytes=volume["reserve_bytes"],
+        statuses = await asyncio.gather(
+            *(fetch_status(self._dialer, at, "kv.status", TIMEOUT_SECONDS, WITHOUT_SIZES) for at in others)
         )
-    except (KeyError, TypeError, ValueError):
-        return None
+        self._followers = [disk for status in statuses if (disk := _disk_of(status)) is not None]
+
+
+def _disk_of(status: ReplicaStatus | None) -> ctl.ReplicaDisk | None:
+    """The disk in a replica's status. Older releases report none."""
+    if status and (volume := status.volume):
+        with suppress(ValueError):  # A number may be out of range.
+            return ctl.ReplicaDisk(
+                id=int(volume.id, 16),
+                total_bytes=volume.total_bytes,
+                free_bytes=status.free_bytes,
+                reserve_bytes=volume.reserve_bytes,
+            )
+    return None

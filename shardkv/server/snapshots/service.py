@@ -32,6 +32,7 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import Action, Outcome, Peer, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
+from shardkv.wire.status import ReadSnapshots
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 
@@ -91,17 +92,17 @@ class SnapshotService:
             case _:
                 return await self._close(request.id, request.user_tag)
 
-    def status(self, with_holders: bool) -> dict[str, object]:
+    def status(self, with_holders: bool) -> ReadSnapshots:
         """A holder is a user, or without logins a client's host. Only the opening leader knows it."""
         holders = {snapshot.owner for snapshot in self.store.open.values() if with_holders} - {""}
         oldest = next(iter(self.store.open.values()), None)
-        return {
-            "open": len(self.store.open),
-            "oldest_seconds": round(self._loop.time() - oldest.opened_at) if oldest is not None else 0,
-            "holders": sorted(holders),
-            "held_bytes": self.store.held_bytes,
-            "barriers": len(self._machine.barriers.standing),
-        }
+        return ReadSnapshots(
+            open=len(self.store.open),
+            oldest_seconds=round(self._loop.time() - oldest.opened_at) if oldest is not None else 0,
+            holders=sorted(holders),
+            held_bytes=self.store.held_bytes,
+            barriers=len(self._machine.barriers.standing),
+        )
 
     async def stop(self) -> None:
         for id in list(self._held):
