@@ -38,7 +38,7 @@ class Node(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., slots: _Optional[int] = ..., first_port: _Optional[int] = ..., last_port: _Optional[int] = ..., state: _Optional[_Union[Node.State, str]] = ..., since: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("gid", "replica", "node", "address", "state", "incarnation", "first_members", "replaces", "abandoned", "reason")
+    __slots__ = ("gid", "replica", "node", "address", "state", "incarnation", "first_members", "replaces", "abandoned", "reason", "is_probe")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         MEMBER: _ClassVar[Assignment.State]
@@ -70,6 +70,7 @@ class Assignment(_message.Message):
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     ABANDONED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_PROBE_FIELD_NUMBER: _ClassVar[int]
     gid: int
     replica: int
     node: int
@@ -80,7 +81,8 @@ class Assignment(_message.Message):
     replaces: int
     abandoned: int
     reason: str
-    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., node: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[_Union[Assignment.State, str]] = ..., incarnation: _Optional[int] = ..., first_members: _Optional[_Mapping[int, str]] = ..., replaces: _Optional[int] = ..., abandoned: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    is_probe: bool
+    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., node: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[_Union[Assignment.State, str]] = ..., incarnation: _Optional[int] = ..., first_members: _Optional[_Mapping[int, str]] = ..., replaces: _Optional[int] = ..., abandoned: _Optional[int] = ..., reason: _Optional[str] = ..., is_probe: bool = ...) -> None: ...
 
 class Settings(_message.Message):
     __slots__ = ("replace_after_ms", "controllers", "groups", "is_paused", "next_gid", "next_replica", "first_gid")
