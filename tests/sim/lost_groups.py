@@ -146,6 +146,11 @@ async def _abandon_lost_data(world: World, rng: Random, work: Workload, gid: int
     except NotGivenUp:
         return
     await world.settle(SETTLE_SECONDS)
+    record_losses(work, shards, lines, lost_at)
+
+
+def record_losses(work: Workload, shards, lines: list[str], lost_at: float) -> None:
+    """Record in the history that the keys of the shards which `give_up` has named are deleted."""
     for line in lines:
         for key in filter(shards[int(line.split()[1])].contains, work.keys + work.counters):
             if "is LOST, and begins empty" in line:

@@ -94,6 +94,11 @@ class SimNode:
         """The node's own port, followed by those of its replicas."""
         return range(port_of(self.address), port_of(self.address) + 1 + REPLICA_PORTS)
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether any replica would work here."""
+        return not (self.is_gone or self.closed_ports) and self.spare_bytes > 0 and self.level == LEVEL
+
     def incarnation(self, replica: int) -> int:
         disk = self.directories.get(replica)
         if disk is None or IDENTITY not in disk.names:

@@ -69,12 +69,13 @@ class HostLinks(set):
 class NodeWorld(World):
     def __init__(self, seed=0, settings=None, founders=3):
         self.nodes: list[SimNode] = []
-        self._node_by_address: dict[str, SimNode] = {}  # It also has the addresses of the nodes' replicas.
+        self.node_by_address: dict[str, SimNode] = {}  # It also has the addresses of the nodes' replicas.
         self.join_addresses = [f"n{n}:{FIRST_PORT}" for n in range(1, founders + 1)]
         super().__init__(seed, replace(settings or Settings(), controllers=0))
         self.network.blocked_links = HostLinks()
         self.network.may_connect = self._may_connect
         self.rules = NodeRules(self, OPTIONS, REPLACE_AFTER)
+        self.network.on_arrival = self.rules.on_arrival
         self.on_step = lambda process: None  # It is called when the controllers' leader has committed a step.
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
@@ -147,6 +148,7 @@ class NodeWorld(World):
     def kill(self, process, power=None):
         """Kill a replica's process. Its node restarts it."""
         if not process.exited.is_set():
+            self.rules.observe(process)
             super().kill(process, power)
             process.exited.set()
             del self.processes[process.address]
@@ -164,7 +166,7 @@ class NodeWorld(World):
         volumes = Volume(SimDisk(self.rng)), Volume(SimDisk(self.rng))
         node = SimNode(address, zone, slots, self.join_addresses, *volumes, **properties)
         self.nodes.append(node)
-        self._node_by_address |= {f"{host}:{port}": node for port in node.ports}
+        self.node_by_address |= {f"{host}:{port}": node for port in node.ports}
         self.start_node(node)
         return node
 
@@ -293,7 +295,7 @@ class NodeWorld(World):
         node.closed_ports = range(0)
 
     def _may_connect(self, source, target):
-        node = self._node_by_address.get(target)
+        node = self.node_by_address.get(target)
         if node is None or not node.closed_ports:
             return True
         return port_of(target) not in node.closed_ports or host_of(source) == host_of(target)
@@ -320,7 +322,7 @@ class NodeWorld(World):
         return self.node_at(replica.address)
 
     def node_at(self, address) -> SimNode:
-        return self._node_by_address[address]
+        return self.node_by_address[address]
 
     def running(self, gid=None) -> list[pb.Assignment]:
         replicas = self.table.replicas.values()
@@ -347,6 +349,13 @@ class NodeWorld(World):
     async def admin(self, timeout=60.0, **operation):
         return await node_admin(self.controller, pb.NodeAdminRequest(**operation), timeout)
 
+    async def can_stop(self, name, timeout=60.0) -> bool:
+        """Run `admin node can-stop` for a host or an address, and check the answer."""
+        asked_at = world_time()
+        if is_safe := await self.try_admin(timeout=timeout, can_stop=name):
+            self.rules.on_can_stop(self.nodes_on(name) or [self.node_at(name)], asked_at)
+        return is_safe
+
     async def listing(self) -> pb.NodeList:
         return await list_nodes(self.controller, 60.0)
 
@@ -361,7 +370,8 @@ class NodeWorld(World):
         """Run `init --recover` and `rebuild-map` until they succeed. Returns the lines of the latter."""
         while True:
             try:
-                await recover_cluster(self._dialer, self.controllers)
+                callable_nodes = [at for at in self.controllers if self._may_connect("admin", at)]
+                await recover_cluster(self._dialer, callable_nodes)
                 break
             except CannotFound as error:
                 self.note(f"init --recover: {error}")
@@ -399,14 +409,14 @@ class NodeWorld(World):
 
     # ---- Waiting
 
-    async def until(self, condition, timeout=80.0):
+    async def until(self, condition, timeout=80.0, explain=list):
         deadline = world_time() + timeout
         while not condition():
             self.check_failures()
             if world_time() > deadline:
                 listing = await self.listing()
                 raise AssertionError(
-                    "\n".join(["timed out:", *listing.doing, *listing.waits, *self.describe()])
+                    "\n".join(["timed out:", *explain(), *listing.doing, *listing.waits, *self.describe()])
                 )
             await asyncio.sleep(0.1)
 
