@@ -24,6 +24,7 @@ from shardkv.raft.protocol import messages as m
 from shardkv.raft.protocol.message_checks import find_defect
 from shardkv.raft.protocol.messages import NO_NODE, Entry, EntryKind, Envelope, NodeId, Term
 from shardkv.wire.rpc.dialer import Connection
+from shardkv.wire.rpc.handshake import FoundingId
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Caller, NodeLogin
@@ -51,11 +52,12 @@ class TcpTransport:
         login: NodeLogin | None = None,
         incarnation: int = 0,
         sealing: tuple[Sealing, Sealing] | None = None,
+        founding: FoundingId | None = None,
     ) -> None:
         """`sealing` holds the functions that seal and unseal a batch (`sealing.py`). Raises BadCertificate."""
         self._sealing = sealing
         self._tls = client_context_factory(tls)
-        self._login = login
+        self._login, self._founding = login, founding
         self._cluster, self._group, self._address = cluster, group, address
         self._incarnation = incarnation  # The incarnation of our own disk.
         # The peers' incarnations, according to the log.
@@ -91,6 +93,7 @@ class TcpTransport:
                     self._login,
                     (self._group, node) if self._login is not None else None,
                     lambda payload, node=node: self._on_dialled_stream(node, payload),  # type: ignore[misc]
+                    self._founding,
                 )
                 # Followers exchange no messages until they need votes, and a handshake at that point would take
                 # longer than an election may.

@@ -35,7 +35,7 @@ from shardkv.wire.calls import (
     parse_reply,
 )
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
-from shardkv.wire.rpc.dialer import rtt_lookup_of, start_call_of
+from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of, start_call_of
 from shardkv.wire.rpc.resolver import timeout_text
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, sealed_verifier, unseal_strictly
@@ -155,6 +155,8 @@ class ControllerClient:
         # Controllers that have failed since the last reply. One call may be too short to try all of them.
         self._failed: set[str] = set()
         self._send, self._rtt, self._rng = start_call_of(dialer), rtt_lookup_of(dialer), rng
+        # Only a current reply decides the cluster. A controller that is left from an earlier one has no quorum.
+        self._adopt_founding = adopt_founding_of(dialer)
         self._leader = LeaderTracker(rng.choice(self._addresses), rng)
         self._session = rng.randbytes(16)
         self._seq = 0
@@ -244,7 +246,9 @@ class ControllerClient:
         request = pb.QueryRequest(latest=num is None, num=num or 0)
         # Replaying an old configuration takes long, and another controller would have to start over.
         attempt = ATTEMPT_SECONDS if num is None else timeout
-        return config_from_pb(pb.Config.FromString(await self.call("ctl.query", request, timeout, attempt)))
+        body = await self.call("ctl.query", request, timeout, attempt)
+        self._adopt_founding(self._leader.address)
+        return config_from_pb(pb.Config.FromString(body))
 
     async def incarnations(self, timeout: float) -> set[tuple[Gid, Incarnation]]:
         """All incarnations that have ever claimed a join, linearizably. Raises ControllerUnavailable."""
@@ -291,6 +295,7 @@ class ControllerClient:
         if reply.may_be_outdated:
             self._try_next(reply.voters)
         elif reply.num:  # Before its first configuration, an older controller does not have the membership.
+            self._adopt_founding(self._leader.address)
             self.address_list.update(reply.controllers or reply.voters, have_moved=bool(reply.controllers))
             self._leader.choose_among(self.addresses)
         return list(reply.changes)

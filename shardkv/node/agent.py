@@ -134,6 +134,11 @@ class NodeAgent:
         return self._stored.founding.cluster
 
     @property
+    def founding(self) -> int:
+        """The cluster's founding id, or 0 until the node belongs to one."""
+        return self._stored.founding.id
+
+    @property
     def replicas(self) -> Sequence[pb.Assignment]:
         return self._stored.replicas
 

@@ -7,14 +7,14 @@ import logging
 import os
 import shutil
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
 from shardkv.node.options import WEB_OFFSET, SupervisorOptions, metrics_address
-from shardkv.process.child import STOP_SECONDS, exit_reason, serve_command, spawn
+from shardkv.process.child import FOUNDING_VARIABLE, STOP_SECONDS, exit_reason, serve_command, spawn
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.process.identity import Identity
 from shardkv.raft.disk import RealDirectory, free_bytes
@@ -40,6 +40,7 @@ class RealMachine:
         self._options, self._node = options, node
         self._sizes: dict[str, int] = {}
         self._die_with_parent = die_with_parent()
+        self.founding: Callable[[], int] = int  # It returns the cluster's founding id.
         # The node has resolved all options. A variable that was meant for a command must not override them.
         self._variables = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
 
@@ -106,8 +107,9 @@ class RealMachine:
     async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str:
         path, loop = self._path(replica), asyncio.get_running_loop()
         command = self.command(replica, cluster, controllers)
+        variables = self._variables | {FOUNDING_VARIABLE: str(self.founding())}
         try:
-            child = spawn(command, path, path, self._variables, self._die_with_parent)
+            child = spawn(command, path, path, variables, self._die_with_parent)
         except OSError as error:
             return f"it cannot be started: {error}"
         log.info("started %s as process %d, with its log in %s", describe_replica(replica), child.pid, path)

@@ -106,6 +106,7 @@ class Supervisor:
         machine, dialer = RealMachine(options, node), _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
         self._jobs += [self._agent.run, machine.survey]
+        machine.founding = lambda: self._agent.founding
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
         if certificates is None:
             self._controller.unseal = partial(unseal, secrets, ACCOUNTS)
@@ -124,6 +125,7 @@ class Supervisor:
             access.user_verifier,
             lambda: certificates.certificate_hashes if certificates is not None else (),
             partial(self._users.refresh, self._controller),
+            self.dialer.founding,
         )
         self._adopt_cluster()
         budget = DescriptorBudget.divide(min(raise_open_file_limit() or MAX_DESCRIPTORS, MAX_DESCRIPTORS))
@@ -172,7 +174,7 @@ class Supervisor:
     def _adopt_cluster(self) -> None:
         """From now on, reject the processes of other clusters. Without TLS, the founding brings the name."""
         if cluster := self._agent.cluster:
-            self.dialer.cluster = cluster
+            self.dialer.cluster, self.dialer.founding.value = cluster, self._agent.founding
             self._authenticator.member = Member(cluster, SUPERVISORS, 1)
 
     async def _follow_cluster(self) -> None:

@@ -16,8 +16,17 @@ from pathlib import Path
 from shardkv.process.file_names import LOG_FILE
 from shardkv.raft.file_permissions import FILE_MODE
 
+# A node passes the founding id in this variable. An option would stop the replicas of a node whose package was
+# rolled back while it runs.
+FOUNDING_VARIABLE = "SHARDKV_FOUNDING"
 STOP_SECONDS = 10.0  # A process gets this long to exit after SIGTERM, and is then killed.
 LOG_TAIL_BYTES = 64 << 10  # The reason for an exit is searched in this many bytes at the end of the log.
+
+
+def founding_from_node() -> int:
+    """The founding id that this process's node has passed on, or 0."""
+    text = os.environ.get(FOUNDING_VARIABLE, "")
+    return int(text) % (1 << 64) if text.isdecimal() else 0
 
 
 def serve_command(role: str) -> list[str]:

@@ -42,7 +42,7 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, Dialer, Rejection, ok_reply, reject
 from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.rpc.dialer import TcpDialer
-from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.handshake import Authenticator, FoundingId
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.rpc.status import fetch_status
@@ -241,8 +241,9 @@ def build_greeter(
     def hashes() -> tuple[bytes, ...]:
         return certificates.certificate_hashes if certificates is not None else ()
 
+    founding = FoundingId(options.founding)
     return Authenticator(
-        options.member, secrets, addresses, authorizer.user_verifier, hashes, authorizer.refresh
+        options.member, secrets, addresses, authorizer.user_verifier, hashes, authorizer.refresh, founding
     )
 
 

@@ -55,6 +55,7 @@ class ProcessOptions:
     limits: Limits = field(default_factory=Limits)
     raft: ReplicaOptions = field(default_factory=ReplicaOptions)
     cache_bytes: int = 64 << 20  # The size of RocksDB's block cache.
+    founding: int = 0  # The cluster's founding id, if a node runs this replica.
 
     @property
     def address(self) -> str:

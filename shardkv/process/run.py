@@ -84,6 +84,7 @@ from shardkv.wire import calls
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.acceptor import DescriptorBudget, TooFewDescriptors
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.handshake import FoundingId
 from shardkv.wire.rpc.listener import GrpcConnections, Listener
 from shardkv.wire.rpc.server_stream import timed, timed_batches
 from shardkv.wire.security.auth import Login, NodeLogin
@@ -152,6 +153,7 @@ async def serve(options: ProcessOptions) -> None:
         restrict_permissions(options.data)
         disks = identity.disks(options.addresses or {options.replica: options.address})
         peers = {node: at for node, at in disks.addresses(disks.bootstrap).items() if node != options.replica}
+        founding = FoundingId(options.founding)
         transport = TcpTransport(
             options.cluster,
             options.gid,
@@ -161,8 +163,9 @@ async def serve(options: ProcessOptions) -> None:
             login if secrets or options.tls is not None else None,
             identity.incarnation,
             _raft_message_sealing(secrets, options),
+            founding,
         )
-        dialer = TcpDialer(options.cluster, certificates, login)
+        dialer = TcpDialer(options.cluster, certificates, login, founding)
         secrets.on_first_change += [transport.log_in_again, dialer.log_in_again]
         rocks = RocksOptions(block_cache_bytes=options.cache_bytes, open_files=options.descriptors.tables)
         interfaces = Interfaces(
@@ -286,11 +289,12 @@ async def _listen(
             server.renew_secret = partial(renew, renewal, server, dialer, options.address)
     greeter = build_greeter(options, secrets, authorizer, certificates)
     pipes = GrpcConnections()
+    dial = partial(TcpDialer, options.cluster, certificates, founding=dialer.founding)
 
     def dialer_of(login: Login | None) -> Dialer:
         if isinstance(login, CertificateLogin):
             return LocalDialer(login.name, dialer, partial(all_addresses, replica), server.handle, authorizer)
-        return BorrowedDialer(dialer) if login is None else TcpDialer(options.cluster, certificates, login)
+        return BorrowedDialer(dialer) if login is None else dial(login)
 
     gateway = Gateway(server.controllers, options.limits, dialer_of, rng, max_logins(options.descriptors.limit))
     if isinstance(server, ControllerServer):
@@ -322,7 +326,6 @@ async def _listen(
             kv = KVService(server, gateway, lambda: authorizer.admits_clients)
             kv_grpc.add_KVServicer_to_server(kv, grpc_server)
         else:
-            dial = partial(TcpDialer, options.cluster, certificates)
             controller = ControllerService(server, options.tls is not None, dial)
             ctl_grpc.add_ControllerServicer_to_server(controller, grpc_server)
 

@@ -26,6 +26,7 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.wire.calls import Reason
 from shardkv.wire.rpc.acceptor import Acceptor
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.handshake import FoundingId
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.util.pool import ClerkPool
@@ -54,6 +55,7 @@ class RedisProxy:
         self._timeout, self._prefix = timeout, prefix.encode()
         self._follow_task: asyncio.Task[None] | None = None
         self._certificates = certificates
+        self._founding = FoundingId()  # A later login must not get a clerk of another cluster.
         self._loop = asyncio.get_running_loop()
         self._pool = ClerkPool(self._create_clerk)
         self._connection_ids = count(1)
@@ -85,7 +87,7 @@ class RedisProxy:
 
         With access control the proxy has no login of its own, so its users' clerks refresh the list.
         """
-        dialer = TcpDialer(tls=self._certificates)
+        dialer = TcpDialer(tls=self._certificates, founding=self._founding)
         try:
             with suppress(AccessDenied):
                 await ControllerClient(self._controllers, dialer, Random()).follow_addresses(retry_denied=False)
@@ -121,7 +123,7 @@ class RedisProxy:
             self._pool.evict(login)
 
     def _create_clerk(self, login: Login | None) -> ProxyClerk:
-        dialer = TcpDialer(tls=self._certificates, login=login)
+        dialer = TcpDialer(tls=self._certificates, login=login, founding=self._founding)
         return ProxyClerk(self._controllers, self._timeout, dialer=dialer)
 
     async def allows_anonymous(self) -> bool:

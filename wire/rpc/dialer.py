@@ -32,7 +32,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
-from shardkv.wire.rpc.handshake import Channel, ClientHandshake, HandshakeRejected
+from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
 from shardkv.wire.rpc.resolver import resolve, timeout_text
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
@@ -168,7 +168,7 @@ class _ClientStream(Stream):
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
-        self._connection.on_welcomed(self.ip)
+        self._connection.on_welcomed(self.ip, self._handshake.server_founding)
         return True
 
     def _win_race(self, outcome: asyncio.Future[Failure | None]) -> bool:
@@ -220,6 +220,7 @@ class Connection:
         credentials: Credentials = None,
         expected: tuple[int, int] | None = None,
         on_message: MessageHandler = lambda payload: None,
+        founding: FoundingId | None = None,
     ) -> None:
         """`expected` is the (group, replica) that must be at `address`. `on_message` gets one-way messages."""
         self.address, self._tls, self._credentials, self._expected = address, tls, credentials, expected
@@ -230,6 +231,8 @@ class Connection:
         self._attempts = 0
         self._lookup: asyncio.Task[None] | None = None
         self.ip = ""  # The IP address of the last stream that was welcomed.
+        self._founding = founding or FoundingId()
+        self.server_founding = 0  # The founding id that the server of that stream has reported, or 0.
         self.rtt_seconds = 0.0  # The RTT when the last stream was opened, or 0 if there was none yet.
         self.pong_seconds = 0.0  # How long pings took on the last stream, if they timed out.
         self._rejections = 0
@@ -395,7 +398,12 @@ class Connection:
 
     def _new_stream(self, reload_users: bool) -> _ClientStream:
         handshake = ClientHandshake(
-            self._credentials, self._cluster(), self._host_and_port, self._expected, reload_users
+            self._credentials,
+            self._cluster(),
+            self._host_and_port,
+            self._expected,
+            reload_users,
+            self._founding,
         )
         stream = _ClientStream(self, handshake)
         stream.keepalive.pong_seconds = self.pong_seconds
@@ -534,9 +542,15 @@ class Connection:
             self._stream = None
             self._open()
 
-    def on_welcomed(self, ip: str) -> None:
+    def drop_foreign_stream(self) -> None:
+        """Close a stream to another cluster, which was opened while our founding id was unknown."""
+        stream = self._stream
+        if stream is not None and stream.is_welcomed and self._founding.excludes(self.server_founding):
+            stream.abort()
+
+    def on_welcomed(self, ip: str, founding: int) -> None:
         """Reset the backoff after a successful handshake."""
-        self.ip = ip
+        self.ip, self.server_founding = ip, founding
         self.pong_seconds /= 2
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
@@ -603,9 +617,15 @@ class Connection:
 class TcpDialer:
     """A `Dialer` for TCP, with one `Connection` for each address."""
 
-    def __init__(self, cluster: str = "", tls: Tls | TlsFiles | None = None, login: Credentials = None) -> None:
+    def __init__(
+        self,
+        cluster: str = "",
+        tls: Tls | TlsFiles | None = None,
+        login: Credentials = None,
+        founding: FoundingId | None = None,
+    ) -> None:
         """Create a dialer without connecting. Raises BadCertificate."""
-        self._credentials = login
+        self._credentials, self.founding = login, founding or FoundingId()
         self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
@@ -613,12 +633,23 @@ class TcpDialer:
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
 
     def clone(self) -> TcpDialer:
-        """Return a dialer with the same login and certificates, and no connections. It reads no file, because
-        a forked worker may have dropped its privileges.
+        """Return a dialer with the same login, certificates and founding id, and no connections. It reads no
+        file, because a forked worker may have dropped its privileges.
         """
-        clone = TcpDialer(login=self._credentials)
+        clone = TcpDialer(login=self._credentials, founding=self.founding)
         clone._tls = self._tls
         return clone
+
+    def adopt_founding(self, address: str) -> None:
+        """From now on, use only the cluster of the server that has just replied at `address`.
+
+        This does nothing if the dialer has a founding id, or if that server reports none.
+        """
+        replied = self._connections.get(address)
+        if not self.founding.value and replied is not None and replied.server_founding:
+            self.founding.value = replied.server_founding
+            for connection in list(self._connections.values()):
+                connection.drop_foreign_stream()
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """See `wire.calls.Dialer`. The known RTT is added to `timeout`."""
@@ -652,7 +683,7 @@ class TcpDialer:
     async def open_blocking(self, address: str) -> BlockingStream:
         """Open a stream for blocking callers, to the same machine as the first one. Raises Unreachable."""
         connection = self._connection(address)
-        handshake = ClientHandshake(self._credentials, self.cluster, address, None)
+        handshake = ClientHandshake(self._credentials, self.cluster, address, None, founding=self.founding)
         context = None if self._tls is None else self._tls()
         try:
             async with asyncio.timeout(LONG_DIAL_SECONDS):
@@ -676,6 +707,7 @@ class TcpDialer:
                 self._tls,
                 self._credentials,
                 on_message=partial(self._on_message, address),
+                founding=self.founding,
             )
             self._connections[address] = connection
         return connection
@@ -724,6 +756,11 @@ class MeasuringDialer(Protocol):
 def rtt_lookup_of(dialer: Dialer) -> RttLookup:
     """Return the dialer's RTT lookup, or one that always returns 0."""
     return dialer.rtt if isinstance(dialer, MeasuringDialer) else lambda address: 0.0
+
+
+def adopt_founding_of(dialer: Dialer) -> Callable[[str], None]:
+    """Return the dialer's `adopt_founding`, or a function that does nothing."""
+    return getattr(dialer, "adopt_founding", lambda address: None)
 
 
 def withdraw_unsent_of(dialer: Dialer) -> Callable[[str], None]:

@@ -14,6 +14,9 @@ client sees, so a man in the middle needs the key of the right process. Without 
 the client is connected to. The server checks that this is its own address, so it rejects a proof that was made
 for another process. But without TLS, an attacker who can modify packets can hijack a stream after the
 handshake. Only TLS prevents that.
+
+Clusters with the same certificates have the same name. So the ends also compare their founding ids, if both
+have one. The id travels in the nonce, because released versions reject further fields, and accept any nonce.
 """
 
 from __future__ import annotations
@@ -52,14 +55,46 @@ class HandshakeRejected(Exception):
         self.denied = denied
 
 
+@dataclass(slots=True)
+class FoundingId:
+    """The random id that `shardkv init` has given a cluster. All connections of one program's client share it.
+
+    It is 0 while it is unknown, and in a cluster that was started by hand.
+    """
+
+    value: int = 0
+
+    def excludes(self, other: int) -> bool:
+        return bool(self.value and other) and self.value != other
+
+
+def _other_cluster(name: str, server: int, client: int) -> str:
+    return (
+        f"this server belongs to cluster {name!r} with the founding id {server:016x}, not {client:016x}: "
+        "the cluster was founded anew, or the address is wrong"
+    )
+
+
 # ---- Messages
 
 NONCE_BYTES = 32
+# A nonce that begins with these bytes continues with a founding id, and then with 16 random bytes.
+_FOUNDING_PREFIX = b"founding"
 MAX_TEXT_BYTES = 300  # The size limit of each name and address.
 RELOAD_USERS = 1  # A flag in a user's hello: the server must reload the users before it rejects the login.
 _HELLO = struct.Struct("<B32sQQ")
 _WELCOME = struct.Struct("<32sQQ")
 _LENGTH = struct.Struct("<H")
+
+
+def _new_nonce(founding: int) -> bytes:
+    head = _FOUNDING_PREFIX + founding.to_bytes(8, "little") if founding else b""
+    return head + random_bytes.token_bytes(NONCE_BYTES - len(head))
+
+
+def _founding_in(nonce: bytes) -> int:
+    rest = nonce.removeprefix(_FOUNDING_PREFIX)
+    return int.from_bytes(rest[:8], "little") if rest != nonce else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,14 +257,16 @@ class ClientHandshake:
         address: str,
         expected: tuple[int, int] | None,
         reload_users: bool = False,
+        founding: FoundingId | None = None,
     ) -> None:
         """With `reload_users`, the server reloads its users before it rejects the login."""
         self._credentials, self._expected, self._reload_users = credentials, expected, reload_users
-        self._secret = ""
+        self._secret, self._founding = "", founding or FoundingId()
+        self.server_founding = 0  # The founding id in the server's welcome.
         self._hello = self._make_hello(credentials, cluster, address)
 
     def _make_hello(self, credentials: Credentials, cluster: str, address: str) -> Hello:
-        hello = Hello(random_bytes.token_bytes(NONCE_BYTES), cluster=cluster, dialled=address)
+        hello = Hello(_new_nonce(self._founding.value), cluster=cluster, dialled=address)
         match credentials:
             case Login():
                 self._secret = credentials.token
@@ -269,6 +306,9 @@ class ClientHandshake:
         server = welcome.member
         if self._hello.cluster and server.cluster != self._hello.cluster:
             raise HandshakeRejected(f"{server} replied, which belongs to another cluster: check the address")
+        self.server_founding = _founding_in(welcome.nonce)
+        if self._founding.excludes(self.server_founding):  # We have learned our id since the hello.
+            raise HandshakeRejected(_other_cluster(server.cluster, self.server_founding, self._founding.value))
         if self._expected is not None and (server.group, server.replica) != self._expected:
             raise HandshakeRejected(
                 f"{server} replied, not replica {self._expected[1]} of group {self._expected[0]}: check the "
@@ -296,6 +336,10 @@ class ClientHandshake:
 RELAYED_WITHOUT_TLS = (
     "the connection came through a forwarded port, a proxy or NAT, and without TLS a login is valid only for "
     "the address that was dialled. Connect to the process's address in --peers, or use TLS"
+)
+WRONG_SECRET = (
+    "this process does not accept the caller's secret: check the secret file. If the secret has been renewed, "
+    "copy that file from a machine that has the new one"
 )
 RELAYED_WITH_TLS = "the caller saw another certificate. A proxy must pass TLS through, and not terminate it"
 
@@ -337,12 +381,13 @@ class Authenticator:
         user_verifier: Callable[[str], Verifier | None] = lambda name: None,
         certificate_hashes: Callable[[], Collection[bytes]] = tuple,
         refresh: Callable[[], Awaitable[None]] | None = None,
+        founding: FoundingId | None = None,
     ) -> None:
         """`addresses` are those that clients dial to reach us. `user_verifier` may raise UsersNotLoaded.
 
         `refresh` reloads the users.
         """
-        self.refresh = refresh
+        self.refresh, self._founding = refresh, founding or FoundingId()
         self.member, self._secrets, self._addresses = member, secrets or Secrets(), frozenset(addresses)
         self._user_verifier, self._certificate_hashes = user_verifier, certificate_hashes
         self._decoy_secret = random_bytes.token_hex()
@@ -365,7 +410,9 @@ class Authenticator:
         hello = Hello.decode(body)
         if hello.cluster and hello.cluster != self.member.cluster:
             return _reject(f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}")
-        welcome = Welcome(random_bytes.token_bytes(NONCE_BYTES), self.member)
+        if self._founding.excludes(expected := _founding_in(hello.nonce)):
+            return _reject(_other_cluster(self.member.cluster, self._founding.value, expected))
+        welcome = Welcome(_new_nonce(self._founding.value), self.member)
         if len(names := common_names(channel.certificate)) > 1:
             return _reject(
                 f"the caller's certificate names {len(names)} users: it must have one common name", DENIED
@@ -396,7 +443,7 @@ class Authenticator:
         except UsersNotLoaded as error:
             return _reject(str(error))
         if verifier is None:
-            return _reject("this process does not accept the caller's secret: check the secret file", DENIED)
+            return _reject(WRONG_SECRET, DENIED)
         exchanged = transcript(hello, welcome)
         greeting = _accept(replace(welcome, proof=verifier.server_proof(exchanged)), caller)
         return replace(greeting, transcript=exchanged, verifier=verifier)
