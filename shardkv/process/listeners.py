@@ -37,6 +37,7 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
+from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, Dialer, Rejection, ok_reply, reject
@@ -351,16 +352,24 @@ async def renew(rotation: SecretRotation, server: ControllerServer, dialer: Dial
     try:
         await rotation.rotate(await _all_process_addresses(server, dialer), own)
     except RotationFailed as error:
-        return reject(Code.BAD_REQUEST, f"the cluster's secret was not renewed: {error}")
+        gone = [node for node in _present_nodes(server) if node.address == error.unreachable]
+        commands = " and ".join(f"`shardkv admin node decommission {node.id:016x}`" for node in gone)
+        advice = f". Start that node or, if its machine is gone for good, run {commands}" if gone else ""
+        return reject(Code.BAD_REQUEST, f"the cluster's secret was not renewed: {error}{advice}")
     return ok_reply(b"")
+
+
+def _present_nodes(server: ControllerServer) -> list[Node]:
+    """The nodes that need the secret. That includes the dead ones, because they may return."""
+    return [node for node in server.machine.nodes.nodes.values() if node.state != Node.REMOVED]
 
 
 async def _all_process_addresses(server: ControllerServer, dialer: Dialer) -> set[str]:
     """The addresses of all processes. Raises RotationFailed if one that the cluster needs is unreachable."""
     machine = server.machine
-    found = set(all_addresses(server.replica))
-    nodes = machine.nodes.nodes.values()
-    found |= {node.address for node in nodes if node.state in (Node.ACTIVE, Node.DRAINING)}
+    if machine.nodes.is_recovering:  # The controllers do not know all nodes and groups yet.
+        raise RotationFailed(RECOVERING)
+    found = {*all_addresses(server.replica), *(node.address for node in _present_nodes(server))}
     present = [group.addresses for group in machine.config.groups.values()]
     # A group that has left may still have shards to migrate out. If it is unreachable, it counts as gone.
     departed = [

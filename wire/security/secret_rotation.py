@@ -54,6 +54,11 @@ class Step(IntEnum):
 class RotationFailed(Exception):
     """The rotation failed, and all processes still accept each other. The message gives the reason."""
 
+    def __init__(self, text: str, unreachable: str = "") -> None:
+        """`unreachable` is the address of a process that did not reply before the rotation began."""
+        super().__init__(text)
+        self.unreachable = unreachable
+
 
 def secrets_after(step: Step, current: Sequence[str], new_secret: str) -> list[str]:
     """Return the secrets of a process after `step`. It logs in with the first one."""
@@ -141,13 +146,17 @@ class SecretRotation:
                 code, body = parse_reply(await self._dialer.call(address, METHOD, b"", RPC_TIMEOUT_SECONDS))
             except (Unreachable, ValueError) as error:
                 reason = f"does not answer, so it would be locked out after the renewal: {error}"
+                unreachable = address
             else:
                 if code is Code.OK and len(body) == KEY_BYTES:
                     return body
                 reason = f"does not accept a new secret: {code.name} {body.decode(errors='replace')}".strip()
+                unreachable = ""
+                if code is Code.DENIED:
+                    reason = "rejects the cluster's secret: copy the secret file there from another machine"
             # Right after another rotation, an old connection is rejected until it is replaced.
             if asyncio.get_running_loop().time() > deadline:
-                raise RotationFailed(f"{address} {reason}")
+                raise RotationFailed(f"{address} {reason}", unreachable)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _send_step(self, address: str, key: bytes, step: Step, new_secret: str) -> None:
