@@ -83,6 +83,9 @@ class NodeService:
                 orders.settings.CopyFrom(table.settings)
                 orders.replicas.extend(table.replicas_on(node.id))
                 orders.state = table.nodes.get(node.id, node).state
+                addresses, checksum = table.addresses()
+                if heartbeat.HasField("nodes_checksum") and heartbeat.nodes_checksum != checksum:
+                    orders.nodes.extend(addresses)
         return ok_reply(orders.SerializeToString())
 
     def recovered_nodes(self) -> tuple[bytes, list[str]]:

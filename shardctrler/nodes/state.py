@@ -7,7 +7,8 @@ plan. Stored messages are never modified: a change replaces them.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import zlib
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -41,6 +42,11 @@ def name_of(gid: Gid) -> str:
 
 def describe_replica(replica: pb.Assignment) -> str:
     return f"replica {replica.replica} of {name_of(replica.gid)} at {replica.address}"
+
+
+def checksum_of(addresses: Iterable[str]) -> int:
+    """Stands for a list of nodes in a heartbeat, so that the list is sent only when it has changed."""
+    return zlib.crc32(",".join(addresses).encode())
 
 
 def check_node(node: pb.Node) -> None:
@@ -77,6 +83,7 @@ class NodeTable:
     forced: set[Gid] = field(default_factory=set)  # Only an operator deletes these departed groups.
     events: list[pb.NodeEvent] = field(default_factory=list)
     _by_node: dict[int, list[pb.Assignment]] | None = None
+    _addresses: tuple[list[str], int] | None = field(default=None, init=False, compare=False)
 
     def replicas_on(self, node: int) -> list[pb.Assignment]:
         if self._by_node is None:
@@ -84,6 +91,13 @@ class NodeTable:
             for _, replica in sorted(self.replicas.items()):
                 self._by_node.setdefault(replica.node, []).append(replica)
         return self._by_node.get(node, [])
+
+    def addresses(self) -> tuple[list[str], int]:
+        """The addresses of the nodes that are not decommissioned, and their checksum."""
+        if self._addresses is None:
+            listed = sorted({node.address for node in self.nodes.values() if node.state != pb.Node.REMOVED})
+            self._addresses = listed, checksum_of(listed)
+        return self._addresses
 
     def as_group(self, gid: Gid) -> Group:
         """The group with the addresses of its voters, for a join."""
@@ -107,7 +121,7 @@ class NodeTable:
     def apply(self, change: pb.NodeChange, now_ms: int) -> None:
         """Apply a change, except for its joins. The messages are copied, so that the change can be freed."""
         self.version += 1
-        self._by_node = None
+        self._by_node = self._addresses = None
         self.nodes |= {node.id: changed(node) for node in change.nodes}
         self.replicas |= {replica.replica: changed(replica) for replica in change.replicas}
         for number in change.dropped:

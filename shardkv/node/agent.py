@@ -7,6 +7,8 @@ Like a kubelet, it reconciles its processes with a list. Unlike one, it treats i
 - It creates a directory at most once. Replica numbers only grow, and orders list all of a node's replicas. So
   once it has carried out orders, it never again creates a replica below their `next_replica`.
 - It obeys only orders with its own founding id.
+- It stops once the path of its directory leads elsewhere, because the directory there is another node.
+- It remembers all nodes, so that any of them can lead it to the controllers.
 
 Disk, network, clock and processes are parameters, so the simulator runs this code.
 """
@@ -16,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from random import Random
 from typing import Protocol
 
@@ -29,10 +31,16 @@ from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
-from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.client import (
+    DISCOVERY_REPLICAS,
+    AccessDenied,
+    BadQuery,
+    ControllerClient,
+    ControllerUnavailable,
+)
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
-from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, describe_replica
-from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
+from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.util.backoff import delay_after
 
 log = logging.getLogger(__name__)
@@ -44,9 +52,15 @@ NOT_FOUNDED = "this node belongs to no cluster yet: run `shardkv init`"
 
 
 class Machine(Protocol):
-    """The replicas' directories and processes. A replica is identified by its `gid` and `replica`."""
+    """The replicas' directories and processes. A replica is identified by its `gid` and `replica`.
+
+    All methods act on the directory that the node has locked, also if its path leads elsewhere by now.
+    """
 
     engine: str  # The storage engine, as in `Identity`.
+
+    def check_path(self) -> None:
+        """Raise CannotStart unless the path of the node's directory still leads to the one that is locked."""
 
     def create_directory(self, replica: pb.Assignment) -> AbstractContextManager[Directory]:
         """Open the replica's directory, creating it durably if needed. Raises OSError, StorageError."""
@@ -92,6 +106,7 @@ class NodeAgent:
         self.problem = ""  # Why the last heartbeat or its orders have failed.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
         self._has_controllers, self._disk_failure = False, ""
+        self._nodes_checksum = checksum_of(stored.nodes)
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
         self._processes: dict[int, asyncio.Task[None]] = {}
         self._failures: dict[int, str] = {}
@@ -142,6 +157,11 @@ class NodeAgent:
     def replicas(self) -> Sequence[pb.Assignment]:
         return self._stored.replicas
 
+    @property
+    def nodes(self) -> Sequence[str]:
+        """The addresses of the cluster's nodes, as far as this one knows them."""
+        return self._stored.nodes or [node.address for node in self._stored.founding.nodes]
+
     async def _store(self, stored: pb.NodeFile) -> None:
         if stored != self._written:
             contents = stored.SerializeToString(deterministic=True)
@@ -162,10 +182,11 @@ class NodeAgent:
         try:
             request = pb.FoundRequest.FromString(payload)
             async with self._lock:
+                self._machine.check_path()
                 await self._found(request)
         except DecodeError as error:
             return reject(Code.BAD_REQUEST, f"malformed request: {error}")
-        except (OSError, StorageError) as error:
+        except (CannotStart, OSError, StorageError) as error:
             return reject(Code.BAD_REQUEST, f"the node cannot write to its directory: {error}")
         info = pb.NodeInfo(
             heartbeat=self._heartbeat(),
@@ -196,7 +217,8 @@ class NodeAgent:
     async def run(self) -> None:
         """Run until cancelled, and then stop all processes.
 
-        Raises CannotStart if the controllers reject a node that does not belong to their cluster yet.
+        Raises CannotStart if the controllers reject a node that does not belong to their cluster yet, or if the
+        path of its directory leads elsewhere.
         """
         try:
             # The replicas of groups wait for one heartbeat, because they may have been replaced meanwhile.
@@ -207,12 +229,30 @@ class NodeAgent:
                     log.warning("%s", problem)
                 self.problem = problem
                 async with self._lock:
+                    self._machine.check_path()
                     self._start_processes()
                 if not self._has_controllers:  # All controllers and all --join nodes may have been replaced.
-                    await self._client.discover([each.address for each in self.replicas if each.gid])
+                    await self._discover()
                 await asyncio.sleep(self._options.heartbeat_seconds)
         finally:
             await self._stop(list(self._processes))
+
+    async def _discover(self) -> None:
+        """Look for the controllers through this node's replicas, and through a few of the other nodes."""
+
+        async def try_node(address: str) -> None:
+            with suppress(Unreachable, ValueError, DecodeError):
+                reply = await self._dialer.call(address, "node.found", b"", self._options.call_seconds)
+                code, body = parse_reply(reply)
+                info = pb.NodeInfo.FromString(body if code is Code.OK else b"")
+                if info.has_controllers and info.founding.id == self._stored.founding.id:
+                    self.controllers.add_hints([address])  # That node's port redirects to the leader.
+
+        others = [address for address in self.nodes if address not in (self.node.address, *self._join)]
+        await asyncio.gather(
+            self._client.discover([each.address for each in self.replicas if each.gid]),
+            *map(try_node, self._rng.sample(others, min(len(others), DISCOVERY_REPLICAS))),
+        )
 
     def _heartbeat(self) -> pb.Heartbeat:
         stored, machine = self._stored, self._machine
@@ -223,6 +263,7 @@ class NodeAgent:
             settings=stored.settings,
             spare_bytes=machine.spare_bytes(),
             failure=self._disk_failure,
+            nodes_checksum=self._nodes_checksum,
         )
         for replica in stored.replicas:
             heartbeat.replicas.add(
@@ -235,6 +276,7 @@ class NodeAgent:
 
     async def _exchange(self) -> str:
         """Send a heartbeat, and carry out the orders. Returns what went wrong, if anything."""
+        self._machine.check_path()
         heartbeat = self._heartbeat()
         await self._stop([local.assignment.replica for local in heartbeat.replicas if local.is_missing])
         try:
@@ -247,6 +289,7 @@ class NodeAgent:
             return f"the node gets no orders: {error}"
         try:
             async with self._lock:
+                self._machine.check_path()
                 own = self._stored.founding
                 if own.id not in (0, orders.founding) or orders.generation < own.generation:
                     # A new client begins at a random address, and so does not stay with these controllers.
@@ -286,6 +329,8 @@ class NodeAgent:
         self._stored = changed(self._stored)
         self._stored.controllers[:] = orders.controllers
         self.controllers.update(orders.controllers, have_moved=True)
+        if orders.nodes:
+            self._stored.nodes[:], self._nodes_checksum = orders.nodes, checksum_of(orders.nodes)
         for own in self._stored.replicas:
             own.state = replicas[own.replica].state
         await self._stop([number for number, each in replicas.items() if each.state not in RUNNING])

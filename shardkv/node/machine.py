@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
+from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.options import WEB_OFFSET, SupervisorOptions, metrics_address
 from shardkv.process.child import FOUNDING_VARIABLE, STOP_SECONDS, exit_reason, serve_command, spawn
 from shardkv.process.file_names import IDENTITY, LOG_FILE
@@ -32,12 +33,12 @@ MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces t
 
 
 class RealMachine:
-    """The directories and processes of one node's replicas."""
+    """The directories and processes of one node's replicas. All paths are relative (`data_directory.py`)."""
 
     engine = "rocksdb"
 
-    def __init__(self, options: SupervisorOptions, node: pb.Node) -> None:
-        self._options, self._node = options, node
+    def __init__(self, options: SupervisorOptions, node: pb.Node, directory: DataDirectory) -> None:
+        self._options, self._node, self._directory = options, node, directory
         self._sizes: dict[str, int] = {}
         self._die_with_parent = die_with_parent()
         self.founding: Callable[[], int] = int  # It returns the cluster's founding id.
@@ -45,7 +46,10 @@ class RealMachine:
         self._variables = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
 
     def _path(self, replica: pb.Assignment) -> Path:
-        return self._options.data / directory_name(replica)
+        return HERE / directory_name(replica)
+
+    def check_path(self) -> None:
+        self._directory.check_path()
 
     @contextmanager
     def create_directory(self, replica: pb.Assignment) -> Iterator[Directory]:
@@ -65,14 +69,14 @@ class RealMachine:
     async def delete(self, replica: pb.Assignment) -> None:
         if self._path(replica).exists():
             await asyncio.to_thread(shutil.rmtree, self._path(replica))
-            await asyncio.to_thread(sync_directory, self._options.data)
+            await asyncio.to_thread(sync_directory, HERE)
 
     def used_bytes(self, replica: pb.Assignment) -> int:
         return self._sizes.get(directory_name(replica), 0)
 
     def spare_bytes(self) -> int:
         try:
-            return max(0, free_bytes(self._options.data) - self._options.reserve_bytes)
+            return max(0, free_bytes(HERE) - self._options.reserve_bytes)
         except OSError:
             return 0
 
@@ -80,14 +84,14 @@ class RealMachine:
         """Measure the directories and bound their logs, until cancelled."""
         while True:
             with suppress(OSError):  # The heartbeats report a disk that fails.
-                self._sizes = await asyncio.to_thread(_survey, self._options.data)
+                self._sizes = await asyncio.to_thread(_survey, HERE)
             await asyncio.sleep(SURVEY_SECONDS)
 
     # ---- Processes
 
     def command(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> list[str]:
         options = self._options
-        values = {"id": replica.replica, "join": replica.address, "data": self._path(replica)}
+        values = {"id": replica.replica, "join": replica.address, "data": HERE}
         values |= {"cluster": cluster, "secret-file": options.secret_file}
         if options.tls is not None:
             tls = options.tls
@@ -112,7 +116,8 @@ class RealMachine:
             child = spawn(command, path, path, variables, self._die_with_parent)
         except OSError as error:
             return f"it cannot be started: {error}"
-        log.info("started %s as process %d, with its log in %s", describe_replica(replica), child.pid, path)
+        shown = self._options.data / path
+        log.info("started %s as process %d, with its log in %s", describe_replica(replica), child.pid, shown)
         with ThreadPoolExecutor(1) as waiter:
             exited = loop.run_in_executor(waiter, child.wait)
             try:

@@ -21,10 +21,11 @@ from google.protobuf.message import DecodeError
 
 from shardkv.node.agent import NodeAgent
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
+from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_address, ports_of
 from shardkv.observe.http import http_response, serve_http
-from shardkv.process.identity import CannotStart, open_data
+from shardkv.process.identity import CannotStart
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
@@ -76,7 +77,7 @@ async def supervise(options: SupervisorOptions, on_ready: Callable[[], None]) ->
         claim_ports(options, node, is_new, stack.enter_context(ExitStack()))
         if is_new:
             await check_join(supervisor.dialer, options.join)
-        await supervisor.open(node, stack.enter_context(closing(open_data(options.data))), stack)
+        await supervisor.open(node, stack.enter_context(closing(DataDirectory(options.data))), stack)
         ports, slots = ports_of(node), plural(node.slots, "slot")
         log.info("node %s has %s, and uses the ports %d to %d", node.address, slots, ports[0], ports[-1])
         on_ready()
@@ -97,13 +98,13 @@ class Supervisor:
         self._secret_step = reject_rotation
         self._jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [self._follow_cluster]
 
-    async def open(self, node: pb.Node, directory: RealDirectory, stack: AsyncExitStack) -> None:
+    async def open(self, node: pb.Node, directory: DataDirectory, stack: AsyncExitStack) -> None:
         """Load the node's state, and listen. `stack` gets what must be closed at the end."""
         options, secrets, certificates = self._options, self._secrets, self._certificates
-        restrict_permissions(options.data, deep=False)
+        restrict_permissions(HERE, deep=False)
         for file in filter(None, (options.secret_file, options.tls.key if options.tls else None)):
             warn_if_open(file)
-        machine, dialer = RealMachine(options, node), _DenialAsFailure(self.dialer)
+        machine, dialer = RealMachine(options, node, directory), _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
         self._jobs += [self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
@@ -111,7 +112,7 @@ class Supervisor:
         if certificates is None:
             self._controller.unseal = partial(unseal, secrets, ACCOUNTS)
 
-        audit = AuditLog(options.data / AUDIT_FILE)
+        audit = AuditLog(HERE / AUDIT_FILE)
         stack.callback(audit.close)
         is_secured = certificates is not None or bool(secrets)
         self._users = AccountsFollower(_stored_users(directory), partial(_store_users, directory), is_secured)

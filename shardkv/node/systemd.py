@@ -48,7 +48,7 @@ def notify_ready() -> None:
 async def check_installation(options: SupervisorOptions) -> None:
     """Raise what a start with these options would, or CannotStart if the service cannot be installed."""
     check_options(options)
-    for path in (options.data, Path(sys.executable)):
+    for path in (options.data, options.data.resolve(), Path(sys.executable)):
         if not re.fullmatch(r"[\w/.+-]+", str(path)):
             raise CannotStart(f"a unit cannot name {path}: choose a path without spaces and symbols")
     if os.geteuid() or not shutil.which("systemctl"):
@@ -92,7 +92,12 @@ def install(data: Path, settings: Mapping[str, object]) -> None:
         settings[option] = str(staged.replace(CREDENTIALS / COPIES[option]))
     sync_directory(CREDENTIALS)
     unit = Template(Path(__file__).with_name(UNIT.name).read_text()).substitute(
-        python=sys.executable, user=USER, data=data, config=CONFIG, credentials=CREDENTIALS
+        python=sys.executable,
+        user=USER,
+        data=data,
+        mount=mount_point(data),
+        config=CONFIG,
+        credentials=CREDENTIALS,
     )
     # A JSON string, number, boolean or list is valid TOML too.
     config = "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items())
@@ -103,6 +108,13 @@ def install(data: Path, settings: Mapping[str, object]) -> None:
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", SERVICE)
     _run("systemctl", "restart" if has_changed else "start", SERVICE)
+
+
+def mount_point(path: Path, table: Path = Path("/proc/self/mountinfo")) -> Path:
+    """The mount point of the file system that has `path`. The table also shows bind mounts, unlike stat(2)."""
+    mounts = {Path(os.fsdecode(line.split()[4])) for line in table.read_bytes().splitlines()}
+    path = path.resolve()
+    return next((each for each in (path, *path.parents) if each in mounts), Path("/"))
 
 
 def _run(*command: str) -> None:

@@ -17,7 +17,7 @@ from functools import cache, lru_cache
 
 from shardkv.node.agent import NodeAgent
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
+from shardkv.process.identity import CannotStart, Identity
 from shardkv.raft.protocol.space import Space
 from shardkv.wire.kv.features import LEVEL
 from tests.sim.disk import SimDisk
@@ -138,6 +138,10 @@ class SimMachine:
 
     def __init__(self, world, node: SimNode, host: Host) -> None:
         self._world, self._node, self._host = world, node, host
+
+    def check_path(self):
+        if self._host.alive and self._node.volume is not self._node.locked:
+            raise CannotStart("the path leads to another volume")
 
     @contextmanager
     def create_directory(self, replica):

@@ -18,6 +18,7 @@ from shardkv.cli.common import NonEmptyPath, handle_errors, output_option, parse
 from shardkv.cli.options import given_tls, tls_options
 from shardkv.cli.output import print_result
 from shardkv.node import systemd
+from shardkv.node.data_directory import HERE
 from shardkv.node.options import SupervisorOptions, default_cache_mb, default_slots, ports_of
 from shardkv.node.supervisor import supervise
 from shardkv.observe.logs import configure
@@ -144,6 +145,11 @@ def node(install: bool, output: str, **given: Any) -> None:
         controller_arguments=_arguments(settings, FOR_ALL + FOR_CONTROLLER),
         group_arguments=_arguments({"cache-mb": default_cache_mb(slots)} | settings, FOR_ALL + FOR_GROUPS),
     )
+
+    def on_ready() -> None:
+        configure(given["log_format"], given["log_level"], HERE / LOG_FILE)  # The directory is locked by now.
+        systemd.notify_ready()
+
     try:
         if install:
             asyncio.run(systemd.check_installation(options))
@@ -153,7 +159,7 @@ def node(install: bool, output: str, **given: Any) -> None:
             print_result(output, {"ok": True, "first_port": ports[0], "last_port": ports[-1]}, line)
         else:
             configure(given["log_format"], given["log_level"], options.data / LOG_FILE)
-            asyncio.run(supervise(options, systemd.notify_ready))
+            asyncio.run(supervise(options, on_ready))
     except (CannotStart, StorageError, TooFewDescriptors) as error:
         raise Failed(str(error), kind=type(error).__name__) from None
 
