@@ -41,8 +41,10 @@ class Interrupter:
     def run(self, call, make_error):
         """Return the error that was raised, or None if no place is left. Set `caught` and `was_waiting`."""
         self._make_error, self._error, self.caught = make_error, None, None
-        previous = sys.gettrace()
-        sys.settrace(self._on_call)
+        # CPython may collect garbage just before it calls the tracer. If a finalizer is interrupted then, it
+        # drops its own reference to the tracer, and still calls it. Without this variable, that is a segfault.
+        previous, tracer = sys.gettrace(), self._on_call
+        sys.settrace(tracer)
         try:
             # A tracer can raise just as an `except` clause ends, which leaves its exception as the one that is
             # being handled. A generator has that state of its own, so later tests do not inherit it.
@@ -97,8 +99,9 @@ def until(condition, message):
 def holds_nothing(clerk):
     """Whether the clerk renews no lease and no snapshot, and has no turn."""
     core = clerk._core
-    pins = [task.get_coro().cr_frame for task in list(core.snapshots._kept_alive.values())]
-    is_pinned = any(frame and frame.f_locals["pins"]() for frame in pins)
+    # The clerk's thread may finish a coroutine while its frame is being read, so this list keeps them alive.
+    coroutines = [task.get_coro() for task in list(core.snapshots._kept_alive.values())]
+    is_pinned = any((frame := each.cr_frame) and frame.f_locals["pins"]() for each in coroutines)
     return not (core.keep_alive._leases or core.reservations.active or is_pinned)
 
 
