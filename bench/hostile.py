@@ -36,6 +36,7 @@ from shardkv.wire.rpc.stream import MESSAGE, RECORD
 from shardkv.wire.security.auth import Member, NodeLogin
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import client_context_factory
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import split_address
 
 TERM = 2**64 - 1
@@ -120,19 +121,19 @@ class AttackedCluster:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def status(self) -> dict[str, dict[str, Any]]:
+    def status(self) -> dict[str, ReplicaStatus]:
         """The status of every process. All of them must reply."""
         status = json.loads(self.admin("status", "-o", "json"))
         found: dict[str, dict[str, Any]] = status["controllers"] | status["groups"]["1"]
         assert all(found.values()), f"a process is down: {found}"
-        return found
+        return {address: ReplicaStatus.parse(each) for address, each in found.items()}
 
     def terms(self) -> list[int]:
         status = self.status()
-        return [status[process.address]["term"] for process in self.group]
+        return [status[process.address].term for process in self.group]
 
     def connections(self, what: str) -> int:
-        return sum(status["connections"][what] for status in self.status().values())
+        return sum(getattr(status.connections, what) for status in self.status().values())
 
     def wait_for(self, connections: int) -> None:
         """Wait until the servers have accepted that many more connections."""

@@ -40,6 +40,9 @@ def test_the_wheel_has_every_folder() -> None:
 
 # Each entry has a file, the code that is appended to it, and the rule that must detect it. The file may be new.
 PLANTED = [
+    ("shardkv/server/space.py", "dialer.call(address, 'kv.status', b'', 1)", "statuses_stay_typed"),
+    ("shardkv/server/space.py", "status.as_json()['role']", "statuses_stay_typed"),
+    ("shardkv/server/space.py", "def status() -> dict[str, object]: ...", "statuses_stay_typed"),
     ("wire/rpc/stream.py", "from shardkv.raft.errors import Busy", "imports_respect_layers"),
     ("raft/replica.py", "from shardkv.shardctrler.shard_map import Config", "imports_respect_layers"),
     (

@@ -15,6 +15,9 @@ from shardkv.wire.util.document import Document, Json
 
 Number = Annotated[str, int]  # The number of a replica or a group, as text.
 Hex = Annotated[str, lambda text: int(text or "0", 16)]
+# These are times since 1970 that `datetime` can format.
+TimeMs = Annotated[int, range(1 << 47).index]
+TimeSeconds = Annotated[float, lambda seconds: range(253_402_300_800).index(int(seconds))]
 
 
 class ShardStatus(Document):
@@ -107,9 +110,9 @@ class DamageEvent(Document):
 
     file: str = ""
     why: str = ""
-    found_ms: int = 0
+    found_ms: TimeMs = 0
     set_aside: bool = False
-    repaired_ms: int = 0
+    repaired_ms: TimeMs = 0
     repaired_from: int = 0
 
 
@@ -137,7 +140,7 @@ class LogCut(Document):
     """The torn write that was truncated from the log at startup."""
 
     bytes: int = 0
-    at_ms: int = 0
+    at_ms: TimeMs = 0
 
 
 class ScrubProgress(Document):
@@ -169,11 +172,11 @@ class Connections(Document):
 
 
 class Certificates(Document):
-    """The TLS files in use. Times are in seconds since 1970."""
+    """The TLS files in use."""
 
-    expires_at: float = 0
+    expires_at: TimeSeconds = 0
     expires_in_seconds: float = 0
-    revocations_until: float | None = None
+    revocations_until: TimeSeconds | None = None
     reloads: int = 0
     problem: str = ""  # Why the changed files cannot be used.
 
@@ -202,8 +205,16 @@ class ReadSnapshots(Document):
     barriers: int = 0
 
 
+class ArchiveProgress(Document):
+    """How far an archiver has read the log of a group that has left, and has no shards."""
+
+    archived_index: int = 0
+    last_index: int = 0  # The group had no shards at this entry, so no restore needs a later one.
+    silent_seconds: float = 0  # The time since the archiver's last call.
+
+
 class BalancerChange(Document):
-    at_ms: int = 0
+    at_ms: TimeMs = 0
     num: int = 0
     kind: str = ""
     shard: int = 0
@@ -300,6 +311,7 @@ class ReplicaStatus(Document):
     expiry_late_ms: int = 0
     read_snapshots: ReadSnapshots = ReadSnapshots()
     backup_views: int = 0  # The number of backups that are reading from this replica.
+    archive: ArchiveProgress | None = None  # Only a departed group that knows of an archiver sends it.
 
     # ---- Controller only
     auto: BalancerStatus = BalancerStatus()

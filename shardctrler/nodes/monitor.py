@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import NodeOptions
+from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config, Gid
 
@@ -99,36 +100,21 @@ class Monitor:
         self._down_since = {key: self._down_since.get(key, now) for key in down}
         departed = [gid for gid in polled if gid in known_groups and gid not in config.groups]
         self._unused_since = {gid: since for gid, since in self._unused_since.items() if gid in departed}
-        self._departed = {
-            gid: self._retention_reason(gid, polled, config, known_groups, now) for gid in departed
-        }
+        known = {gid: report for gid, report in polled.items() if gid in known_groups}
+        self._departed = {gid: self._deletion_obstacle(gid, known, config.num, now) for gid in departed}
 
-    def _retention_reason(
-        self,
-        gid: Gid,
-        polled: Mapping[Gid, pb.GroupReport | None],
-        config: Config,
-        known_groups: Collection[Gid],
-        now: float,
+    def _deletion_obstacle(
+        self, gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float
     ) -> str:
-        """Why a departed group may still be needed, or an empty string.
-
-        A group that has not learned the latest map may yet query the departed one about an earlier migration.
-        Each round checks this anew, because the group may have joined and left again since the last one.
-        """
-        own = polled[gid]
-        if own is None or own.is_in_use:
-            self._unused_since.pop(gid, None)
-            return "it still has shards or snapshots" if own else "it has no leader that replies"
-        for other, report in polled.items():
-            if other in known_groups and (
-                not report or report.config_num < config.num or gid in report.partners
-            ):
-                return f"group {other} may not have finished its migrations"
-        since, last_index = self._unused_since.setdefault(gid, (now, own.applied_index))
-        if 0 < own.archived_index < last_index and now - since < self._options.archiver_seconds:
-            return "an archiver has not read all of its log"
-        return "an archiver may still read its log" if now - since < self._options.departed_seconds else ""
+        """Why a departed group cannot be deleted yet: it is needed, or has not been unused for long enough."""
+        own = reports[gid]
+        since, last_index = self._unused_since.pop(gid, (now, own.applied_index if own else 0))
+        is_overdue = now - since >= self._options.archiver_seconds
+        reason = retention_reason(gid, reports, config_num, 0 if is_overdue else last_index)
+        if reason in ("", UNARCHIVED):
+            self._unused_since[gid] = since, last_index
+        is_early = now - since < self._options.departed_seconds
+        return reason or ("an archiver may still read its log" if is_early else "")
 
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds

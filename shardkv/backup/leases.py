@@ -37,12 +37,15 @@ class ArchiverLeases:
     async def renew_forever(self) -> None:
         """Renew the leases until this task is cancelled. Failures are left for the rounds to report."""
         while True:
-            groups = dict(self._known_groups)
-            with suppress(ControllerUnavailable, AccessDenied):
-                config = await self._controller.query(None, RENEW_SECONDS)
-                groups |= {gid: group.addresses for gid, group in config.groups.items()}
-            await asyncio.gather(*(self._renew(gid, address) for gid in groups for address in groups[gid]))
+            await self.renew()
             await asyncio.sleep(RENEW_SECONDS)
+
+    async def renew(self) -> None:
+        groups = dict(self._known_groups)
+        with suppress(ControllerUnavailable, AccessDenied):
+            config = await self._controller.query(None, RENEW_SECONDS)
+            groups |= {gid: group.addresses for gid, group in config.groups.items()}
+        await asyncio.gather(*(self._renew(gid, address) for gid in groups for address in groups[gid]))
 
     async def _renew(self, gid: int, address: str) -> None:
         incarnation, index = self.positions.get(gid, (0, 0))

@@ -1,9 +1,8 @@
 """Tracks groups that have left the map, and decides when their processes can be stopped.
 
-A departed group is needed while it is the source of an unfinished migration, while another group waits for its
-reply about a shard, and while a snapshot or a backup reads from it. It is reported for as long as it is needed,
-and for a day after it left if it is running. After that day it is not contacted while every shard is served and
-no group waits for it: its hosts may be gone.
+`shardctrler/nodes/retention.py` has the rule. This module applies it to statuses, and names the shards and the
+readers. A group is reported for as long as it is needed, and for a day after it left if it is running. After
+that day it is not contacted while every shard is served and no group waits for it: its hosts may be gone.
 """
 
 from __future__ import annotations
@@ -13,14 +12,21 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
+from shardkv.raft.retention import LEASE_SECONDS
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
+from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus, Statuses, documents, reachable
+from shardkv.wire.status import ReplicaStatus, Statuses, documents, leader_among, reachable
 from shardkv.wire.util.text import plural
 
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
+LOST_ARCHIVER_ADVICE = (
+    "the archiver no longer calls, so run `shardkv backup archive URL` again. If you no longer need the "
+    "archive, stop the group anyway"
+)
 
 
 @dataclass(frozen=True)
@@ -30,10 +36,11 @@ class DepartedGroup:
     gid: Gid
     replicas: Statuses
     shards: Sequence[ShardId]
+    reason: str = ""  # The result of `retention_reason`. It is empty if no replica of the group replies.
 
     @property
     def readers(self) -> list[str]:
-        """Describe the snapshots and backups that still read the group's copy of the data."""
+        """Describe the snapshots, backups and archiver that still read the group's copy of the data."""
         statuses = reachable(self.replicas).values()
         found = []
         if count := max((status.read_snapshots.open for status in statuses), default=0):
@@ -41,18 +48,29 @@ class DepartedGroup:
             found.append(plural(count, "open snapshot") + (f" held by {', '.join(holders)}" if holders else ""))
         if count := sum(status.backup_views for status in statuses):
             found.append(plural(count, "running backup"))
+        if self.reason == UNARCHIVED:
+            found.append("an archiver that has not read all of its log")
         return found
 
     @property
+    def has_lost_archiver(self) -> bool:
+        """Whether the group is needed only for an archiver that has stopped calling, so waiting is useless."""
+        archives = [status.archive for status in reachable(self.replicas).values() if status.archive]
+        return self.reason == UNARCHIVED and all(each.silent_seconds > LEASE_SECONDS for each in archives)
+
+    @property
     def can_stop(self) -> bool:
-        return not self.shards and not self.readers
+        return not self.shards and not self.reason
 
     def __str__(self) -> str:
         if self.can_stop:
             return f"group {self.gid} has left and is no longer needed: its processes can be stopped"
         shards = f"shard {self.shards[0]}" if len(self.shards) == 1 else f"{len(self.shards)} shards"
         needs = ([f"the migration of {shards}"] if self.shards else []) + self.readers
-        return f"group {self.gid} has left, but is still needed for {' and '.join(needs)}: keep it running"
+        if not needs:
+            return f"group {self.gid} has left, but may still be needed, because {self.reason}: keep it running"
+        advice = LOST_ARCHIVER_ADVICE if self.has_lost_archiver else "keep it running"
+        return f"group {self.gid} has left, but is still needed for {' and '.join(needs)}: {advice}"
 
     def as_json(self) -> dict[str, object]:
         return {
@@ -110,12 +128,33 @@ async def find_departed(
         gids = [gid for gid in gids if gid in recent or gid in peers]
     groups = dict(zip(gids, await asyncio.gather(*map(fetch_group, gids)), strict=True))
     everyone = Overview(overview.config, groups=overview.groups | groups)
-    found = [
-        DepartedGroup(gid, groups[gid], _needed_for(gid, everyone, sources.get(gid, set()))) for gid in gids
-    ]
+    # A departed group that does not reply may have been stopped, so the others do not wait for it.
+    running = [*overview.groups, *(gid for gid in gids if reachable(groups[gid]))]
+    config_num = overview.config.num
+    reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
+    found = []
+    for gid, replicas in groups.items():
+        ends = [status.archive.last_index for status in reachable(replicas).values() if status.archive]
+        reason = retention_reason(gid, reports, config_num, max(ends, default=0)) if gid in reports else ""
+        found.append(DepartedGroup(gid, replicas, _needed_for(gid, everyone, sources.get(gid, set())), reason))
     return [
         group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
     ]
+
+
+def _report(replicas: Statuses, config_num: int) -> GroupReport | None:
+    """The facts that `retention_reason` needs. Without a leader, a replica that has the latest map will do."""
+    statuses = reachable(replicas).values()
+    status = leader_among(statuses) or next((each for each in statuses if each.config_num >= config_num), None)
+    if status is None:
+        return None
+    return GroupReport(
+        config_num=status.config_num,
+        partners={shard.peer for shard in status.shards.values()},
+        is_in_use=bool(status.shards)
+        or any(each.read_snapshots.open or each.backup_views for each in statuses),
+        archived_index=max((each.archive.archived_index for each in statuses if each.archive), default=0),
+    )
 
 
 def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[ShardId]:

@@ -374,6 +374,21 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
                     yield f"{alias.name} is private to {node.module}"
 
 
+def statuses_stay_typed(source: Source) -> Iterator[str]:
+    """mypy checks each key of a status, if it comes from `wire/rpc/status.py` and stays a `Document`."""
+    for node in source.nodes:
+        match node:
+            case ast.Call(func=ast.Attribute(attr="call"), args=arguments) if any(
+                re.search(r"['.]status'", ast.unparse(each)) for each in arguments
+            ):
+                yield "request a status through wire/rpc/status.py"
+            case ast.Subscript(value=ast.Call(func=ast.Attribute(attr="as_json" | "counters_json"))):
+                yield f"{ast.unparse(node)}: read the typed field"
+            case ast.FunctionDef(name=name, returns=ast.expr() as returns) if name.endswith("status"):
+                if re.search(r"\b(Any|object)\]|\bJson\b", ast.unparse(returns)):
+                    yield f"{name} must return a type of wire/status.py"
+
+
 def nothing_is_silenced(source: Source) -> Iterator[str]:
     for node in source.nodes:
         if isinstance(node, ast.ExceptHandler):
@@ -420,6 +435,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     errors_travel_as_codes,
     raft_core_stays_private,
     private_names_stay_in_their_file,
+    statuses_stay_typed,
     nothing_is_silenced,
     server_files_stay_short,
     every_file_has_a_docstring,

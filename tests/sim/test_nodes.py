@@ -234,7 +234,7 @@ async def test_a_lost_directory_is_replaced_under_a_new_number(world):
 @with_nodes(slots=(2, 2, 2))
 async def test_a_departed_group_is_deleted_only_after_its_archiver_and_unless_it_was_forced(world):
     async def read_log(after):
-        request = kv.LogRequest(after=after).SerializeToString()
+        request = kv.LogRequest(after=after, barrier=True).SerializeToString()
         await world._dialer.call(world.running(2)[0].address, "kv.log", request, 5)
 
     values = await fill(world)

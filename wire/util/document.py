@@ -67,12 +67,13 @@ def _parsers(cls: type) -> dict[str, Callable[[Any], Any]]:
 
 
 def _parser(kind: Any) -> Callable[[Any], Any]:
-    """The parser for an annotation. `Annotated[str, check]` is text for which `check` raises no ValueError."""
+    """The parser for an annotation. In `Annotated[type, check]`, `check` may also raise ValueError."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin in (Union, UnionType):  # The only union is the one with None, and null is never parsed.
         return _parser(arguments[0])
     if origin is Annotated:
-        return lambda text: (arguments[1](_checked(str, text)), text)[1]
+        parse, check = _parser(arguments[0]), arguments[1]
+        return lambda value: (check(parse(value)), value)[1]
     if origin is list:
         item = _parser(arguments[0])
         return lambda values: [item(value) for value in _checked(list, values)]

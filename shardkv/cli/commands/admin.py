@@ -169,7 +169,7 @@ def _change_map(
                 deadline = _wait_deadline(moves, wait_timeout, is_limited)
                 departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
                 if busy := [str(group) for group in departed if group.readers]:
-                    reason = f"the wait has ended after {wait_timeout:g} s: {'; '.join(busy)}"
+                    reason = f"the wait has ended: {'; '.join(busy)}"
         if output == "json":
             waited: dict[str, object] = {} if served is None else {"served": served}
             if wait and leaving:
@@ -266,7 +266,7 @@ async def _wait_for_departed(
     with ProgressLine(output) as progress:
         while True:
             departed = await session.departed(gids, timeout)
-            busy = [str(group) for group in departed if group.readers]
+            busy = [str(group) for group in departed if group.readers and not group.has_lost_archiver]
             if all(group.can_stop for group in departed) or clock() >= (deadline if busy else released_at):
                 return departed
             if busy:
@@ -372,7 +372,7 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
     """Remove groups from the cluster. Their shards move to the remaining groups.
 
     `shardkv status` shows when the processes of such a group can be stopped. --wait also waits for the
-    snapshots and backups that still read from it, such as a running `dump`.
+    snapshots and backups that still read from it, such as a running `dump`, and for the archiver of its log.
 
     For a day after a group has left, `status` keeps contacting it. Later it does so only while some shard is
     not being served. If the group's machines are off, this delays `status` by about a second.

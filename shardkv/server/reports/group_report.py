@@ -2,31 +2,64 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+from math import inf
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.raft.retention import LEASE_SECONDS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import State
+from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.wire.status import ArchiveProgress
 
 BEYOND_ANY_LOG = 1 << 62  # No log reaches this index.
 
 
-@dataclass(slots=True)
 class ArchiverPosition:
     """How far an archiver has read this replica's log.
 
-    An archiver begins each round with a read beyond the end of any log, which a backup never makes. Each of its
-    other reads confirms the entries before it.
+    An archiver reports its position with its lease. Up to version 0.7 it has no lease, but begins each round
+    with a barrier read beyond the end of any log, which a backup never makes. Each of its other reads confirms
+    the entries before it.
     """
 
-    index: int = 0  # It is 0 if no archiver has called this process.
+    def __init__(self, machine: ShardMachine) -> None:
+        self._machine, self._now = machine, asyncio.get_running_loop().time
+        self._index, self._called_at, self._leased_at = 0, -inf, -inf
+        self._emptied = -1, 0  # The group's last join, and the first entry known to follow its last shard.
 
-    def record_read(self, after: int) -> None:
-        if after >= BEYOND_ANY_LOG:
-            self.index = max(self.index, 1)
-        elif self.index:
-            self.index = max(self.index, after)
+    @property
+    def index(self) -> int:
+        """It is 0 if no archiver has called this process for so long that there is none."""
+        return max(self._index, 1) if self._now() - self._called_at < OPTIONS.archiver_seconds else 0
+
+    def record_read(self, request: pb.LogRequest) -> None:
+        now = self._now()
+        if request.HasField("lease"):
+            self._called_at = self._leased_at = now
+            if request.lease.incarnation == self._machine.incarnation:
+                self._index = max(self._index, request.lease.archived_index)
+        elif request.after >= BEYOND_ANY_LOG:
+            self._called_at = now if request.barrier else self._called_at
+        elif self.index and now - self._leased_at > LEASE_SECONDS:
+            self._index = max(self._index, request.after)
+
+    def status(self) -> ArchiveProgress | None:
+        """The archiver's progress, if there is an archiver and the group has left and given away its shards."""
+        if not self.index or self._machine.ownership.addresses or _active_shards(self._machine):
+            return None
+        # The log keeps growing with changes of the map, which an archiver need not chase.
+        if self._emptied[0] != (joined := self._machine.ownership.joins[1]):
+            self._emptied = joined, self._machine.applied.index
+        silent = round(self._now() - self._called_at, 1)
+        return ArchiveProgress(archived_index=self.index, last_index=self._emptied[1], silent_seconds=silent)
+
+
+def _active_shards(machine: ShardMachine) -> list[ShardDescriptor]:
+    descriptors = machine.ownership.descriptors.values()
+    return [each for each in descriptors if each.state is not State.ABSENT or each.queue]
 
 
 async def report_group(
@@ -34,8 +67,7 @@ async def report_group(
 ) -> bytes:
     """The encoded report. `has_readers` says whether read snapshots or views are open. Raises RaftError."""
     report = await report_members(replica, machine.gid)
-    descriptors = machine.ownership.descriptors.values()
-    active = [each for each in descriptors if each.state is not State.ABSENT or each.queue]
+    active = _active_shards(machine)
     peers = (peer for each in active for peer in (each.peer, *(event.peer for event in each.queue)))
     report.partners.extend(sorted({peer.gid for peer in peers if peer is not None}))
     report.config_num, report.archived_index = machine.ownership.config_num, archiver.index

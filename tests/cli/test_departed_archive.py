@@ -1,0 +1,79 @@
+"""`status` and `leave --wait` call a departed group unneeded only after an archiver has read its log."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from shardkv.backup.archive import Archiver
+from shardkv.backup.source import wall_clocks
+from shardkv.shardctrler.nodes.options import OPTIONS
+from tests.backup.in_memory import InMemory
+from tests.cli.test_departed import CAN_STOP
+from tests.sim.console import Console
+from tests.sim.loop import world_time
+from tests.sim.world import START_MS, in_world
+
+NEEDED = "still needed for an archiver that has not read all of its log"
+LEAVE = ("admin", "leave", "2", "--wait")
+two_groups = in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch):
+    async def inline(work, *arguments):
+        return work(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+
+
+async def start_archiver(world, store):
+    archiver = Archiver(world.controller, world._dialer, store, lambda: START_MS + int(world_time() * 1000))
+    await archiver.start()
+    await archiver.run_round()
+    return archiver
+
+
+@two_groups
+async def test_leave_waits_for_the_next_round_of_an_archiver(world):
+    console, archiver = Console(world), await start_archiver(world, InMemory())
+    async with archiver.retaining_logs():
+        left = await console.type(*LEAVE, "--wait-timeout", "10")
+        assert left.exit_code == 3 and f"{NEEDED}: keep it running" in left.stderr
+        assert NEEDED in (await console.type("status")).stdout
+        await archiver.run_round()
+        left = await console.type(*LEAVE)
+        assert left.exit_code == 0 and CAN_STOP in left.stdout
+    assert (await console.type("admin", "split", "1", "a")).exit_code == 0
+    assert CAN_STOP in (await console.type("status")).stdout, "later entries of its log do not matter"
+
+
+@two_groups
+async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_releases_the_group(world):
+    console, store = Console(world), InMemory()
+    await start_archiver(world, store)  # Without a lease, it calls like the archiver of version 0.7.
+    left = await console.type(*LEAVE, "--wait-timeout", "1000")
+    assert left.exit_code == 3 and "run `shardkv backup archive URL` again" in left.stderr
+    assert world_time() < 200
+    async with (await start_archiver(world, store)).retaining_logs():
+        pass
+    assert CAN_STOP in (await console.type("status")).stdout
+
+
+@two_groups
+async def test_nothing_waits_for_a_backup_or_for_an_archiver_that_is_long_gone(world):
+    await start_archiver(world, InMemory())
+    world.of(2)[0].group._archiver._called_at -= OPTIONS.archiver_seconds
+    assert await wall_clocks(world._dialer, [world.of(2)[0].address])
+    began = world_time()
+    left = await Console(world).type(*LEAVE)
+    assert left.exit_code == 0 and CAN_STOP in left.stdout and world_time() - began < 10
+
+
+@two_groups
+async def test_a_departed_group_is_kept_while_another_group_cannot_confirm_its_migrations(world):
+    console = Console(world)
+    await console.type(*LEAVE)
+    world.kill(world.of(1)[0])
+    assert "because group 1 may not have finished its migrations" in (await console.type("status")).stdout
