@@ -68,6 +68,7 @@ def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) 
     scenario()
 
 
+@pytest.mark.parametrize("limit", [0, 10**12], ids=["no limit", "a limit that is never reached"])
 @pytest.mark.parametrize(
     ("puts_per_second", "latency", "expected"),
     [
@@ -80,12 +81,12 @@ def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) 
     ],
 )
 def test_chunks_start_less_often_with_more_load_and_slower_commits_down_to_a_minimum_rate(
-    puts_per_second: int, latency: float, expected: float
+    puts_per_second: int, latency: float, expected: float, limit: int
 ) -> None:
     @in_world(groups=(), controllers=1)
     async def scenario(world: World) -> None:
         options = MigrationOptions()
-        pacer = Pacer(options, lambda: 0)
+        pacer = Pacer(options, lambda: limit)
         # The count drops in between, as it does when a shard leaves the group.
         for work in (10**6, 10**6 + 3 * puts_per_second, 0):
             pacer.observe(1, work)

@@ -14,16 +14,19 @@ import pytest
 from shardkv.backup.archive import Archiver
 from shardkv.backup.create import Backup
 from shardkv.observe.migrations import describe_migrations
+from shardkv.state.layout import data_key
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.cases import cases
 from tests.cluster.sharded_data import rows
 from tests.server.migrations import partition, wait_for
 from tests.sim import table_moves
-from tests.sim.engine import SimEngine, SimTableWriter, unpack_table
+from tests.sim.engine import SimEngine, SimTableWriter, pack_table, unpack_table
 from tests.sim.loop import world_time
+from tests.sim.node_machine import older_release
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
 
@@ -84,6 +87,47 @@ def test_a_corrupt_table_is_pulled_again(fault: str, monkeypatch: pytest.MonkeyP
         assert len(spoiled) == 2 and world.tables["ingested tables"] and not world.deaths
 
     scenario()
+
+
+@pytest.mark.parametrize("foreign", [b"a", b"z"], ids=["below", "above"])
+def test_a_table_with_a_key_of_the_next_shard_is_pulled_again(foreign: bytes, monkeypatch) -> None:
+    finish, spoiled = SimTableWriter.finish, []
+
+    def spoil(writer: SimTableWriter):
+        if not spoiled and (table := finish(writer)) is not None:
+            spoiled.append(table)
+            return pack_table(dict(sorted((unpack_table(table) | {data_key(foreign): b"foreign"}).items())))
+        return finish(writer)
+
+    @with_tables
+    async def scenario(world: World) -> None:
+        await world.split(SHARD, b"y")
+        await world.split(SHARD, b"b")
+        await world.settle()
+        middle, clerk = (await world.config()).lookup(b"k"), world.clerk()
+        pairs = {key: key for key in (b"a", *KEYS[1:-1], b"z")}
+        await asyncio.gather(*(clerk.put(key, value) for key, value in pairs.items()))
+        monkeypatch.setattr(SimTableWriter, "finish", spoil)
+        await world.move(middle.id, 3 - middle.gid)
+        await world.settle()
+        assert spoiled and not world.deaths and dict([pair async for pair in clerk.scan()]) == pairs
+
+    scenario()
+
+
+def test_a_group_below_the_level_of_tables_pulls_pages() -> None:
+    @with_tables
+    async def scenario(world: World) -> None:
+        await (contents := Contents(world)).fill()
+        target = 3 - await owner(world)
+        await world.move(SHARD, target)
+        await world.settle()
+        assert {process.group.machine.level for process in world.of(target)} == {Feature.TABLES.level - 1}
+        assert not world.tables["ingested tables"] and not world.deaths
+        await contents.verify()
+
+    with older_release(Feature.TABLES.level - 1):
+        scenario()
 
 
 @with_tables
