@@ -45,7 +45,7 @@ async def test_leave_waits_for_the_next_round_of_an_archiver(world):
         await archiver.run_round()
         left = await console.type(*LEAVE)
         assert left.exit_code == 0 and CAN_STOP in left.stdout
-    assert (await console.type("admin", "split", "1", "a")).exit_code == 0
+    assert (await console.type("admin", "split", "2", "zz", "--wait")).exit_code == 0
     assert CAN_STOP in (await console.type("status")).stdout, "later entries of its log do not matter"
 
 
