@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from shardkv.raft.errors import NotLeader
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId
-from shardkv.raft.protocol.progress import Mode
+from shardkv.raft.protocol.progress import Mode, Progress
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica
 
 # A healthy follower replies within this time, even while the group is quiescent.
 REPLY_SECONDS = 1.0
 POLL_SECONDS = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Replication:
+    """How far the leader has got with a follower."""
+
+    match_index: int  # It is 0 while the follower's state is lost, because entries do not repair that.
+    snapshot_bytes_left: int | None  # It is None unless a snapshot is being sent.
+    failed_snapshots: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +36,18 @@ class GroupHealth:
     reached: frozenset[NodeId]
     # These members have all entries that were committed when the check began, and could lead.
     caught_up: frozenset[NodeId]
+    followers: Mapping[NodeId, Replication]
 
 
 def own_incarnation(replica: Replica) -> int:
     """Return the incarnation of this replica's disk."""
     return replica.node.disks.own
+
+
+def _replication(replica: Replica, node: NodeId, peer: Progress) -> Replication:
+    snapshot = replica.node.snapshot_progress(node)
+    bytes_left = snapshot[1] - snapshot[0] if snapshot else None
+    return Replication(0 if peer.state_lost else peer.match_index, bytes_left, peer.failed_snapshots)
 
 
 async def check_health(replica: Replica) -> GroupHealth:
@@ -54,6 +71,7 @@ async def check_health(replica: Replica) -> GroupHealth:
         if caught_up.issuperset(membership.members()) or clock() >= deadline:
             is_committed = not membership.is_joint and core.memberships.index <= core.commit_index
             is_changing = bool(replica.membership_changes) or not is_committed
-            return GroupHealth(membership, is_changing, frozenset(reached), frozenset(caught_up))
+            followers = {node: _replication(replica, node, peer) for node, peer in role.progress.items()}
+            return GroupHealth(membership, is_changing, frozenset(reached), frozenset(caught_up), followers)
         await asyncio.sleep(POLL_SECONDS)
     raise NotLeader(core.leader)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import replace
 
@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 MAX_LEARNER_LAG_ENTRIES = 64  # A learner may become a voter when it lags by at most this many entries.
 # A learner may also become a voter when a catch-up round takes at most this long, about an election timeout.
 MAX_CATCH_UP_ROUND_SECONDS = 1.0
+
+PromotionCheck = Callable[[Set[NodeId]], Awaitable[None]]
 
 
 class _CatchUpRounds:
@@ -127,6 +129,7 @@ async def reconfigure(
     learners: Mapping[NodeId, str] | None = None,
     disks: Mapping[NodeId, int] | None = None,
     made_for: Membership | None = None,
+    check_promotion: PromotionCheck | None = None,
 ) -> None:
     """Change the group's members to exactly `voters` and `learners`, which map replica IDs to addresses.
 
@@ -136,6 +139,8 @@ async def reconfigure(
 
     `made_for` is the membership that the caller has seen and intends to change. Pass the same one when retrying
     to continue a change. It defaults to the group's current membership.
+
+    `check_promotion` gets the learners that have caught up, and may raise to keep them from becoming voters.
 
     Returns when the change is done. That takes as long as new replicas need to catch up, so use a timeout.
     Raises:
@@ -157,7 +162,7 @@ async def reconfigure(
         raise Busy("another change of the members is in progress: try again after it")
     replica.membership_changes.append(request)
     try:
-        await _drive_change(replica, *request, made_for)
+        await _drive_change(replica, *request, made_for, check_promotion)
     finally:
         replica.membership_changes.pop()
 
@@ -168,6 +173,7 @@ async def _drive_change(
     target_learners: Mapping[NodeId, str],
     disks: Mapping[NodeId, int],
     made_for: Membership | None,
+    check_promotion: PromotionCheck | None,
 ) -> None:
     """Take the remaining steps of a change, which an earlier leader may have started."""
     core = replica.core
@@ -219,6 +225,10 @@ async def _drive_change(
             elif not _is_being_repaired(core.role, change.voters) and _have_caught_up(
                 core, core.role, newcomers, rounds
             ):
+                if newcomers and check_promotion is not None:
+                    await check_promotion(newcomers)
+                    check_promotion = None
+                    continue  # The group may have changed meanwhile.
                 replica.node.change_membership(
                     Membership(frozenset(voters), frozenset(), frozenset(target_learners), addresses)
                 )

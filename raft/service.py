@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Container, Mapping, Set
 from typing import Any
 
 from shardkv.raft.errors import (
@@ -115,14 +116,29 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
     return status.disks.incarnation
 
 
-async def _supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
+async def supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
     """Return the newest feature level of the process at `address`, or None if it reports no status."""
     method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
     status = await fetch_status(dialer, address, method, STATUS_TIMEOUT_SECONDS, request)
     return status.knows_level if status else None
 
 
-async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: int, level: int = 0) -> bytes:
+async def _check_levels(
+    dialer: Dialer, gid: int, level: int, members: Mapping[NodeId, str], may_be_silent: Container[NodeId] = ()
+) -> None:
+    """Raise ValueError if one of the members does not know `level`, or Busy if it does not reply."""
+    known = await asyncio.gather(*(supported_level(dialer, gid, address) for address in members.values()))
+    for (node, address), supported in zip(members.items(), known, strict=True):
+        if supported is None and node not in may_be_silent:
+            raise Busy(f"the leader gets no reply from {address}, and must check its version first")
+        if supported is not None and supported < level:
+            reason = f"{address} runs a version that does not know level {level} of this group's state"
+            raise ValueError(f"{reason}: {UPGRADE_FIRST}")
+
+
+async def change_members(
+    replica: Replica, payload: bytes, dialer: Dialer, gid: int, level: Callable[[], int]
+) -> bytes:
     """Change the members. `payload` is JSON with "voters" and "learners", each mapping IDs to addresses.
 
     The optional "disks" holds the hexadecimal incarnations that some members should have. The optional
@@ -130,7 +146,9 @@ async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: 
     finish in time, repeat the request to continue it. Raises RaftError, or ValueError, also if another change
     came first.
 
-    `level` is the feature level of the state. A new member that reports an older version is rejected.
+    `level` returns the feature level of the state. A replica of an older version is neither added nor promoted.
+    One that does not reply is not promoted, and is added only if the request names no disk for it, because such
+    a caller may start it afterwards.
     """
     try:
         fields = await _resolve_incarnations(payload, dialer, gid)
@@ -140,17 +158,17 @@ async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: 
     for address in {*voters.values(), *learners.values()} - {*replica.core.membership.addresses.values()}:
         check_user_address(address)
     current = replica.core.membership
-    arriving = [
-        address
+    arriving = {
+        node: address
         for node, address in (voters | learners).items()
         if node not in current.addresses or disks.get(node) not in (None, current.incarnations.get(node))
-    ]
-    if level and replica.is_leader:
-        known = await asyncio.gather(*(_supported_level(dialer, gid, address) for address in arriving))
-        for address, supported in zip(arriving, known, strict=True):
-            if supported is not None and supported < level:
-                reason = f"{address} runs a version that does not know level {level} of this group's state"
-                return reject(Code.BAD_REQUEST, f"{reason}: {UPGRADE_FIRST}")
+    }
+    promoted = {node: voters[node] for node in voters.keys() & current.learners}
+
+    async def check_promotion(nodes: Set[NodeId]) -> None:
+        if level():
+            await _check_levels(dialer, gid, level(), {node: voters[node] for node in sorted(nodes)})
+
     made_for = None
     if fields.get("made_for") is not None:
         seen = _parse_group(fields["made_for"])
@@ -159,7 +177,10 @@ async def change_members(replica: Replica, payload: bytes, dialer: Dialer, gid: 
         )
     try:
         async with asyncio.timeout(CHANGE_TIMEOUT_SECONDS):
-            await reconfigure(replica, voters, learners, disks, made_for)
+            if level() and replica.is_leader:
+                may_be_silent = (arriving.keys() - disks.keys()) | promoted.keys()
+                await _check_levels(dialer, gid, level(), arriving | promoted, may_be_silent)
+            await reconfigure(replica, voters, learners, disks, made_for, check_promotion)
     except ValueError as error:
         return reject(Code.BAD_REQUEST, str(error))
     except TimeoutError:

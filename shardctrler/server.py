@@ -241,7 +241,7 @@ class ControllerServer:
         return ok_reply(self._balancer.heat(KeyVisibility.unpack(payload)).SerializeToString())
 
     async def _on_members(self, payload: bytes) -> bytes:
-        return await change_members(self.replica, payload, self._dialer, 0, self.machine.level)
+        return await change_members(self.replica, payload, self._dialer, 0, lambda: self.machine.level)
 
     async def _on_transfer(self, payload: bytes) -> bytes:
         return transfer_leader(self.replica, payload)

@@ -7,6 +7,8 @@ quorum has reported a committed membership:
     MEMBER → REMOVED → DELETING           The planner's own change has replaced it, and no `recover` followed.
     MEMBER, UNDECIDED, REMOVED → KEPT     It is not a member for any other reason.
     MEMBER → DELETING                     Its group has left without --force, and nothing needs it any more.
+
+A new replica that is abandoned because of its node is KEPT as a probe, which still runs (`verdicts.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Any
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.nodes.options import SKIPPED_NUMBERS
-from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
+from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica, is_probe
 from shardkv.shardctrler.nodes.survey import PlacedGroup, Survey
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.util.text import plural
@@ -46,9 +48,10 @@ class Edits:
     def update(self, replica: pb.Assignment, **fields: Any) -> None:
         self.replicas[replica.replica] = changed(self.replicas.get(replica.replica, replica), **fields)
 
-    def keep(self, replica: pb.Assignment, reason: str) -> None:
-        self.update(replica, state=State.KEPT, reason=reason)
-        self.record(f"{describe_replica(replica)} stops, and its directory is kept", reason)
+    def keep(self, replica: pb.Assignment, reason: str, as_probe: bool = False) -> None:
+        self.update(replica, state=State.KEPT, reason=reason, is_probe=as_probe)
+        what = "runs only to probe its node" if as_probe else "stops, and its directory is kept"
+        self.record(f"{describe_replica(replica)} {what}", reason)
 
     def as_change(self) -> pb.NodeChange | None:
         """The change, or None if nothing changes."""
@@ -135,6 +138,8 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
             and survey.is_missing(replica)
         ):
             edits.dropped.append(number)
+        elif is_probe(replica) and not survey.needs_probe(replica):
+            edits.keep(replica, replica.reason)
         elif report is None or report.is_changing or state == State.DELETING:
             continue
         elif member is not None and member.is_voter:
@@ -145,12 +150,14 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
             voters = {each.replica for each in members.values() if each.is_voter}
             promoted = (each for each in group.replicas if each.replica in voters)
             successor = next((each for each in promoted if each.replaces == number), None)
-            if successor is not None and replica.incarnation:
+            if successor is not None and survey.is_blocking(replica):
+                edits.keep(replica, "it has never replied", as_probe=True)
+            elif successor is not None and replica.incarnation:
                 edits.update(replica, state=State.REMOVED, abandoned=successor.abandoned)
             else:
                 edits.keep(replica, "the planner cannot confirm that it has replaced this replica")
         elif state == State.UNDECIDED and member is None:
-            edits.keep(replica, replica.reason)
+            edits.keep(replica, replica.reason, survey.needs_probe(replica))
         elif state == State.REMOVED and replica.abandoned != report.abandoned:
             edits.keep(replica, "`shardkv recover` has run on its group")
         elif state == State.REMOVED and member is None and replica.node in survey.seen.heartbeats:
@@ -158,11 +165,11 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
             edits.record(f"{describe_replica(replica)} is deleted", "its group has committed its removal")
 
 
-def retire(edits: Edits, group: PlacedGroup, reason: str, may_delete: bool = False) -> None:
+def retire(survey: Survey, edits: Edits, group: PlacedGroup, reason: str, may_delete: bool = False) -> None:
     """Stop all replicas of a group. With `may_delete`, those that have been voters are deleted."""
     for replica in group.replicas:
         if may_delete and replica.incarnation and replica.state in (State.MEMBER, State.REMOVED):
             edits.update(replica, state=State.DELETING)
             edits.record(f"{describe_replica(replica)} is deleted", reason)
         elif replica.state not in (State.KEPT, State.DELETING):
-            edits.keep(replica, reason)
+            edits.keep(replica, reason, survey.needs_probe(replica))

@@ -19,6 +19,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes import planner
+from shardkv.shardctrler.nodes.callbacks import call_back
 from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.planner import MemberChange, Plan, Transfer
@@ -45,6 +46,7 @@ class Executor:
         self.plan = Plan()  # The plan of the last round.
         self._monitor, self._term = Monitor(self._clock(), OPTIONS), 0
         self._task: asyncio.Task[None] | None = None
+        self._recalls: asyncio.Task[None] | None = None
         self._requests: dict[Gid, asyncio.Task[None]] = {}
         self._failures: dict[Gid, str] = {}  # Why the last request to a group has failed.
         self._woken = asyncio.Event()
@@ -74,7 +76,7 @@ class Executor:
         self._woken.set()
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._task, *self._requests.values())
+        await cancel_and_wait(self._task, self._recalls, *self._requests.values())
 
     async def _run(self) -> None:
         while self._replica.is_leader:
@@ -93,6 +95,7 @@ class Executor:
         # Only this loop changes assignments. So after the barrier, every report is newer than they are.
         await self._replica.read_barrier()
         running = {each.gid for each in machine.nodes.replicas.values() if each.state in RUNNING}
+        await self._call_back(monitor)
         polled = await self.poll(sorted({CONTROLLERS, *running, *machine.config.groups}))
         if self.monitor is not monitor:
             return
@@ -117,6 +120,15 @@ class Executor:
                     monitor.transferred_at[gid] = now
                 self._requests[gid] = asyncio.get_running_loop().create_task(self._send(request))
 
+    async def _call_back(self, monitor: Monitor) -> None:
+        """Wait only for the first call to each process, so that dropped packets delay a single round."""
+        first, again = monitor.due_calls(self._machine.nodes, self._machine.known_groups, self._clock())
+        if self._recalls is None or self._recalls.done():
+            if self._recalls is not None:
+                self._recalls.result()
+            self._recalls = asyncio.create_task(call_back(self._dialer, monitor, again, self.options))
+        await call_back(self._dialer, monitor, first, self.options)
+
     async def poll(self, gids: Iterable[Gid]) -> dict[Gid, pb.GroupReport | None]:
         """Fetch the reports of these groups. Raises RaftError."""
         machine, last = self._machine, self.monitor.reports
@@ -129,7 +141,8 @@ class Executor:
         async def fetch(gid: Gid) -> pb.GroupReport | None:
             if gid == CONTROLLERS:
                 with suppress(RaftError):
-                    return own if (own := await report_members(self._replica, gid)).members else None
+                    own = await report_members(self._replica, gid, machine.level)
+                    return own if own.members else None
                 return None
             listed = machine.config.groups.get(gid)
             known = list(dict.fromkeys([*addresses[gid], *(listed.addresses if listed else ())]))

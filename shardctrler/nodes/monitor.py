@@ -8,14 +8,41 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
-from shardkv.shardctrler.nodes.state import NodeTable
+from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
 from shardkv.shardctrler.shard_map import Config, Gid
 
 WHOLE_GROUP = 0  # In place of a replica's number, this stands for a group that has no report.
+OWN_PORT = 0  # In place of a replica's number, this stands for its node's supervisor.
+# The first snapshots that fail may begin again from zero. A later one must get further than all before it.
+MAX_FRESH_SNAPSHOTS = 2
+
+
+class Callee(NamedTuple):
+    """A process that the leader calls back (`callbacks.py`)."""
+
+    node: int
+    address: str
+    gid: Gid = 0
+    replica: int = OWN_PORT
+
+
+class _Call(NamedTuple):
+    at: float  # When the last call began. If calls keep failing, it is when the first of them began.
+    level: int | None  # The feature level that a replica supports. It is None if the call has failed.
+
+
+class _Advance(NamedTuple):
+    """The last progress of a follower that lags."""
+
+    at: float
+    position: tuple[int, int, int]  # Its leader, its last entry, and the number of its snapshot.
+    bytes_left: float  # The smallest remainder of a snapshot at this position.
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,11 +52,16 @@ class Observations:
     heartbeats: Mapping[int, pb.Heartbeat]  # The last heartbeat of each reachable node.
     reports: Mapping[Gid, pb.GroupReport]  # Only groups with a quorum have one.
     silent_seconds: Mapping[int, float] = field(default_factory=dict)  # The time since each node's heartbeat.
-    # How long a group has not reached a replica, or the replica has kept failing. Healthy ones are absent.
+    # How long a replica has been unreachable for its group, failing, out of disk space, or stalled.
     down_seconds: Mapping[tuple[Gid, int], float] = field(default_factory=dict)
     # For each departed group, why it cannot be deleted yet. The reason is empty if it can.
     departed: Mapping[Gid, str] = field(default_factory=dict)
     transferred: Collection[Gid] = ()  # The leadership of these groups was transferred recently.
+    stalled: Collection[int] = ()  # These replicas lag, and make no progress.
+    # How long calls to a node's own port or to a new replica have failed while the node sent heartbeats, by
+    # node and replica. It is 0 before the first call.
+    unanswered_seconds: Mapping[tuple[int, int], float] = field(default_factory=dict)
+    levels: Mapping[int, int] = field(default_factory=dict)  # The levels that new replicas have replied with.
 
 
 class Monitor:
@@ -44,6 +76,9 @@ class Monitor:
         self._unused_since: dict[Gid, tuple[float, int]] = {}
         self._departed: dict[Gid, str] = {}
         self.transferred_at: dict[Gid, float] = {}
+        self._calls: dict[Callee, _Call | None] = {}
+        self._advances: dict[int, _Advance] = {}
+        self._stalled: set[int] = set()
 
     def record_heartbeat(self, heartbeat: pb.Heartbeat, now: float) -> bool:
         """Record a heartbeat. Returns whether the node was unreachable, or now has other replicas."""
@@ -58,12 +93,50 @@ class Monitor:
         return {node: heartbeat for node, (at, heartbeat) in sorted(self._heartbeats.items()) if at > oldest}
 
     def is_complete(self, table: NodeTable, now: float) -> bool:
-        """Whether all nodes have had the time to find this leader."""
+        """Whether all nodes have had the time to find this leader, and it has called those that did."""
+        if any(
+            self._calls.get(Callee(id, heartbeat.node.address)) is None
+            for id, heartbeat in self.heartbeats(now).items()
+            if id in table.nodes
+        ):
+            return False
         return now - self._began >= self._options.unreachable_seconds or all(
             node.id in self._heartbeats
             for node in table.nodes.values()
             if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)
         )
+
+    def due_calls(
+        self, table: NodeTable, known_groups: Collection[Gid], now: float
+    ) -> tuple[list[Callee], list[Callee]]:
+        """The processes to call for the first time, and those to call again. All others are forgotten."""
+        heartbeats = self.heartbeats(now)
+        callees = [Callee(id, heartbeat.node.address) for id, heartbeat in heartbeats.items()]
+        for each in table.replicas.values():
+            is_new = each.state != pb.Assignment.MEMBER or (each.gid and each.gid not in known_groups)
+            if is_new and each.incarnation and each.node in heartbeats:
+                if each.state in RUNNING or is_probe(each):
+                    callees.append(Callee(each.node, each.address, each.gid, each.replica))
+        self._calls = {callee: self._calls.get(callee) for callee in callees}
+        oldest = now - self._options.unreachable_seconds
+        return (
+            [callee for callee, call in self._calls.items() if call is None],
+            [
+                callee
+                for callee, call in self._calls.items()
+                if call and (call.level is None or call.at < oldest)
+            ],
+        )
+
+    def record_call(self, callee: Callee, began: float, level: int | None) -> None:
+        """Record the level in the reply to a call, or None if there was no reply."""
+        last = self._calls.get(callee)
+        was_failing = last is not None and last.level is None
+        if callee in self._calls and not (was_failing and level is None):
+            self._calls[callee] = _Call(began, level)
+            if was_failing and callee.replica != OWN_PORT:
+                # The replica has only just started, so its group gets the full time to reach it.
+                self._down_since.pop((callee.gid, callee.replica), None)
 
     def record_reports(
         self,
@@ -79,8 +152,10 @@ class Monitor:
             local.assignment.replica
             for heartbeat in self.heartbeats(now).values()
             for local in heartbeat.replicas
-            if local.failure
+            if local.failure or not heartbeat.spare_bytes
         }
+        self._find_stalled(now)
+        failing |= self._stalled
         down = {(gid, WHOLE_GROUP) for gid in polled if gid not in self.reports}
         # While a group has no report, the timers of its replicas stand still.
         for gid, replica in self._down_since:
@@ -91,7 +166,7 @@ class Monitor:
         down |= {
             (each.gid, each.replica)
             for each in table.replicas.values()
-            if each.state == pb.Assignment.JOINING and each.gid in self.reports
+            if each.state == pb.Assignment.JOINING and each.gid in self.reports and not table.settings.is_paused
         }
         for gid, report in self.reports.items():
             for member in report.members:
@@ -102,6 +177,21 @@ class Monitor:
         self._unused_since = {gid: since for gid, since in self._unused_since.items() if gid in departed}
         known = {gid: report for gid, report in polled.items() if gid in known_groups}
         self._departed = {gid: self._deletion_obstacle(gid, known, config.num, now) for gid in departed}
+
+    def _find_stalled(self, now: float) -> None:
+        """Find the followers that lag, and get neither further entries nor further in a snapshot."""
+        advances = {}
+        for report in self.reports.values():
+            for member in report.members:
+                if member.is_reached and not member.is_caught_up and member.HasField("replication"):
+                    sent, last = member.replication, self._advances.get(member.replica)
+                    position = report.replica, sent.match_index, min(sent.failed_snapshots, MAX_FRESH_SNAPSHOTS)
+                    left = sent.snapshot_bytes_left if sent.HasField("snapshot_bytes_left") else inf
+                    if last is None or position != last.position or left < last.bytes_left:
+                        last = _Advance(now, position, left)
+                    advances[member.replica] = last
+        self._advances, oldest = advances, now - self._options.unreachable_seconds
+        self._stalled = {replica for replica, advance in advances.items() if advance.at <= oldest}
 
     def _deletion_obstacle(
         self, gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float
@@ -119,11 +209,25 @@ class Monitor:
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds
         self.transferred_at = {gid: at for gid, at in self.transferred_at.items() if at > oldest}
+        heartbeats, levels = self.heartbeats(now), {}
+        unanswered = {(node, OWN_PORT): 0.0 for node in heartbeats}
+        for callee, call in self._calls.items():
+            key = callee.node, callee.replica
+            if call is None or call.level is None:
+                # Only the time until the last heartbeat counts, since a node that has died replies to nothing.
+                unanswered[key] = max(0.0, self._heartbeats[callee.node][0] - call.at) if call else 0.0
+            elif callee.replica == OWN_PORT:
+                unanswered.pop(key, None)
+            else:
+                levels[callee.replica] = call.level
         return Observations(
-            self.heartbeats(now),
+            heartbeats,
             self.reports,
             {node: now - self._heartbeats.get(node, (self._began,))[0] for node in table.nodes},
             {key: now - since for key, since in self._down_since.items()},
             self._departed,
             self.transferred_at,
+            self._stalled,
+            unanswered,
+            levels,
         )

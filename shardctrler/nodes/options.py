@@ -40,5 +40,10 @@ class NodeOptions:
     failing_exits: int = 3  # A process keeps failing if it has exited this often without becoming stable.
     max_nodes: int = 10_000
 
+    @property
+    def start_seconds(self) -> float:
+        """A new replica is overdue if it has not replied in this time."""
+        return 3 * self.unreachable_seconds
+
 
 OPTIONS = NodeOptions()

@@ -24,6 +24,7 @@ class Site:
     domains: tuple[Domain, ...] = ()  # Its host and its zone, as far as the cluster has enough of them.
     heartbeat: pb.Heartbeat | None = None  # It is None if the node is unreachable.
     obstacle: str = ""  # Why the node gets no replicas, as a phrase that follows its address.
+    is_unusable: bool = False  # It sends heartbeats, but it or a new replica does not reply to calls.
     load: int = 0  # The group replicas that it has once the pending changes are done.
     leaving: int = 0  # The group replicas that pending changes move away.
     copies_in: int = 0
@@ -133,8 +134,8 @@ class Targets:
                     break
         return min(found, key=Site.rank, default=None)
 
-    def explain(self, others: Sequence[Site], voters: int, size: float) -> str:
-        """Why `best` finds no node."""
+    def explain(self, others: Sequence[Site], voters: int, size: float, outdated: Collection[Site] = ()) -> str:
+        """Why `best` finds no node, if it avoids the `outdated` ones."""
         taken = {other.address for other in others}
         reasons: list[str] = []
         for site in self._all:
@@ -144,6 +145,8 @@ class Targets:
                 return "; ".join([*reasons, "and so on"])
             if domain := conflict(site, others, voters):
                 reasons.append(f"{site.address} would give {domain} a majority")
+            elif site in outdated:
+                reasons.append(f"{site.address} runs a version that is too old for the group: upgrade it")
             elif site.heartbeat is not None and site.heartbeat.failure:
                 reasons.append(f"{site.address} cannot carry out its orders: {site.heartbeat.failure}")
             else:
@@ -160,8 +163,10 @@ class Targets:
     def capacity(self, voters: int) -> int:
         """The number of groups that fit into the slots, with each voter in another failure domain."""
         slots: dict[Domain, int] = {}
-        for site in self.sites:
-            slots[site.domain] = slots.get(site.domain, 0) + site.slots
+        for site in self._all:
+            if site.is_unusable or not site.obstacle:
+                usable = min(site.load, site.slots) if site.is_unusable else site.slots
+                slots[site.domain] = slots.get(site.domain, 0) + usable
         # A domain holds at most one replica of each group, so the largest ones may have slots left over.
         ranked = sorted(slots.values(), reverse=True)
         return min(sum(ranked[large:]) // (voters - large) for large in range(voters))

@@ -2,7 +2,7 @@
 
 Its priorities are:
 
-1. Replace replicas that are dead, have lost their directory, or keep failing.
+1. Replace replicas that are dead, have lost their directory, keep failing, or cannot follow (`verdicts.py`).
 2. Empty the nodes that are being decommissioned.
 3. Repair unsafe placement.
 4. Use free slots: make room in three failure domains, create a group, and join it. Then even out the nodes.
@@ -28,7 +28,8 @@ from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
 from shardkv.shardctrler.nodes.placement import Site, conflict
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
-from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey
+from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off
+from shardkv.shardctrler.nodes.verdicts import cancel_reason, death, has_failed_to_start, hindrance, symptom
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.text import plural
 
@@ -37,7 +38,6 @@ MAX_WAITS = 20  # A plan lists this many reasons for waiting.
 RECOVERING = (
     "the controllers were recovered: run `shardkv admin rebuild-map`, and then `shardkv admin node resume`"
 )
-NO_SPACE = "its node has no disk space to spare"
 PAUSED = "the planner is paused: run `shardkv admin node resume`"
 
 
@@ -95,24 +95,19 @@ class _Round:
     def __init__(self, survey: Survey, edits: Edits, lost_groups: Collection[Gid]) -> None:
         self._survey, self._edits, self._lost_groups = survey, edits, lost_groups
         self._seen, self._options, self._targets = survey.seen, survey.options, survey.targets
-        self._replace_after = survey.table.settings.replace_after_ms / 1000
+        self._replace_after, self._outage = survey.replace_after, survey.outage
         self._plan, self._steps = Plan(), 0
         states = (pb.Node.DRAINING, pb.Node.REMOVED)
         self._leaving = {site for site in survey.sites.values() if site.node.state in states}
-        holders = {site for group in survey.groups.values() for site in group.voters.values()}
-        unreachable = sum(site.heartbeat is None for site in holders)
-        # So many failures at once are more likely a partition, during which copies would only add load.
-        self._outage = (
-            f"repair pauses, because {unreachable} of the {len(holders)} nodes with replicas are unreachable"
-            if unreachable and 2 * unreachable >= len(holders)
-            else ""
-        )
+        # The new groups that need a free slot in place of a voter that does not start, with that voter.
+        self._stuck: list[tuple[PlacedGroup, int]] = []
 
     def run(self) -> Plan:
         groups = [group for group in self._survey.groups.values() if self._advance(group)]
         self._update_nodes()
         for group in groups:
             self._repair(group)
+        self._free_stuck_slots()
         for group in groups if self._leaving else ():
             self._drain(group)
         joined = [group for group in groups if group.gid in self._survey.config.groups]
@@ -142,7 +137,7 @@ class _Round:
             self._plan.doing.append(f"adding {describe_replica(group.pending)}: {group.pending.reason}")
         if group.report is None:
             if survey.is_forming(group):
-                self._plan.doing.append(f"starting {group.name}")
+                self._describe_start(group)
             elif group.voters or gid in survey.config.groups:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are")
             return False
@@ -151,6 +146,14 @@ class _Round:
         if not group.is_busy:
             self._continue_change(group)
         return True
+
+    def _describe_start(self, group: PlacedGroup) -> None:
+        """Say that a new group is starting, or which replica keeps it from joining."""
+        for replica in group.replicas:
+            if replica.state == State.MEMBER and (reason := hindrance(self._survey, group, replica)):
+                self._wait(f"{group.name} joins once {describe_replica(replica)} works: {reason}")
+                return
+        self._plan.doing.append(f"starting {group.name}")
 
     def _retire(self, group: PlacedGroup) -> bool:
         """Stop a group that is no longer wanted. Returns whether it did."""
@@ -170,11 +173,11 @@ class _Round:
             reason = "its group is not in the rebuilt map"
         elif table.settings.HasField("groups") and len(survey.config.groups) >= table.settings.groups:
             reason = "the number of groups was fixed before its group joined"
-        elif self._seen.down_seconds.get((gid, WHOLE_GROUP), 0.0) >= self._replace_after and not self._outage:
+        elif has_failed_to_start(survey, group):
             reason = "its group has never started"
         else:
             return False
-        retire(self._edits, group, reason, may_delete)
+        retire(survey, self._edits, group, reason, may_delete)
         return True
 
     def _continue_change(self, group: PlacedGroup) -> None:
@@ -193,20 +196,16 @@ class _Round:
         incarnations = {}
         if pending is not None:
             group.is_busy = True
-            if reason := self._cancel_reason(group, pending, voters):
+            if reason := cancel_reason(self._survey, group, pending, voters):
                 # The replica keeps running, because its promotion may be in flight.
                 self._edits.update(pending, state=State.UNDECIDED, reason=reason)
                 self._edits.record(f"the addition of {describe_replica(pending)} is cancelled", reason)
                 return
             member = group.members.get(pending.replica)
-            if not pending.incarnation or (member is not None and not member.is_caught_up):
-                heartbeat, local = (
-                    self._seen.heartbeats.get(pending.node),
-                    self._survey.local.get(pending.replica),
-                )
-                failure = heartbeat.failure if heartbeat is not None else "its node is unreachable"
-                failure = failure or (NO_SPACE if self._lacks_space(group, pending) else "")
-                if failure := failure or (local.failure if local is not None else ""):
+            is_silent = (pending.node, pending.replica) in self._seen.unanswered_seconds
+            is_ready = member.is_caught_up if member is not None else pending.incarnation and not is_silent
+            if not is_ready or self._survey.is_too_old(pending, group):
+                if failure := hindrance(self._survey, group, pending):
                     self._wait(f"{describe_replica(pending)} cannot catch up: {failure}")
                 return
             incarnations[pending.replica] = pending.incarnation
@@ -219,53 +218,6 @@ class _Round:
             return
         group.is_busy = True
         self._plan.requests.append(MemberChange(group.report, voters, learners, incarnations))
-
-    def _cancel_reason(self, group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]) -> str:
-        assert group.report is not None
-        if pending.abandoned != group.report.abandoned or (
-            pending.replaces not in voters if pending.replaces else len(voters) >= group.wanted
-        ):
-            return "an operator has changed the group's members"
-        if self._survey.sites[pending.node].node.state == pb.Node.DRAINING:
-            return "its node is being decommissioned"
-        if self._outage:
-            return ""
-        if reason := self._death(group, pending.replica):
-            return f"it {reason}"
-        if self._lacks_space(group, pending):
-            # Its group reaches such a learner, so it would never count as dead.
-            others = group.others(pending.replica)
-            if self._targets.best(others, group.wanted, group.size, self._troubled_sites(group)) is not None:
-                return NO_SPACE
-        dead = [number for number in voters if self._death(group, number)]
-        if dead and pending.replaces not in (0, *dead):
-            staying = [each for each in group.replicas if each.replica in voters and each.replica != dead[0]]
-            others = [self._survey.sites[each.node] for each in staying]
-            # If the repair had no target, the cancelled change would only begin again.
-            if self._targets.best(others, group.wanted, group.size) is not None:
-                return f"the repair of replica {dead[0]} comes first"
-        return ""
-
-    def _lacks_space(self, group: PlacedGroup, pending: pb.Assignment) -> bool:
-        """Whether the disk of a new replica has filled up before it could catch up."""
-        heartbeat, member = self._seen.heartbeats.get(pending.node), group.members.get(pending.replica)
-        return heartbeat is not None and not heartbeat.spare_bytes and not (member and member.is_caught_up)
-
-    def _death(self, group: PlacedGroup, number: int) -> str:
-        """Why a replica counts as dead, as a phrase that follows its name, or an empty string."""
-        down = self._seen.down_seconds.get((group.gid, number))
-        if down is None:
-            return ""
-        replica, local = self._survey.table.replicas.get(number), self._survey.local.get(number)
-        if replica is not None and self._survey.is_missing(replica):
-            return "has lost its directory"
-        if down < self._replace_after:
-            return ""
-        return (
-            f"keeps failing: {local.failure}"
-            if local and local.failure
-            else f"was unreachable for {down:.0f} s"
-        )
 
     def _update_nodes(self) -> None:
         """Declare nodes dead, and finish decommissions."""
@@ -283,6 +235,18 @@ class _Round:
                 if (silent := self._seen.silent_seconds.get(id, 0.0)) >= self._replace_after:
                     edits.nodes[id] = changed(node, state=pb.Node.DEAD)
                     edits.record(f"node {site.address} is dead", f"it was unreachable for {silent:.0f} s")
+                elif self._is_leftover(node):
+                    edits.nodes[id] = changed(node, state=pb.Node.DEAD)
+                    edits.record(f"the empty node {id:016x} is dead", f"{site.address} has its own disk again")
+
+    def _is_leftover(self, node: pb.Node) -> bool:
+        """Whether an unreachable node was only an empty mount point, and the real disk runs again."""
+        table = self._survey.table
+        return not table.replicas_on(node.id) and any(
+            other.since < node.since or table.replicas_on(other.id)
+            for other in (table.nodes[id] for id in self._seen.heartbeats)
+            if other.address == node.address
+        )
 
     # ---- Priorities 1 to 3: necessary moves
 
@@ -292,14 +256,50 @@ class _Round:
             if (down := self._seen.down_seconds.get((group.gid, number))) is None:
                 continue
             name = f"replica {number} of {group.name}"
+            survey, site = self._survey, group.voters.get(number)
             if self._outage:
                 self._wait(self._outage)
-            elif reason := self._death(group, number):
+            elif survey.is_forming(group) and site is not None and site.heartbeat is not None:
+                if down >= backed_off(self._options.start_seconds, group.replicas):
+                    self._replace_founder(group, number, site)
+            elif reason := death(survey, group, number):
                 self._must_move(group, number, f"{name} {reason}")
             elif group.pending is None or group.pending.replaces != number:
-                self._wait(f"{name} is down, and is replaced in {self._replace_after - down:.0f} s")
+                left = self._replace_after - down
+                self._wait(f"{name} {symptom(survey, group, number)}, and is replaced in {left:.0f} s")
         if len(voters) < group.wanted:
             self._must_move(group, 0, f"{group.name} has only {plural(len(voters), 'voter')}")
+
+    def _replace_founder(self, group: PlacedGroup, number: int, site: Site) -> None:
+        """Move a voter that does not start. Its group is new and has no data, so it waits for a free slot."""
+        if group.is_busy:
+            return
+        survey, others = self._survey, group.others(number)
+        target = self._targets.best(others, group.wanted, group.size, [site, *survey.outdated_sites(group)])
+        if target is not None and not target.free_slots and not survey.may_overcommit:
+            target = None
+        local = survey.local.get(number)
+        is_broken = local is not None and (local.failure or local.is_missing)
+        if target is None and is_broken and not site.obstacle and site.can_store(group.size):
+            target = site
+        if target is not None:
+            self._move(group, number, target, f"replica {number} of the new {group.name} does not work")
+        else:
+            self._stuck.append((group, number))
+
+    def _free_stuck_slots(self) -> None:
+        """Give up one of the new groups that wait for a slot, if another of them can use what it frees."""
+        if len(self._stuck) < 2:
+            return
+        last, broken = self._stuck[-1]
+        freed = [site for site in last.others(broken) if not site.obstacle and site.load <= site.slots]
+        if any(
+            group is not last and site.can_store(group.size) and not conflict(site, group.others(0), REPLICAS)
+            for group, _ in self._stuck
+            for site in freed
+        ):
+            last.is_busy = True
+            retire(self._survey, self._edits, last, "another new group needs its slots")
 
     def _drain(self, group: PlacedGroup) -> None:
         # The map does not follow the addresses of a departed group, so its targets would not find it any more.
@@ -333,20 +333,16 @@ class _Round:
             return
         others = group.others(number)
         replica = self._survey.table.replicas.get(number)
-        avoid = self._troubled_sites(group)
+        avoid, outdated = self._survey.troubled_sites(group), self._survey.outdated_sites(group)
         if replica is not None and not self._survey.is_missing(replica):
             avoid.append(self._survey.sites[replica.node])
         target = self._targets.best(others, group.wanted, group.size, avoid)
         if target is None and avoid:
-            target = self._targets.best(others, group.wanted, group.size)
+            target = self._targets.best(others, group.wanted, group.size, outdated)
         if target is not None:
             self._move(group, number, target, reason)
         elif len(self._plan.waits) < MAX_WAITS:
-            self._wait(f"{reason}, but {self._targets.explain(others, group.wanted, group.size)}")
-
-    def _troubled_sites(self, group: PlacedGroup) -> list[Site]:
-        """The nodes on which a replica of this group was given up, so that another one may fail there too."""
-        return [self._survey.sites[each.node] for each in group.replicas if each.state == State.KEPT]
+            self._wait(f"{reason}, but {self._targets.explain(others, group.wanted, group.size, outdated)}")
 
     def _move(self, group: PlacedGroup, number: int, target: Site, reason: str) -> bool:
         """Begin to replace a voter by a replica on `target`. Returns False if a limit is reached."""
@@ -392,7 +388,7 @@ class _Round:
         capacity, count = self._targets.capacity(REPLICAS), len(survey.config.groups) + len(forming)
         wanted = settings.groups if settings.HasField("groups") else max(capacity, 1)
         for site in survey.sites.values():
-            if site.node.state == pb.Node.ACTIVE and site.obstacle:
+            if site.node.state == pb.Node.ACTIVE and site.obstacle and not site.is_unusable:
                 self._wait(f"no groups are created or evened out while node {site.address} {site.obstacle}")
                 return
         if any(site.node.state == pb.Node.DRAINING for site in self._leaving):
@@ -410,19 +406,25 @@ class _Round:
             self._wait(f"the cluster has {count} of {plural(wanted, 'group')}: for another one, {reason}")
 
     def _join(self, forming: list[PlacedGroup]) -> None:
-        """Join the ready groups. Those that start together join together, so that shards move once."""
+        """Join the groups whose voters all work. Groups that start together wait, so that shards move once."""
+        ready, is_early = [], False
         for group in forming:
-            waited = self._seen.down_seconds.get((group.gid, WHOLE_GROUP), 0.0)
-            if group.report is None and waited < self._options.unreachable_seconds:
-                return
+            timers = (self._seen.down_seconds.get((group.gid, each)) for each in (WHOLE_GROUP, *group.members))
+            down = [seconds for seconds in timers if seconds is not None]
+            if group.is_well and not down and len(group.members) >= group.wanted:
+                ready.append(group)
+                continue
+            if group.report is not None and not group.is_busy:
+                self._describe_start(group)
+            is_early |= max(down, default=0.0) < self._options.unreachable_seconds
         settings = self._survey.table.settings
         room = (
             settings.groups - len(self._survey.config.groups) if settings.HasField("groups") else len(forming)
         )
-        for group in forming:
+        for group in () if is_early else ready:
             if not group.is_busy and len(self._edits.joins) < room:
                 self._edits.joins.append(group.gid)
-                self._edits.record(f"{group.name} joins", "its replicas have elected a leader")
+                self._edits.record(f"{group.name} joins", "all of its voters work")
                 self._plan.doing.append(f"joining {group.name}")
 
     def _free_by_domain(self) -> dict[Domain, int]:
@@ -475,7 +477,7 @@ class _Round:
                 return
             if free[source.domain] or not self._is_calm(group):
                 continue
-            others, avoid = group.others(number), self._troubled_sites(group)
+            others, avoid = group.others(number), self._survey.troubled_sites(group)
             roomy = (site for site in self._targets.sites if site.free_slots and free[site.domain] > 1)
             legal = (site for site in roomy if site not in avoid and not conflict(site, others, group.wanted))
             if (target := next((site for site in legal if site.can_store(group.size)), None)) is not None:
@@ -490,7 +492,7 @@ class _Round:
         sources = [site for site in sites if lowest is not None and (site.load - 1) / site.slots >= lowest]
         for group, number, source in self._movable(joined, sources):
             target = self._targets.best(
-                group.others(number), group.wanted, group.size, self._troubled_sites(group)
+                group.others(number), group.wanted, group.size, self._survey.troubled_sites(group)
             )
             if (
                 target is not None

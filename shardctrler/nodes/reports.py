@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
 
 from google.protobuf.message import DecodeError
 
@@ -17,10 +18,10 @@ from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 
 
-async def report_members(replica: Replica, gid: Gid) -> pb.GroupReport:
+async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupReport:
     """The Raft part of a replica's report. Raises RaftError."""
     replica.check_running()
-    report = pb.GroupReport(gid=gid, replica=replica.id, incarnation=own_incarnation(replica))
+    report = pb.GroupReport(gid=gid, replica=replica.id, incarnation=own_incarnation(replica), level=level)
     with suppress(NotLeader):
         health = await check_health(replica)
         membership = health.membership
@@ -33,6 +34,7 @@ async def report_members(replica: Replica, gid: Gid) -> pb.GroupReport:
                 is_voter=membership.is_voter(number),
                 is_reached=number in health.reached,
                 is_caught_up=number in health.caught_up,
+                replication=asdict(health.followers[number]) if number in health.followers else None,
             )
     report.leader, report.preferred_leader = replica.leader_address, replica.preferred_leader
     report.applied_index = replica.machine.applied.index

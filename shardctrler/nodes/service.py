@@ -20,7 +20,7 @@ from shardkv.shardctrler.nodes.executor import NEW_LEADER, Executor
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.nodes.planner import RECOVERING
-from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, describe_replica, name_of
+from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.calls import Code, Dialer, ok_reply, reject
@@ -81,7 +81,7 @@ class NodeService:
                 self.executor.wake()
             if not table.is_recovering:
                 orders.settings.CopyFrom(table.settings)
-                orders.replicas.extend(table.replicas_on(node.id))
+                orders.replicas.extend(map(as_order, table.replicas_on(node.id)))
                 orders.state = table.nodes.get(node.id, node).state
                 addresses, checksum = table.addresses()
                 if heartbeat.HasField("nodes_checksum") and heartbeat.nodes_checksum != checksum:
@@ -137,8 +137,9 @@ class NodeService:
                 leaders=site.leaders,
                 spare_bytes=site.heartbeat.spare_bytes if site.heartbeat else 0,
             )
-            if site.heartbeat is not None and site.node.state == pb.Node.ACTIVE and site.obstacle:
-                status.problems.append(f"node {site.address} {site.obstacle}")
+            obstacle = survey.closed_ports.get(id) if site.is_unusable else site.obstacle
+            if site.heartbeat is not None and site.node.state == pb.Node.ACTIVE and obstacle:
+                status.problems.append(f"node {site.address} {obstacle}")
             if site.heartbeat is not None and site.heartbeat.failure:
                 status.problems.append(
                     f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}"

@@ -36,6 +36,16 @@ def changed(record: Record, **fields: Any) -> Record:
     return copy
 
 
+def is_probe(replica: pb.Assignment) -> bool:
+    """Whether an abandoned replica still runs, so that the controllers notice when its node becomes usable."""
+    return replica.is_probe and replica.state == pb.Assignment.KEPT
+
+
+def as_order(replica: pb.Assignment) -> pb.Assignment:
+    """The assignment as its node gets it. A probe gets a state in which the nodes of every release run it."""
+    return changed(replica, state=pb.Assignment.UNDECIDED) if is_probe(replica) else replica
+
+
 def name_of(gid: Gid) -> str:
     return f"group {gid}" if gid else "the controller group"
 

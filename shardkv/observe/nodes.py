@@ -96,7 +96,7 @@ def node_notes(listed: pb.NodeList) -> list[str]:
         lines += [
             f"{describe_replica(each)} is stopped, and only you may delete its directory: {each.reason}"
             for each in status.replicas
-            if each.state == pb.Assignment.KEPT
+            if each.state == pb.Assignment.KEPT and not each.is_probe
         ]
     return lines
 

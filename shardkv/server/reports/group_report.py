@@ -66,7 +66,7 @@ async def report_group(
     replica: Replica, machine: ShardMachine, has_readers: bool, archiver: ArchiverPosition
 ) -> bytes:
     """The encoded report. `has_readers` says whether read snapshots or views are open. Raises RaftError."""
-    report = await report_members(replica, machine.gid)
+    report = await report_members(replica, machine.gid, machine.level)
     active = _active_shards(machine)
     peers = (peer for each in active for peer in (each.peer, *(event.peer for event in each.queue)))
     report.partners.extend(sorted({peer.gid for peer in peers if peer is not None}))

@@ -1,0 +1,34 @@
+"""The calls from the controllers' leader to the nodes and to their new replicas.
+
+A heartbeat shows only that a node can call. A firewall, a one-way partition or another program may keep the
+others from calling it. The calls are ones that every release serves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+
+from shardkv.raft.service import supported_level
+from shardkv.shardctrler.nodes.monitor import OWN_PORT, Callee, Monitor
+from shardkv.shardctrler.nodes.options import NodeOptions
+from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+
+
+async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee], options: NodeOptions) -> None:
+    """Call each of them once, and record the results in `monitor`."""
+    slots, clock = asyncio.Semaphore(options.max_concurrent_polls), asyncio.get_running_loop().time
+
+    async def call(callee: Callee) -> None:
+        async with slots:
+            began, level = clock(), None
+            if callee.replica != OWN_PORT:
+                level = await supported_level(dialer, callee.gid, callee.address)
+            else:
+                with suppress(Unreachable, ValueError):  # The node replies with a redirect.
+                    reply = await dialer.call(callee.address, "ctl.query", b"", options.call_seconds)
+                    level = None if parse_reply(reply)[0] is Code.DENIED else 0
+            monitor.record_call(callee, began, level)
+
+    await asyncio.gather(*map(call, callees))
