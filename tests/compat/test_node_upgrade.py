@@ -1,0 +1,136 @@
+"""A rolling upgrade of nodes from the last release, with TLS, access control, and clerks of both versions."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from shardkv.process.local_cluster import free_port_base
+from shardkv.testing import SHARDKV
+from tests.check.sources import ROOT
+from tests.compat.releases import code_of
+from tests.node.workload import KEYS
+
+PORTS = 23  # A node with one slot has this many.
+NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]
+
+
+def until(check, describe=lambda: ""):
+    deadline = time.monotonic() + 90
+    while not check():
+        assert time.monotonic() < deadline, describe()
+        time.sleep(0.2)
+
+
+class Nodes:
+    """Four nodes on this machine. A `version` is the environment that selects a release."""
+
+    def __init__(self, directory, stack):
+        first = free_port_base(4 * PORTS)
+        self.addresses = [f"127.0.0.1:{first + n * PORTS}" for n in range(4)]
+        self._directory, self._stack, self._running, self._workloads = directory, stack, {}, {}
+        self._admin = {
+            "SHARDKV_CONTROLLERS": ",".join(self.addresses[:3]),
+            "SHARDKV_TLS_CERT": "pki/root.pem",
+            "SHARDKV_TLS_KEY": "pki/root.key",
+            "SHARDKV_TLS_CA": "pki/ca.pem",
+        }
+
+    def _spawn(self, command, variables, **options):
+        process = self._stack.enter_context(
+            subprocess.Popen(command, cwd=self._directory, env=variables, **options)
+        )
+        self._stack.callback(process.kill)
+        return process
+
+    def run(self, version, *words, check=True):
+        variables = version if words[0] == "certs" else version | self._admin
+        done = subprocess.run(
+            [*SHARDKV, *words], cwd=self._directory, env=variables, capture_output=True, text=True, timeout=130
+        )
+        assert not (check and done.returncode), done
+        return done
+
+    def start(self, n, version):
+        options = f"--address 127.0.0.1 --port {self.addresses[n].split(':')[1]} --slots 1 --data data-{n}"
+        options += f" --join {self._admin['SHARDKV_CONTROLLERS']} --tls-ca pki/ca.pem"
+        self._running[n] = self._spawn([*SHARDKV, "node", *options.split(), *NODE_FILES], version)
+
+    def restart(self, n, version, commands):
+        """Follow "Restart and upgrade" of docs/deploy.md, with the commands of the version `commands`."""
+        can_stop = "admin", "node", "can-stop", self.addresses[n]
+        until(lambda: not self.run(commands, *can_stop, check=False).returncode)
+        self._running[n].terminate()
+        assert self._running[n].wait(60) == 0
+        self.start(n, version)
+        self.wait_for_writes()
+
+    def start_workload(self, name, version):
+        (progress := self._directory / name).touch()
+        command = [sys.executable, "-P", ROOT / "tests/node/workload.py", progress, name]
+        self._workloads[progress] = self._spawn(command, version | self._admin, stdin=subprocess.PIPE)
+        self.wait_for_writes()
+
+    def wait_for_writes(self):
+        """Wait until each workload has written to all of its keys once more."""
+        wanted = {progress: progress.stat().st_size + len(KEYS) + 1 for progress in self._workloads}
+        for progress, workload in self._workloads.items():
+            while progress.stat().st_size < wanted[progress]:
+                assert workload.poll() is None
+                time.sleep(0.05)
+
+    def finish_workloads(self):
+        for workload in self._workloads.values():
+            workload.stdin.close()
+            assert workload.wait(60) == 0
+
+    def settled_status(self, version, nodes):
+        status = {}
+
+        def is_settled():
+            status.update(json.loads(self.run(version, "status", "-o", "json").stdout))
+            is_complete = [node["state"] for node in status["nodes"]] == ["active"] * nodes
+            return is_complete and not (status["problems"] or status["planner"]["doing"])
+
+        until(is_settled, lambda: [status[key] for key in ("problems", "planner", "nodes")])
+        return status
+
+
+def placement(status):
+    return {node["id"]: node["replicas"] for node in status["nodes"]}
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+def test_nodes_are_upgraded_and_rolled_back_under_load(tmp_path, tmp_path_factory):
+    new = dict(os.environ)
+    old = new | {"PYTHONPATH": str(code_of("0.7.1", tmp_path_factory))}
+    with ExitStack() as stack:
+        nodes = Nodes(tmp_path, stack)
+        assert "--cache-mb" not in nodes.run(old, "node", "--help").stdout, "the old code is not in use"
+        nodes.run(old, "certs", "pki", "--node", "127.0.0.1")
+        nodes.run(old, "certs", "pki", "--client", "--name", "root")
+        for n in range(3):
+            nodes.start(n, old)
+        nodes.run(old, "init", "--admin", "root", *NODE_FILES)
+        nodes.start_workload("old", old)
+        nodes.start_workload("new", new)
+        before = placement(nodes.settled_status(new, 3))
+
+        for n in range(3):
+            nodes.restart(n, new, commands=new if n % 2 else old)
+        assert placement(nodes.settled_status(old, 3)) == before, "the upgrade has replaced a replica"
+        assert placement(nodes.settled_status(new, 3)) == before
+
+        # One node is rolled back. In the mixed cluster, a controller and a replica then move to an old node.
+        nodes.start(3, old)
+        nodes.restart(0, old, commands=new)
+        nodes.settled_status(new, 4)
+        nodes.run(old, "admin", "node", "decommission", nodes.addresses[1], "--wait")
+        assert [len(node["replicas"]) for node in nodes.settled_status(new, 3)["nodes"]] == [2, 2, 2]
+        nodes.wait_for_writes()
+        nodes.finish_workloads()
