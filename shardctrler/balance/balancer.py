@@ -79,6 +79,8 @@ class Balancer:
         """Record a group's report, and make a decision if one is due. Raises NotLeader."""
         self._check_leadership()
         now_ms, config = self._replica.now_ms(), self._machine.config
+        if not now_ms:  # New controllers have no time before their first entry, and it then jumps by decades.
+            return pb.LoadReply(next_ms=self.window_ms)
         if self._loads is None:
             # The replicated clock stands still for a controller that restarts in an idle cluster. By that clock
             # alone, all groups would look new.
@@ -283,6 +285,7 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
             Disk(disk.id, disk.total_bytes, disk.free_bytes, disk.reserve_bytes)
             for disk in report.disks[:MAX_DISKS]
         ),
+        report.restore_generation,
     )
 
 

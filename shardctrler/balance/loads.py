@@ -53,6 +53,7 @@ class Window:
     busy: float = 0.0  # The CPU usage of that machine, from 0 to 1.
     processors: int = 0  # The number of its processors, or 0 if unknown.
     disks: tuple[Disk, ...] = ()  # The disks of the group's voters, as far as they are known.
+    restore_generation: int = 0  # It grows when a restore of the group's shards ends.
 
     @property
     def has_idle_processor(self) -> bool:
@@ -80,6 +81,7 @@ class Peak:
     works: list[float]
     size: int
     last: ShardLoad | None = None  # The last report, which may be from the shard's previous group.
+    since_ms: int = 0  # When this leader got the first report of the shard.
 
     @property
     def work(self) -> float:
@@ -91,7 +93,8 @@ class LoadStatistics:
 
     def __init__(self, now_ms: int, new: Collection[Gid] = ()) -> None:
         """`new` has the groups that joined too recently to have had an outage."""
-        self.since_ms = now_ms
+        self.since_ms = now_ms  # When the statistics began, or when the last restore ended.
+        self._restore_generation = 0
         self.windows: dict[Gid, deque[Window]] = {}
         self.peaks: dict[ShardId, Peak] = {}
         self.liveness = Liveness(now_ms, new)
@@ -108,13 +111,17 @@ class LoadStatistics:
         stuck = {partner for partner in window.partners if self.liveness.is_stuck(partner, gid, now_ms)}
         self.liveness.record_report(gid, now_ms, not window.is_settled(stuck), window.waiting, window.steady_ms)
         windows.append(window)
+        if window.restore_generation > self._restore_generation:
+            # The time before a restore shows nothing about the load of the restored keys.
+            self._restore_generation, self.since_ms = window.restore_generation, now_ms
         if len(windows) > OPTIONS.decision_windows:
             windows[-1 - OPTIONS.decision_windows] = replace(windows[-1 - OPTIONS.decision_windows], shards={})
         period = now_ms // (OPTIONS.peak_memory_ms // OPTIONS.peak_periods)
         for shard, load in window.shards.items():
             peak = self.peaks.get(shard)
             if peak is None:
-                peak = self.peaks[shard] = Peak(period, [0.0] * (OPTIONS.peak_periods + 1), load.size)
+                works = [0.0] * (OPTIONS.peak_periods + 1)
+                peak = self.peaks[shard] = Peak(period, works, load.size, since_ms=now_ms)
             if period > peak.period:
                 passed = min(period - peak.period, OPTIONS.peak_periods + 1)
                 peak.works = [0.0] * passed + peak.works[: OPTIONS.peak_periods + 1 - passed]

@@ -105,7 +105,7 @@ class BalancerOptions:
     # The largest shard that a merge may produce. It is half of `split_bytes`, so the result is not split again
     # soon.
     max_merged_bytes: int = 128 << 20
-    # A new leader merges nothing until it has recorded peak loads for this long.
+    # A shard is merged only once this leader has recorded its peak load for this long, and since any restore.
     merge_warmup_ms: int = peak_memory_ms
     # One decision examines this many adjacent shards for a merge. The next decision continues from there.
     max_merge_candidates: int = 1000

@@ -82,7 +82,7 @@ class ClusterStatistics:
     auto: BalancerState
     windows: Mapping[Gid, Sequence[Window]]  # The newest window comes last.
     peaks: Mapping[ShardId, Peak] = field(default_factory=dict)
-    since_ms: int = 0  # When the leader began to record peak loads.
+    since_ms: int = 0  # When the leader began to record peak loads, or a restore ended.
     merge_cursor: bytes = b""  # The key at which the search for cold neighbours begins.
     excluded: ExcludedGroups = field(default_factory=ExcludedGroups)
     # Whether the feature level lets the state record which moves drained a slow group.
@@ -609,6 +609,7 @@ def _merge_cold(view: _View) -> BalanceOperation | None:
         peaks = [statistics.peaks[id] for id in ids if id in statistics.peaks]
         if (
             len(peaks) < 2
+            or any(statistics.now_ms < peak.since_ms + OPTIONS.merge_warmup_ms for peak in peaks)
             or not view.may_merge(left.gid)
             or not view.may_merge(right.gid)
             or not fresh.isdisjoint(ids)

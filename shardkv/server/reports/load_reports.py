@@ -283,6 +283,7 @@ class LoadReporter:
             ),
             low_on_space=self._replica.node.space is not Space.ENOUGH,
             disks=self._survey.disks(now),
+            restore_generation=max((each.restore_generation for each in descriptors.values()), default=0),
             work=sum(work_by_shard.values()),
             size=sum(_size(stats, machine.loads[shard]) for shard, stats in window.stats.items()),
         )
