@@ -139,7 +139,7 @@ class ControllerServer:
         self.foreign_groups = ForeignGroups(replica, self.machine, dialer)
         self.nodes = NodeService(replica, self.machine, cluster, dialer)
         self.foreign_groups.recovered_nodes = self.nodes.recovered_nodes
-        self.losses = GroupLossRecovery(replica, self.machine, dialer)
+        self.losses = GroupLossRecovery(replica, self.machine, dialer, self.nodes)
         self._changed = asyncio.Event()
         self._long_polls = FairSlots(OPTIONS.max_long_polls)
         self._digest = (0, b"")  # An entry's index, and the digest of the state at that entry.
@@ -351,7 +351,10 @@ class ControllerServer:
             else DEFAULT_WAIT_SECONDS
         )
         request.ClearField("wait_ms")
+        settings = self.machine.nodes.settings
         reply = await self._split_merge_gate.propose(request, timeout)
+        if request.HasField("leave"):
+            warning = "; ".join(filter(None, (warning, self.nodes.leave_note(settings))))
         if warning:
             done = pb.AdminReply.FromString(reply)
             done.message = done.message or warning

@@ -7,9 +7,11 @@ the same result and needs no session.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
-from shardkv.raft.errors import Busy
+from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -18,6 +20,7 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.executor import NEW_LEADER, Executor
 from shardkv.shardctrler.nodes.monitor import Observations
+from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
@@ -31,6 +34,7 @@ BY_HAND = (
     "this cluster was started by hand, and cannot have nodes: found a new cluster with `shardkv init`, and "
     "move the data with `shardkv backup create` and `shardkv backup restore`"
 )
+COMMIT_ATTEMPTS = 5  # A change is rejected if one of the planner's is committed first.
 
 
 class NodeService:
@@ -152,6 +156,36 @@ class NodeService:
                     status.problems.append(f"{describe_replica(replica)} keeps failing: {local.failure}")
         return reply
 
+    # ---- The number of groups after a leave (`NodeTable.record_leave`)
+
+    def leave_note(self, before: pb.Settings) -> str:
+        """Tell the operator if the number of groups is no longer as in `before`, and how to undo that."""
+        settings = self._machine.nodes.settings
+        if not settings.HasField("groups") or settings.groups == before.groups:
+            return ""
+        effect = "restores the number" if before.groups else "lets it follow the slots again"
+        return (
+            f"the number of groups is now fixed at {settings.groups}: `shardkv admin node groups "
+            f"{before.groups}` {effect}"
+        )
+
+    async def replace_lost_groups(self, before: pb.Settings) -> str:
+        """Undo the effect of a loss on the number of groups. Returns `leave_note` if that has failed.
+
+        The loss's own entry fixes the number in every release that has nodes. So this is a second entry, which
+        all of them apply alike.
+        """
+        with suppress(RaftError, AdminRejection):
+            for _ in range(COMMIT_ATTEMPTS):
+                if not self.leave_note(before):
+                    break
+                settings, what = self._plan_settings(pb.NodeAdminRequest(groups=before.groups))
+                event = pb.NodeEvent(user=BALANCER_USER, what=what, reason="a lost group is replaced")
+                version = self._machine.nodes.version
+                await self.executor.commit(pb.NodeChange(version=version, settings=settings, events=[event]))
+        self.executor.wake()
+        return self.leave_note(before)
+
     # ---- Admin requests
 
     async def admin(self, payload: bytes) -> bytes:
@@ -190,12 +224,15 @@ class NodeService:
             )
         if not self.executor.monitor.is_complete(table, self._clock()):
             raise Busy(NEW_LEADER)
-        reply.node = self._find(getattr(request, operation), operation).id
-        reports = {} if operation == "cancel" else await self._poll_groups_on(reply.node)
-        node = self._machine.nodes.nodes[reply.node]  # The state may have changed during the poll.
+        name, listed = getattr(request, operation), self.node_list()
         if operation == "can_stop":
-            self._check_can_stop(node, reports)
+            stopping = [each.node.id for each in stopped_with(listed, name)]
+            reply.node = stopping[-1]
+            self._check_can_stop(stopping, await self._poll_groups_of(stopping))
             return None
+        reply.node = choose_node(listed, name, operation == "cancel").node.id
+        reports = {} if operation == "cancel" else await self._poll_groups_of([reply.node])
+        node = self._machine.nodes.nodes[reply.node]  # The state may have changed during the poll.
         is_leaving = node.state in (pb.Node.DRAINING, pb.Node.REMOVED)
         if operation == "decommission" and not is_leaving:
             node = changed(node, state=pb.Node.DRAINING)
@@ -227,38 +264,13 @@ class NodeService:
         settings.groups = request.groups
         return settings, f"the number of groups is fixed at {request.groups}"
 
-    def _find(self, name: str, operation: str) -> pb.Node:
-        """The node with this host, address or id. Raises AdminRejection.
-
-        An address may have had several disks. A decommission means the oldest one that still matters, a
-        cancellation the one that is being decommissioned, and any other request the newest.
-        """
-        found = [
-            node
-            for node in self._machine.nodes.nodes.values()
-            if name in (node.address, f"{node.id:016x}") or name.strip("[]") == split_address(node.address)[0]
-        ]
-        if not found:
-            raise AdminRejection(
-                RejectionCode.UNKNOWN_NODE, f"there is no node {name!r}: see `shardkv admin node list`"
-            )
-        found = [node for node in found if node.state != pb.Node.REMOVED] or found
-        if len(addresses := sorted({node.address for node in found})) > 1:
-            reason = f"{name} has {len(addresses)} nodes: name one of {', '.join(addresses)}"
-            raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
-        found.sort(key=lambda node: node.since)
-        if operation == "decommission":
-            holders = [node for node in found if node.state != pb.Node.DEAD or self._groups_on(node.id)]
-            return (holders or found)[0]
-        draining = [node for node in found if node.state == pb.Node.DRAINING and operation == "cancel"]
-        return (draining or found)[-1]
-
-    def _groups_on(self, node: int) -> list[int]:
-        return sorted({each.gid for each in self._machine.nodes.replicas_on(node) if each.state in RUNNING})
-
-    async def _poll_groups_on(self, node: int) -> dict[int, pb.GroupReport]:
-        polled = await self.executor.poll(self._groups_on(node))
+    async def _poll_groups_of(self, nodes: Collection[int]) -> dict[int, pb.GroupReport]:
+        polled = await self.executor.poll(sorted({each.gid for each in self._running_on(nodes)}))
         return {gid: report for gid, report in polled.items() if report is not None}
+
+    def _running_on(self, nodes: Collection[int]) -> list[pb.Assignment]:
+        table = self._machine.nodes
+        return [each for node in nodes for each in table.replicas_on(node) if each.state in RUNNING]
 
     def _check_decommission(self, node: pb.Node, reports: dict[int, pb.GroupReport]) -> None:
         machine = self._machine
@@ -270,9 +282,11 @@ class NodeService:
                 RejectionCode.UNSAFE, f"node {node.address} cannot be decommissioned: {reason}"
             )
 
-    def _check_can_stop(self, node: pb.Node, reports: dict[int, pb.GroupReport]) -> None:
-        own = {each.replica for each in self._machine.nodes.replicas_on(node.id)}
-        for gid in self._groups_on(node.id):
+    def _check_can_stop(self, nodes: Collection[int], reports: dict[int, pb.GroupReport]) -> None:
+        table = self._machine.nodes
+        own = {each.replica for node in nodes for each in table.replicas_on(node)}
+        holders = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
+        for gid, node in sorted(holders.items()):
             report = reports.get(gid)
             members = [member for member in report.members if member.is_voter] if report else []
             left = sum(member.is_caught_up and member.replica not in own for member in members)

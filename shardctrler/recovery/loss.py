@@ -21,6 +21,7 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import CALL_TIMEOUT_SECONDS, as_json, fetch_holdings
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
@@ -28,6 +29,7 @@ from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Move, ShardId
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.util.key_text import range_arguments
+from shardkv.wire.util.shield import shielded
 
 Join = tuple[Gid, int]  # A group's number, and the configuration in which it joined.
 
@@ -112,8 +114,10 @@ def _move_back(config: Config, migration: PendingMigration, moves: dict[ShardId,
 class GroupLossRecovery:
     """Collects the holdings of all groups, and then shows or commits the plan."""
 
-    def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
-        self._replica, self._machine, self._dialer = replica, machine, dialer
+    def __init__(
+        self, replica: Replica, machine: ControllerMachine, dialer: Dialer, nodes: NodeService
+    ) -> None:
+        self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
 
     async def rebuild(self, request: pb.RebuildRequest) -> bytes:
         """Plan the loss of the groups `request.lost`, and propose it if `request.confirmed` is its digest.
@@ -137,12 +141,17 @@ class GroupLossRecovery:
         digest = blake2b(loss.SerializeToString(deterministic=True), digest_size=16).hexdigest()
         if request.confirmed != digest:
             return as_json(lines, ranges, plan=digest)
-        reply = pb.AdminReply.FromString(
-            await self._replica.propose(pb.AdminRequest(loss=loss, user=request.user).SerializeToString())
-        )
-        return (
-            as_json(lines, refused=reply.message) if reply.refusal else as_json(lines, ranges, done=reply.num)
-        )
+        # Both entries must be proposed, even if the caller disconnects between them.
+        reply, note = await shielded(asyncio.ensure_future(self._commit(loss, request.user)))
+        if reply.refusal:
+            return as_json(lines, refused=reply.message)
+        return as_json([*lines, note] if note else lines, ranges, done=reply.num)
+
+    async def _commit(self, loss: pb.Loss, user: str) -> tuple[pb.AdminReply, str]:
+        """Propose the loss, and let the nodes replace its groups. Also returns a note for the operator."""
+        before, request = self._machine.nodes.settings, pb.AdminRequest(loss=loss, user=user)
+        reply = pb.AdminReply.FromString(await self._replica.propose(request.SerializeToString()))
+        return reply, "" if reply.refusal else await self._nodes.replace_lost_groups(before)
 
     async def _survey(self, gids: set[Gid]) -> tuple[set[Join], list[pb.Holdings]]:
         """The joins of these groups whose data no replica has, and the holdings of all other groups.

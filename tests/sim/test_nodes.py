@@ -214,11 +214,12 @@ async def test_replicas_that_their_groups_reach_outlive_their_unreachable_superv
 @with_nodes()
 async def test_an_empty_disk_gets_replicas_once_the_old_one_is_decommissioned(world):
     node = world.nodes[1]
+    old = node.agent.node.id
     world.wipe_node(node)
     await asyncio.sleep(3)
     assert not node.directories
     assert any("has a new disk" in text for each in (await world.listing()).nodes for text in each.problems)
-    await world.admin(decommission="n2")
+    await world.admin(decommission=f"{old:016x}")
     await world.rest(0.5)
     assert len(node.directories) == 2
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,10 +19,12 @@ from shardkv.cli.progress import MAX_REASONS, ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.observe.nodes import node_notes, node_problems, node_rows, nodes_json
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
+from shardkv.shardctrler.nodes.names import choose_node, describe_identities, id_of, on_host, stopped_with
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.security.auth import Credentials, Login, Member, NodeLogin, node_names_in
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.text import plural
@@ -59,7 +61,8 @@ def print_nodes(listed: pb.NodeList) -> None:
 def node() -> None:
     """Show and retire the machines of a cluster of nodes.
 
-    HOST is a node's host, its HOST:PORT, or its id. The planner places and replaces the replicas.
+    HOST is a node's host, its HOST:PORT, or its id. Each disk that a node has started on has an id of its own.
+    The planner places and replaces the replicas.
 
     \b
     Example:
@@ -81,6 +84,20 @@ def _request(controllers: str | None, timeout: float, **operation: Any) -> int:
     )
 
 
+def _listed(controllers: str | None, timeout: float) -> pb.NodeList:
+    return with_session(controllers, lambda session: list_nodes(session.controller, timeout), node_login)
+
+
+def _resolve(host: str, find: Callable[[], list[pb.NodeStatus]]) -> list[str]:
+    """The ids of the nodes that `find` returns, because controllers of 0.7 guess which one a host means."""
+    try:
+        return [id_of(status) for status in find()]
+    except AdminRejection as rejected:
+        if rejected.kind == RejectionCode.UNKNOWN_NODE:
+            return [host]  # The controllers know best why there is no such node.
+        raise AdminRefused(rejected.kind, str(rejected)) from None
+
+
 @_command("list", "nodes, planner")
 def list_command(controllers: str | None, timeout: float, output: str) -> None:
     """Show the nodes, and what the planner is doing or why it waits.
@@ -89,7 +106,7 @@ def list_command(controllers: str | None, timeout: float, output: str) -> None:
     Example:
       shardkv admin node list
     """
-    listed = with_session(controllers, lambda session: list_nodes(session.controller, timeout), node_login)
+    listed = _listed(controllers, timeout)
     if output == "json":
         print_json(nodes_json(listed))
         return
@@ -119,13 +136,17 @@ def decommission(
     This also works for a node that is down. It is rejected at once if the remaining nodes cannot take the
     replicas. The node's certificate or secret keeps working until you revoke or renew it.
 
+    If HOST has several nodes, or has had several disks, the command lists them and asks for an id.
+
     \b
     Example:
       shardkv admin node decommission 10.0.0.1 --wait
     """
     if cancel and wait:
         raise click.UsageError("give either --wait or --cancel")
-    id = _request(controllers, timeout, **{"cancel" if cancel else "decommission": host})
+    listed = _listed(controllers, timeout)
+    (name,) = _resolve(host, lambda: [choose_node(listed, host, cancel)])
+    id = _request(controllers, timeout, **{"cancel" if cancel else "decommission": name})
     document = {"ok": True, "id": f"{id:016x}"}
     if cancel:
         print_result(output, document, f"node {host} stays in the cluster")
@@ -142,13 +163,24 @@ def decommission(
             raise Failed(f"the wait has ended after {wait_timeout:g} s, but {goes_on}", UNREACHABLE) from None
         except KeyboardInterrupt:
             raise Failed(f"interrupted, but {goes_on}", INTERRUPTED, "Interrupted") from None
-    print_result(output, document, f"node {host} is decommissioned, and can be stopped" if wait else goes_on)
-    print_line(
-        "its certificate works until you revoke it: add it to the revocation list of every node (--tls-crl)"
-        if find_tls() is not None
-        else "its secret works until you run `shardkv admin access renew-secret`, once it is decommissioned",
-        err=output == "json",
-    )
+    address = next((each.node.address for each in listed.nodes if each.node.id == id), "")
+    neighbours = on_host(listed, address) if address else []
+    others = [each for each in neighbours if each.node.id != id and each.node.state != pb.Node.REMOVED]
+    is_shared = any(each.node.address == address for each in others)
+    done = f"node {host} is decommissioned{'' if is_shared else ', and can be stopped'}"
+    print_result(output, document, done if wait else goes_on)
+    print_line(_credentials_advice(others), err=output == "json")
+
+
+def _credentials_advice(others: Sequence[pb.NodeStatus]) -> str:
+    """What to do about a retired node's credentials, which the `others` on its host may share."""
+    if others:
+        return f"keep its machine and its credentials, because its host also has {describe_identities(others)}"
+    if find_tls() is not None:
+        return (
+            "its certificate works until you revoke it: add it to the revocation list of every node (--tls-crl)"
+        )
+    return "its secret works until you run `shardkv admin access renew-secret`, once it is decommissioned"
 
 
 async def _wait_removed(session: Session, id: int, timeout: float, output: str) -> None:
@@ -178,13 +210,17 @@ async def _wait_removed(session: Session, id: int, timeout: float, output: str) 
 def can_stop(host: str, controllers: str | None, timeout: float, output: str) -> None:
     """Exit with 0 only if a node can be stopped now.
 
-    That is so if every group and the controllers keep a majority of caught-up voters without it.
+    That is so if every group and the controllers keep a majority of caught-up voters without it. A host stands
+    for all nodes on it, and HOST:PORT or an id for all disks that were used at that address.
 
     \b
     Example:
       shardkv admin node can-stop 10.0.0.1
     """
-    _request(controllers, timeout, can_stop=host)
+    listed = _listed(controllers, timeout)
+    ids = _resolve(host, lambda: stopped_with(listed, host))
+    for name in [host, *(ids if len(ids) > 1 else ())]:
+        _request(controllers, timeout, can_stop=name)
     print_result(output, {"ok": True}, f"node {host} can be stopped")
 
 

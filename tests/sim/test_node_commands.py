@@ -1,0 +1,96 @@
+"""Tests which nodes a command means, and what a leave does to the number of groups, in the simulator."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes import service
+from tests.cases import cases
+from tests.sim.console import Console
+from tests.sim.lost_groups import give_up
+from tests.sim.node_world import with_nodes
+from tests.sim.test_nodes import refusal
+
+
+async def start_once_on_the_mount_point(world, node):
+    """Leave an identity without replicas at the node's address. Returns the real id and that one."""
+    real, before = node.agent.node.id, set(world.table.nodes)
+    world.crash_node(node)
+    disk = world.unmount(node)
+    world.start_node(node)
+    await world.until(lambda: set(world.table.nodes) - before)
+    world.crash_node(node)
+    world.mount(node, disk)
+    world.start_node(node)
+    await asyncio.sleep(3)
+    (leftover,) = set(world.table.nodes) - before
+    return f"{real:016x}", f"{leftover:016x}"
+
+
+@with_nodes()
+async def test_commands_cover_or_list_all_disks_of_an_address(world):
+    real, leftover = await start_once_on_the_mount_point(world, world.nodes[0])
+    command = Console(world).type
+    for name in ("n1", "n1:7400"):
+        assert real in (text := await refusal(world, decommission=name)) and leftover in text
+    result = await command("admin", "node", "decommission", "n1")
+    assert result.exit_code and f"{real} at n1:7400 (running, 2 replicas)" in " ".join(result.stderr.split())
+    assert all(node.state == pb.Node.ACTIVE for node in world.table.nodes.values())
+
+    world.crash_node(world.nodes[1])
+    await asyncio.sleep(3)
+    for name in ("n1", "n1:7400", real, leftover):
+        assert "would have 1 caught-up voter" in await refusal(world, can_stop=name)
+    # Controllers of 0.7 judge only the newest identity that the name matches.
+    with mock.patch.object(service, "stopped_with", lambda *given: [newest(*given)]):
+        await world.admin(can_stop="n1")
+        assert "cannot stop now" in (await command("admin", "node", "can-stop", "n1")).stderr
+    world.start_node(world.nodes[1])
+
+    await world.admin(pause=True)
+    await world.admin(decommission=leftover)
+    assert f"{await world.admin(cancel='n1'):016x}" == leftover
+    await world.admin(pause=False)
+    result = await command("admin", "node", "decommission", leftover, "--wait")
+    assert "keep its machine" in result.stdout and "can be stopped" not in result.stdout, result.output
+    assert "too few nodes" in await refusal(world, decommission="n1")
+
+
+def newest(listed, name):
+    found = [each for each in listed.nodes if name in (each.node.address[:2], f"{each.node.id:016x}")]
+    return max(found, key=lambda each: each.node.since)
+
+
+@with_nodes()
+async def test_a_host_can_stop_only_if_all_of_its_nodes_can(world):
+    second = world.add_node(host="n1")
+    await world.until(lambda: len(world.table.nodes) == 4)
+    await world.admin(can_stop="n1")
+    world.crash_node(world.nodes[1])
+    await asyncio.sleep(3)
+    await world.admin(can_stop=second.address)
+    assert "node n1:7400 cannot stop now" in await refusal(world, can_stop="n1")
+    assert second.address in await refusal(world, decommission="n1")
+
+
+@pytest.mark.parametrize("fixed", cases([0, 2], fast=1))
+def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(fixed):
+    @with_nodes(slots=(2, 2, 2))
+    async def scenario(world):
+        await world.admin(groups=fixed)
+        for replica in world.running(1):
+            world.lose_directory(world.node_of(replica), replica.replica)
+        world.invariants.forget(1)
+        await give_up(world, 1)
+        settings = world.table.settings
+        assert (settings.HasField("groups"), settings.groups) == (bool(fixed), fixed)
+        await world.rest(0.5)
+        assert sorted((await world.controller.query(None, 10)).groups) == [2, 3]
+
+        result = await Console(world).type("admin", "leave", "2")
+        assert f"fixed at 1: `shardkv admin node groups {fixed}`" in " ".join(result.stderr.split())
+        assert world.table.settings.groups == 1
+
+    scenario()
