@@ -1,0 +1,157 @@
+"""Real nodes: a cluster that is founded anew with the same certificates, and a dead node at a renewal."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+
+from shardkv import AsyncShardClerk, Operator, ShardClerk, ShardKVError, Tls
+from shardkv.process.local_cluster import free_port_base
+from shardkv.process.secret_file import fresh_secret
+from shardkv.testing import SHARDKV
+from tests.compat.releases import code_of, run_with
+from tests.node.test_loopback import PORTS, has_exited, run, until
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
+]
+
+HOSTS = [f"127.0.64.{n}" for n in range(1, 5)]
+OTHER_CLUSTER = "this server belongs to cluster 'shardkv' with the founding id"
+# The parent uses its clerk, waits for a line, and then forks.
+FORKING = """
+import os, sys
+from shardkv import ShardClerk, ShardKVError
+clerk = ShardClerk.from_env()
+print(clerk.get("k") is not None, flush=True)
+sys.stdin.readline()
+if not os.fork():
+    try:
+        clerk.put("forked", "x", timeout=1)
+    except ShardKVError as error:
+        print(error, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+class Nodes(ExitStack):
+    def __init__(self, login):
+        super().__init__()
+        self.port, self.login, self.running = free_port_base(PORTS + 1), login, {}
+        self.addresses = [f"{host}:{self.port}" for host in HOSTS[:3]]
+        self.join = ",".join(self.addresses)
+
+    def spawn(self, command, **options):
+        process = self.enter_context(subprocess.Popen(command, text=True, **options))
+        self.callback(process.kill)
+        return process
+
+    def start(self, n, data="data", **variables):
+        line = f"node --address {HOSTS[n]} --port {self.port} --join {self.join} --slots 1 --no-metrics"
+        line += f" --data {data}-{n} {self.login(n)}"
+        self.running[n] = self.spawn([*SHARDKV, *line.split()], env=os.environ | variables)
+
+    def kill(self, *numbers):
+        for n in numbers:
+            children = psutil.Process(self.running[n].pid).children()
+            self.running[n].send_signal(signal.SIGKILL)
+            self.running[n].wait()
+            until(lambda children=children: all(map(has_exited, children)))
+
+    def run(self, line):
+        return run(f"{line} --controllers {self.join} {self.login(0)}")
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_factory, monkeypatch):
+    def files(n):
+        return f"pki/{HOSTS[n]}/node.pem", f"pki/{HOSTS[n]}/node.key", "pki/ca.pem"
+
+    assert not run(f"certs pki --node {','.join(HOSTS)}").exit_code
+    assert not run("certs pki --client --name app").exit_code
+    tls, released = Tls("pki/app.pem", "pki/app.key", "pki/ca.pem"), code_of("0.7.1", tmp_path_factory)
+    with Nodes(lambda n: "--tls-cert {} --tls-key {} --tls-ca {}".format(*files(n))) as nodes:
+
+        def found(data, **variables):
+            for n in range(3):
+                nodes.start(n, data, **variables)
+            assert not (result := nodes.run("init --no-access-control")).exit_code, result.output
+
+        found("old", PYTHONPATH=str(released))
+        clerk = nodes.enter_context(ShardClerk(nodes.addresses, timeout=60, tls=tls))
+        clerk.put("k", "old")
+        nodes.kill(0, 1, 2)
+        for n in range(3):  # The directories of the release must report the id after the upgrade.
+            nodes.start(n, "old")
+        assert clerk.get("k")
+        until(lambda: clerk._dialer.founding.value)
+
+        for name, value in {"CONTROLLERS": nodes.join, "TIMEOUT": "60"}.items():
+            monkeypatch.setenv(f"SHARDKV_{name}", value)
+        own = {f"SHARDKV_TLS_{name.upper()}": str(getattr(tls, name)) for name in ("cert", "key", "ca")}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": os.environ | own}
+        forking = nodes.spawn([sys.executable, "-P", "-c", FORKING], **pipes)
+        looping = AsyncShardClerk(nodes.addresses, timeout=60, tls=tls)
+        assert asyncio.run(looping.get("k")) and forking.stdout.readline() == "True\n"
+        for _ in range(20):  # These calls open the direct path.
+            clerk.get("k")
+
+        nodes.kill(0, 1, 2)
+        pending = nodes.enter_context(ThreadPoolExecutor(1)).submit(clerk.put, "pending", "x", timeout=240)
+        nodes.callback(clerk.close)
+        found("new")
+        calls = [lambda: clerk.get("k", timeout=1), lambda: asyncio.run(looping.put("k", "x", timeout=1))]
+        for call in calls:
+            with pytest.raises(ShardKVError, match=OTHER_CLUSTER):
+                call()
+        assert OTHER_CLUSTER in forking.communicate("\n")[0] and not pending.done()
+
+        for name, value in own.items():
+            monkeypatch.setenv(name, value)
+        program = "from shardkv import ShardClerk\nShardClerk.from_env().put('released', 'x')"
+        assert not (done := run_with(released, [sys.executable, "-P", "-c", program])).returncode, done.stderr
+        with ShardClerk.from_env() as fresh:
+            assert [key for key in ("k", "pending", "forked", "released") if fresh.get(key)] == ["released"]
+
+
+def test_a_renewal_of_the_secret_waits_for_a_dead_node_or_its_decommission():
+    secret = fresh_secret()
+    for n in range(4):
+        Path(f"secret-{n}").write_text(secret)
+    with Nodes(lambda n: f"--secret-file secret-{n}") as nodes:
+
+        def state():
+            listed = json.loads(nodes.run("admin node list -o json").stdout)["nodes"]
+            return [each["state"] for each in listed if each["address"].startswith(HOSTS[3])]
+
+        for n in range(3):
+            nodes.start(n)
+        assert not (result := nodes.run("init --replace-after 5")).exit_code, result.output
+        nodes.run("admin node groups 1")
+        nodes.start(3)
+        until(lambda: state() == ["active"])
+        nodes.kill(3)
+        until(lambda: state() == ["dead"])
+        refused = " ".join(nodes.run("admin access renew-secret").stderr.split())
+        assert "would be locked out" in refused and Path("secret-0").read_text() == secret
+
+        assert not nodes.run(f"{refused.split('`')[1].removeprefix('shardkv ')} --wait").exit_code
+        assert not (result := nodes.run("admin access renew-secret")).exit_code, result.output
+        assert secret.strip() not in Path("secret-0").read_text()
+        with pytest.raises(ShardKVError, match="copy that file from a machine that has the new one"):
+            nodes.enter_context(ShardClerk(nodes.addresses, login=Operator(secret.strip()))).get("k")
