@@ -558,6 +558,7 @@ class ControllerServer:
             strangers=self.foreign_groups.status(),
             in_doubt=self.machine.in_doubt,
             has_nodes=bool(self.machine.nodes.founding),
+            nodes=self.nodes.controller_nodes(),
             has_map=self.machine.has_claims,
             departed={
                 gid: list(group.addresses)

@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 # A rejected handshake has no code for this reason, so `Rejection.parse` recognizes the text. Do not reword it.
 NOT_CONFIRMED = "this server is still asking the controllers whether its group is in the cluster: try again"
+NOT_FOUNDED = "this node belongs to no cluster yet"  # Advice follows this phrase.
 USERS_NOT_LOADED = "this server has not received the users from the controllers yet: try again"
 # The text does not say which of the two is wrong, because that would reveal which users exist. The Redis proxy
 # of released versions matches it, so do not reword it.
@@ -149,6 +150,7 @@ class Reason(Enum):
     WRONG_LOGIN = auto()  # The user does not exist, or the token is wrong.
     USERS_NOT_LOADED = auto()  # The server has just started, and cannot check logins yet.
     NOT_CONFIRMED = auto()  # The controllers have not confirmed the group to this replica, so it serves nobody.
+    NOT_FOUNDED = auto()  # The node has an empty directory, and has not joined a cluster.
     FEATURE_NOT_ENABLED = auto()  # Not all replicas of the group are known to support the operation.
 
 
@@ -182,6 +184,8 @@ class Rejection:
     def parse(cls, code: Code, text: str) -> Rejection:
         """Classify the text of a reply. Call this once, on arrival, before any context is added to the text."""
         if code in (Code.DENIED, Code.RETRY):
+            if f"{NOT_FOUNDED}: " in text:
+                return cls(text, Reason.NOT_FOUNDED)
             matches = (reason for end, reason in _LOGIN_REASONS if text.endswith(end))
         else:
             matches = (
@@ -291,6 +295,7 @@ TABLE = (
     Call("ctl.heartbeat", ServerKind.CONTROLLER, Permission.NODE, is_background=True),
     Call("ctl.node_admin", ServerKind.CONTROLLER, Permission.ADMIN, nodes_too=True),
     Call("node.found", ServerKind.SUPERVISOR, Permission.OPERATOR, nodes_too=True),
+    Call("node.status", ServerKind.SUPERVISOR, Permission.USER, nodes_too=True),
 )
 CALLS = {call.method: call for call in TABLE}
 METHODS = frozenset(CALLS)

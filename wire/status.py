@@ -235,6 +235,31 @@ class ForeignGroup(Document):
     addresses: list[str] = []
 
 
+class HostedReplica(Document):
+    """A replica that a node is meant to run."""
+
+    gid: int = 0
+    replica: int = 0
+    address: str = ""
+    directory: str = ""
+    is_missing: bool = False  # The directory is gone, or has another incarnation.
+    failure: str = ""  # Why its process keeps exiting.
+
+
+class NodeReport(Document):
+    """What a node knows without the controllers. Paths are those of its own machine."""
+
+    address: str = ""
+    is_member: bool = False  # It is false until a node with an empty directory has joined a cluster.
+    generation: int = 0  # The number of times that `init --recover` has replaced the controllers.
+    unit: str = ""  # The systemd unit that runs the node, if any.
+    login: list[str] | None = None  # The options with which a command logs in as this node.
+    is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
+    replicas: list[HostedReplica] = []
+    controllers: list[str] = []
+    nodes: list[str] = []
+
+
 class _SpaceOfOlderRelease:
     """The default of `space`. Older releases send only `room`, with PLENTY for ENOUGH."""
 
@@ -322,6 +347,10 @@ class ReplicaStatus(Document):
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
     users_age_seconds: float = 0.0
+    nodes: list[str] = []  # The nodes that run the controllers, each of which knows all other nodes.
+
+    # ---- The reply of `node.status` has only this
+    node: NodeReport | None = None
 
     def __bool__(self) -> bool:
         return True  # Only None stands for a replica that did not reply.

@@ -100,6 +100,12 @@ class NodeService:
         change, lines = recover_nodes(machine.nodes, self._observe().heartbeats, machine.known_groups)
         return change.SerializeToString(deterministic=True), lines
 
+    def controller_nodes(self) -> list[str]:
+        """The addresses of the nodes that run the controllers, as far as this replica has applied the log."""
+        table = self._machine.nodes
+        own = (each for each in table.replicas.values() if each.gid == CONTROLLERS and each.state in RUNNING)
+        return sorted({table.nodes[each.node].address for each in own if each.node in table.nodes})
+
     def history(self, with_users: bool) -> list[bytes]:
         """The encoded events. The planner's own name is shown to everyone."""
         return [

@@ -59,6 +59,10 @@ def checksum_of(addresses: Iterable[str]) -> int:
     return zlib.crc32(",".join(addresses).encode())
 
 
+def directory_name(replica: pb.Assignment) -> str:
+    return f"group-{replica.gid}-{replica.replica}" if replica.gid else f"controller-{replica.replica}"
+
+
 def check_node(node: pb.Node) -> None:
     """Raise ValueError unless the planner can use this description of a node."""
     port = split_address(node.address)[1]

@@ -13,17 +13,19 @@ from pathlib import Path
 from random import Random
 
 from shardkv.admin.errors import Failed
-from shardkv.process.file_names import IDENTITY
+from shardkv.process.file_names import IDENTITY, NODE_FILE
 from shardkv.process.identity import read_identity
 from shardkv.process.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
+from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
+from shardkv.shardctrler.nodes.state import name_of
 from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.wire.util.address import split_address
 
@@ -31,8 +33,14 @@ from shardkv.wire.util.address import split_address
 CONNECT_SECONDS = 1.0
 
 
+def _is_of_node(data: Path) -> bool:
+    return (data.resolve().parent / NODE_FILE).is_file()
+
+
 def _subdirectory_hint(data: Path) -> str:
     """Return a hint that names a replica's directory, if `data` is the directory of a whole cluster."""
+    if (data / NODE_FILE).is_file():
+        return ". It belongs to a node, and `shardkv status` names the directories below it to recover"
     below = next(data.glob(f"*/{IDENTITY}"), None)
     return f". Choose one below it, such as {below.parent}" if below is not None else ""
 
@@ -72,7 +80,13 @@ async def recover_replica(data: Path, address: str, force: bool) -> str:
     `address` is the replica's own; it may be empty if the log records it. `force` skips the check that the
     other members are stopped. Raises Failed, StorageError, OSError.
     """
-    directory = RealDirectory(data)
+    is_of_node = _is_of_node(data)
+    try:
+        directory = RealDirectory(data)
+    except DirectoryInUse as error:
+        if is_of_node:
+            raise Failed(f"{data} is in use: stop its node, which would restart the replica") from error
+        raise
     try:
         identity = read_identity(directory, str(data))
         if identity is None:
@@ -114,6 +128,12 @@ async def recover_replica(data: Path, address: str, force: bool) -> str:
         _restore_ownership(data)
     lost = [str(node) for node in before.members() if node != identity.replica]
     others = f"replicas {', '.join(lost)}" if lost else "the others"
+    if is_of_node:
+        return (
+            f"replica {identity.replica} of {name_of(identity.gid)} is the only voter from entry {index} on. "
+            "Never start the other replicas' old disks again. Start the node once all of its replicas that "
+            "need it are recovered. Then `shardkv status` names the next step"
+        )
     never = f"replica {lost[0]} again on its" if len(lost) == 1 else f"{others} again on their"
     return (
         f"replica {identity.replica} of group {identity.gid} is the group's only voter from entry {index} "

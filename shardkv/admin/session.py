@@ -7,6 +7,7 @@ from collections.abc import Collection
 from random import Random
 
 from shardkv.observe.departed import DepartedGroup, find_departed
+from shardkv.observe.outage import overview_or_outage
 from shardkv.observe.overview import Overview, fetch_overview
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
@@ -32,6 +33,11 @@ class Session:
         return await fetch_overview(
             self.controller, self.dialer, addresses, timeout, status_timeout, with_sizes
         )
+
+    async def diagnosis(self, timeout: float) -> Overview:
+        """Like `overview`, but if the controllers fail, returns what the other processes report."""
+        fetching, status_timeout = self.overview(timeout), min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
+        return await overview_or_outage(fetching, self.controller, self.dialer, timeout, status_timeout)
 
     async def departed(self, gids: Collection[int], timeout: float) -> list[DepartedGroup]:
         """Return those of these groups that have left the map, and are running or still needed."""

@@ -24,7 +24,8 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from shardkv.process.file_names import FOUNDING
+from shardkv.observe.node_reports import report_of
+from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.process.identity import CannotStart, Identity, claim_directory
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
@@ -40,15 +41,15 @@ from shardkv.shardctrler.client import (
 )
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
-from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.status import NodeReport
 from shardkv.wire.util.backoff import delay_after
 
 log = logging.getLogger(__name__)
 
-NODE_FILE = "node"
 MAGIC, VERSION = b"SKVNODE\0", 1
 MAX_FAILURE_LENGTH = 200  # The reason for a failure is truncated to this many characters.
-NOT_FOUNDED = "this node belongs to no cluster yet: run `shardkv init`"
+IS_EMPTY = f"{NOT_FOUNDED}: its directory is empty, and `shardkv status` says what to do"
 
 
 class Machine(Protocol):
@@ -107,6 +108,7 @@ class NodeAgent:
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
         self._has_controllers, self._disk_failure = False, ""
         self._nodes_checksum = checksum_of(stored.nodes)
+        self._is_recovering = False  # The controllers' last reply had no orders, as before `rebuild-map`.
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
         self._processes: dict[int, asyncio.Task[None]] = {}
         self._failures: dict[int, str] = {}
@@ -174,7 +176,7 @@ class NodeAgent:
         """The reply to any call for the controllers."""
         known = self._stored.controllers
         if not known:
-            return reject(Code.RETRY, NOT_FOUNDED)
+            return reject(Code.RETRY, IS_EMPTY)
         return reject(Code.NOT_LEADER, known[0] if self._has_controllers else self._rng.choice(known))
 
     async def handle_found(self, payload: bytes) -> bytes:
@@ -188,14 +190,24 @@ class NodeAgent:
             return reject(Code.BAD_REQUEST, f"malformed request: {error}")
         except (CannotStart, OSError, StorageError) as error:
             return reject(Code.BAD_REQUEST, f"the node cannot write to its directory: {error}")
-        info = pb.NodeInfo(
+        return ok_reply(self._info().SerializeToString())
+
+    def report(self, data: str) -> NodeReport:
+        """The report for `node.status`. `data` is the path of the node's directory."""
+        return report_of(self._info(), data) | NodeReport(
+            is_recovering=self._has_controllers and self._is_recovering,
+            controllers=list(self._stored.controllers),
+            nodes=list(self.nodes or self._join),
+        )
+
+    def _info(self) -> pb.NodeInfo:
+        return pb.NodeInfo(
             heartbeat=self._heartbeat(),
             founding=self._stored.founding,
             join=self._join,
             is_started=self._stored.is_started,
             has_controllers=self._has_controllers,
         )
-        return ok_reply(info.SerializeToString())
 
     async def _found(self, request: pb.FoundRequest) -> None:
         founding, own = request.founding, self._stored.founding
@@ -297,6 +309,7 @@ class NodeAgent:
                     self._has_controllers = False
                     return "the node ignores orders from the controllers of another cluster"
                 self._has_controllers = True
+                self._is_recovering = bool(heartbeat.founding) and not orders.HasField("settings")
                 if (own.id, own.generation) != (orders.founding, orders.generation):
                     stored = changed(self._stored)
                     founding = pb.Founding(

@@ -8,9 +8,9 @@ import socket
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 
-from shardkv.node.agent import NODE_FILE, read_node_file
+from shardkv.node.agent import read_node_file
 from shardkv.node.options import SupervisorOptions, ports_of
-from shardkv.process.file_names import IDENTITY
+from shardkv.process.file_names import IDENTITY, NODE_FILE
 from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.secret_file import MANIFEST
 from shardkv.raft.protocol.membership import majority

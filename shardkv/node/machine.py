@@ -22,7 +22,7 @@ from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.file_permissions import DIRECTORY_MODE
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.state import describe_replica
+from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import die_with_parent
 
@@ -130,10 +130,6 @@ class RealMachine:
                         await asyncio.wait([exited])
                 timer.cancel()
         return exit_reason(child.returncode, path, "fewer --slots need less")
-
-
-def directory_name(replica: pb.Assignment) -> str:
-    return f"group-{replica.gid}-{replica.replica}" if replica.gid else f"controller-{replica.replica}"
 
 
 @lru_cache(maxsize=4096)

@@ -40,6 +40,7 @@ class SupervisorOptions:
     has_metrics: bool = True
     has_web: bool = False
     reserve_bytes: int = 512 << 20
+    unit: str = ""  # The systemd unit that runs this process, if any.
     # These options of `shardkv serve` are passed on.
     controller_arguments: tuple[str, ...] = ()
     group_arguments: tuple[str, ...] = ()
@@ -47,6 +48,12 @@ class SupervisorOptions:
     def address(self, offset: int = 0) -> str:
         """The address of the node's own port, or of the port that lies `offset` above it."""
         return f"{f'[{self.host}]' if ':' in self.host else self.host}:{self.port + offset}"
+
+    def login_arguments(self) -> list[str]:
+        """The options with which a command on this machine logs in as the node."""
+        if (tls := self.tls) is not None:
+            return ["--tls-cert", str(tls.cert), "--tls-key", str(tls.key), "--tls-ca", str(tls.ca)]
+        return ["--secret-file", str(self.secret_file)] if self.secret_file is not None else []
 
     def describe(self, stored: pb.NodeFile | None) -> pb.Node:
         """The node as the controllers get to know it. With fewer slots, its replicas keep their ports."""

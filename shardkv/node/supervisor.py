@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
-from shardkv.node.agent import NodeAgent
+from shardkv.node.agent import IS_EMPTY, NodeAgent
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
 from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.machine import RealMachine
@@ -37,18 +37,19 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, reject
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
-from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
-from shardkv.wire.security.secrets import Secrets
+from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.status import NodeReport, ReplicaStatus
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
@@ -196,6 +197,9 @@ class Supervisor:
     async def _handle(self, method: str, payload: bytes) -> bytes:
         if method.startswith("ctl."):
             return self._agent.redirect()
+        if method == "node.status":
+            own = NodeReport(unit=self._options.unit, login=self._options.login_arguments())
+            return ok_reply(ReplicaStatus(node=self._agent.report(str(self._options.data)) | own).encode())
         if method == "node.secret":
             return await self._secret_step(payload)
         if method == "node.found":
@@ -236,6 +240,11 @@ class _NodeAccess(AccessControl):
         if method == "node.found":
             return reject(Code.DENIED, NEEDS_LOGIN)
         return rejection if self.agent.cluster else self.agent.redirect()
+
+    def user_verifier(self, name: str) -> Verifier | None:
+        if not self.has_users and not self.agent.cluster:
+            raise UsersNotLoaded(IS_EMPTY)
+        return super().user_verifier(name)
 
     def admit(self, caller: Caller, method: str, payload: bytes) -> bytes:
         return payload  # A redirected call is audited where it is executed.

@@ -15,10 +15,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.node.agent import NODE_FILE
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
 from shardkv.node.supervisor import Supervisor
+from shardkv.process.file_names import NODE_FILE
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.file_permissions import DIRECTORY_MODE
@@ -43,6 +43,17 @@ def notify_ready() -> None:
     if address := os.environ.get("NOTIFY_SOCKET"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
             notifier.sendto(b"READY=1", re.sub("^@", "\0", address))
+
+
+def own_unit() -> str:
+    """The system service whose main process this is, or an empty string."""
+    if os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+        with suppress(OSError):
+            cgroups = Path("/proc/self/cgroup").read_text()
+            if found := re.search(r"(?m):/(?:[^/]+\.slice/)+([^/]+)\.service$", cgroups):
+                return found[1]
+    # Before release 248, systemd does not set that variable.
+    return SERVICE if sys.argv[1:] == ["node", "--config", str(CONFIG)] else ""
 
 
 async def check_installation(options: SupervisorOptions) -> None:

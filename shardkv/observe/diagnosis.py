@@ -6,12 +6,18 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
+from shardkv.observe.node_advice import (
+    leaderless_problem,
+    machine_problems,
+    missing_voters,
+    rebuild_problems,
+    recovery_problems,
+    voter_problems,
+)
 from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems
-from shardkv.observe.overview import Overview, fetch_controller_statuses
+from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
     NO_USERS,
@@ -31,13 +37,11 @@ from shardkv.observe.replica_problems import (
 )
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
-from shardkv.shardctrler.shard_map import Config, Gid, ShardId
-from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
+from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.calls import Reason
 from shardkv.wire.status import Statuses, documents, reachable
 
 MAX_BALANCER_CHANGES = 3  # Only this many of the balancer's latest changes are shown.
-NODE_RESTARTS = "its node restarts it, and the planner replaces it if it stays down"
 
 # This gives the problem for each protection in `ReplicaStatus.lacks`.
 EXPOSURES = {
@@ -60,16 +64,24 @@ EXPOSURES = {
 }
 
 
-def status_json(overview: Overview) -> dict[str, object]:
-    """The output of `admin status -o json`."""
+def headline(overview: Overview) -> str:
+    """The first line of `status` and `top`."""
+    if overview.failure is not None:
+        return "the controllers do not serve the map, so this is only what the nodes and their replicas report"
     serving, total = overview.served_counts()
+    return f"configuration {overview.config.num}: {serving} of {total} shards serve"
+
+
+def status_json(overview: Overview) -> dict[str, object]:
+    """The output of `admin status -o json`. Without the controllers, the numbers of the map are null."""
+    serving, total = overview.served_counts()
+    numbers = {"config_num": overview.config.num, "shards": total, "serving": serving}
     return {
-        "config_num": overview.config.num,
-        "shards": total,
-        "serving": serving,
+        **(numbers if overview.failure is None else dict.fromkeys(numbers)),
         "controllers": documents(overview.controllers),
         "groups": {str(gid): documents(replicas) for gid, replicas in sorted(overview.groups.items())},
         **nodes_json(overview.nodes),
+        "node_reports": {at: report.as_json() if report else None for at, report in overview.reports.items()},
         "problems": problems(overview),
         "notes": notes(overview),
     }
@@ -77,19 +89,29 @@ def status_json(overview: Overview) -> dict[str, object]:
 
 def problems(overview: Overview) -> list[Problem]:
     """List every problem that needs an operator. The list is empty for a healthy cluster."""
-    found = map_problems(overview.controllers)
+    groups = _named_groups(overview)
+    found = (rebuild_problems(overview) if overview.has_nodes else []) or map_problems(overview.controllers)
     if not found or overview.config.groups:
         found += _unassigned_shards(overview)
     found += [
         Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
     ]
-    found += _exposed_processes(overview) + node_problems(overview.nodes)
-    found += placement_problems(overview.voters(), overview.nodes)
-    for gid, name, _ in _named_groups(overview):
-        found += _group_problems(overview, gid, name)
+    leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
+    found += _exposed_processes(overview) + node_problems(overview.nodes, leaderless)
+    found += machine_problems(overview)
+    if overview.failure is None:
+        found += placement_problems(overview.voters(), overview.nodes)
+    for gid, name, replicas in groups:
+        if replicas or overview.failure is None:
+            found += _group_problems(overview, gid, name)
+    if overview.failure is not None and not found:
+        text = f"{overview.failure}, although the controllers have a leader now: repeat the command"
+        found.append(Problem(ProblemKind.NO_LEADER, text))
     for gid in sorted(overview.groups):
         found += _wrong_incarnation(overview, gid) + _undecided_transactions(overview, gid)
-    return found + restore_problems(overview) + stuck_migrations(overview)
+    if overview.failure is None:
+        found += restore_problems(overview) + stuck_migrations(overview)
+    return found + (recovery_problems(overview) if overview.has_nodes else [])
 
 
 def unserved_reasons(overview: Overview) -> list[str]:
@@ -123,13 +145,8 @@ def unwritable_groups(overview: Overview) -> dict[Gid, str]:
     }
 
 
-async def diagnose_controllers(
-    dialer: Dialer, controllers: Sequence[str], timeout: float = INTERACTIVE_TIMEOUT_SECONDS
-) -> Problem | None:
-    """Diagnose why no controller serves the shard map. Returns None if none replies, or one leads by now."""
-    overview = Overview(Config())
-    seconds = min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
-    overview.controllers = await fetch_controller_statuses(dialer, controllers, overview.rejections, seconds)
+def diagnose_controllers(overview: Overview) -> Problem | None:
+    """Why no hand-started controller serves the map. Returns None if none replies, or one leads by now."""
     for address, problem in overview.login_problems(0).items():
         return Problem(ProblemKind.LOGIN, f"the controller: {address} {problem}. {LOGIN_ADVICE}")
     if not reachable(overview.controllers) or overview.leader(0):
@@ -146,29 +163,43 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     """The problems of one Raft group, followed by those of each of its replicas."""
     replicas, leader, logins = overview.replicas(gid), overview.leader(gid), overview.login_problems(gid)
     statuses = reachable(replicas)
-    found = [] if logins or leader else [no_leader_problem(name, gid, replicas)]
+    has_nodes, found = overview.has_nodes, list[Problem]()
+    if not leader and has_nodes:
+        problem = leaderless_problem(overview, gid, name)
+        found += [] if logins and problem.kind is ProblemKind.NO_LEADER else [problem]
+    elif not leader and not logins:
+        found.append(no_leader_problem(name, gid, replicas))
     if reason := commit_blocker(name, replicas):
         found.append(Problem(ProblemKind.NO_WRITES, f"{reason}. {FREE_SPACE}"))
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
         found.append(Problem(ProblemKind.READ_ONLY, f"{name} {text}"))
-    if not overview.nodes.nodes:  # Otherwise the planner adds the missing voters.
-        found += single_voter_problems(name, gid, leader)
+    found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)
     commit_index = max((status.commit_index for status in statuses.values()), default=0)
     for address, status in replicas.items():
         if address in logins:
-            own = [Problem(ProblemKind.LOGIN, f" {logins[address]}. {LOGIN_ADVICE}")]
+            own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
         elif status:
-            own = replica_problems(status, commit_index, bool(leader)) + stale_users_problems(
-                status, overview.leader(0)
-            )
+            own = replica_problems(status, commit_index, bool(leader), has_nodes)
+            own += stale_users_problems(status, overview.leader(0))
+            own += voter_problems(overview, gid, address, status) if has_nodes else []
+        elif has_nodes:
+            own = voter_problems(overview, gid, address, status)
         else:
-            advice = NODE_RESTARTS if overview.nodes.nodes else restart_advice(address, leader)
-            own = [Problem(ProblemKind.SILENT, f" does not answer: {advice}")]
+            own = [Problem(ProblemKind.SILENT, f" does not answer: {restart_advice(address, leader)}")]
         found += [problem.with_prefix(f"{name}: {address}") for problem in own]
     return found
+
+
+def _login_problem(overview: Overview, address: str, text: str) -> str:
+    """Add the advice. While a cluster of nodes lacks its controllers, no credentials are to blame."""
+    rejection = overview.rejections.get(address)
+    if overview.has_nodes and rejection and (overview.failure is not None or overview.nodes.is_recovering):
+        if rejection.reason is Reason.USERS_NOT_LOADED or rebuild_problems(overview):
+            return "is running, but cannot check logins yet: the controllers need a majority and the map first"
+    return f"{text}. {LOGIN_ADVICE}"
 
 
 def _exposed_processes(overview: Overview) -> list[Problem]:
@@ -251,7 +282,7 @@ def notes(overview: Overview) -> list[str]:
         f"{name}: {address}: {line}"
         for _, name, replicas in _named_groups(overview)
         for address, status in reachable(replicas).items()
-        for line in replica_notes(status)
+        for line in replica_notes(status, overview.has_nodes)
     ]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.util.text import plural
@@ -16,6 +16,7 @@ from shardkv.wire.util.text import plural
 STATES = ("active", "unreachable", "dead", "decommissioning")
 STATE_NAMES = {pb.Node.DEAD: "dead", pb.Node.DRAINING: "decommissioning"}
 MAX_NAMED_GROUPS = 5  # A problem names no more than this many groups.
+NEW_DISK_ADVICE = "If its disk has only failed to mount, stop the node, mount the disk, and start the node"
 
 
 def state_of(status: pb.NodeStatus) -> str:
@@ -82,17 +83,46 @@ def planner_lines(listed: pb.NodeList) -> list[str]:
     ]
 
 
+def _decommission(status: pb.NodeStatus) -> str:
+    """The command names the identity, because its address may belong to a live node too."""
+    return f"`shardkv admin node decommission {status.node.id:016x}`"
+
+
+def _has_replicas(status: pb.NodeStatus) -> bool:
+    return any(each.state in RUNNING for each in status.replicas)
+
+
+def _successors(listed: pb.NodeList) -> dict[str, pb.Node]:
+    """The identity that has sent the latest heartbeat from each address, unless the address is silent."""
+    heard = sorted((each for each in _present(listed) if each.is_reachable), key=lambda each: -each.silent_ms)
+    return {status.node.address: status.node for status in heard}
+
+
+def _blocks(status: pb.NodeStatus, successor: pb.Node | None) -> bool:
+    """Whether an old identity keeps the node that has replaced it from getting replicas."""
+    return successor is not None and status.node.state == pb.Node.ACTIVE and status.node.since < successor.since
+
+
 def node_notes(listed: pb.NodeList) -> list[str]:
     """What the planner does, and what is unusual about the nodes but endangers nothing."""
-    lines = planner_lines(listed)
+    lines, successors = planner_lines(listed), _successors(listed)
+    if listed.settings.HasField("groups"):
+        lines.append(
+            f"the number of groups is fixed at {listed.settings.groups}, so new machines add none: "
+            "`shardkv admin node groups 0` lets it follow the slots again"
+        )
     for status in _present(listed):
-        node = status.node
+        node, successor = status.node, successors.get(status.node.address)
         if status.used_slots > node.slots:
             used = f"{plural(status.used_slots, 'replica')} in {plural(node.slots, 'slot')}"
             lines.append(f"node {node.address} is overcommitted, with {used}: add a machine")
-        if node.state == pb.Node.DEAD and not any(each.state in RUNNING for each in status.replicas):
-            command = f"`shardkv admin node decommission {node.id:016x}`"
-            lines.append(f"node {node.address} is dead, and has no replicas left: {command} retires it")
+        is_idle = not _has_replicas(status) and not _blocks(status, successor) and not listed.is_recovering
+        if is_idle and (state := state_of(status)) in ("dead", "unreachable"):
+            if successor is not None:
+                what = f"an earlier disk of node {node.address} has no replicas left"
+            else:
+                what = f"node {node.address} is {state}, and has no replicas left. If it is gone for good"
+            lines.append(f"{what}{':' if successor else ','} {_decommission(status)} retires it")
         lines += [
             f"{describe_replica(each)} is stopped, and only you may delete its directory: {each.reason}"
             for each in status.replicas
@@ -101,16 +131,28 @@ def node_notes(listed: pb.NodeList) -> list[str]:
     return lines
 
 
-def node_problems(listed: pb.NodeList) -> list[Problem]:
-    texts = []
+def node_problems(listed: pb.NodeList, leaderless: Collection[Gid] = ()) -> list[Problem]:
+    """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned."""
+    texts, successors = list[str](), _successors(listed)
     for status in _present(listed):
+        node, successor = status.node, successors.get(status.node.address)
         texts += status.problems
-        if _is_silent(status) and any(each.state in RUNNING for each in status.replicas):
-            texts.append(
-                f"node {status.node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s: start "
-                f"it. Its replicas are replaced after {listed.settings.replace_after_ms / 1000:,.0f} s, or at "
-                f"once with `shardkv admin node decommission {status.node.id:016x}`"
+        if successor and successor.id != node.id and (_blocks(status, successor) or _has_replicas(status)):
+            text = f"node {node.address} has returned without its old disk. {NEW_DISK_ADVICE}"
+            remedy = f"If the disk is lost for good, {_decommission(status)} lets the new one get replicas"
+        elif _is_silent(status) and _has_replicas(status):
+            text = f"node {node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s: start it"
+            usable = sum(each.state == pb.Node.ACTIVE for each in successors.values())
+            remedy = (
+                f"If it is gone for good, {'add a machine, and then ' if usable < REPLICAS else ''}"
+                f"{_decommission(status)} replaces its replicas at once"
             )
+        else:
+            continue
+        is_stuck = listed.is_recovering or any(
+            each.gid in leaderless and each.state in RUNNING for each in status.replicas
+        )
+        texts.append(text if is_stuck or node.state == pb.Node.DRAINING else f"{text}. {remedy}")
     return [Problem(ProblemKind.NODE, text) for text in texts]
 
 

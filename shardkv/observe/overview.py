@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
-from shardkv.shardctrler.client import ControllerClient
+from shardkv.observe.node_reports import NodeReports, fetch_node_report
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.shardctrler.nodes_pb2 import NodeList
+from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
 from shardkv.wire.rpc.candidates import candidates_of
@@ -40,9 +42,17 @@ class Overview:
     rejections: dict[str, Rejection] = field(default_factory=dict)
     # The statuses of replicas that are catching up and are not in the map yet, by address.
     newcomers: Statuses = field(default_factory=dict)
-    nodes: NodeList = field(
-        default_factory=NodeList
-    )  # The list is empty in a cluster that was started by hand.
+    # The list is empty in a cluster that was started by hand.
+    nodes: NodeList = field(default_factory=NodeList)
+    # What the nodes themselves report. They are asked only if a replica or the map is missing.
+    reports: NodeReports = field(default_factory=dict)
+    # Why the controllers did not serve the map. The overview then has neither a map nor `nodes` (outage.py).
+    failure: ControllerUnavailable | None = None
+
+    @property
+    def has_nodes(self) -> bool:
+        statuses = reachable(self.controllers).values()
+        return bool(self.nodes.nodes or self.reports) or any(status.has_nodes for status in statuses)
 
     def role(self, address: str, status: ReplicaStatus | None) -> str:
         """Like `format_role`, but distinguishes a process that rejects our login from a dead one."""
@@ -154,6 +164,11 @@ async def fetch_overview(
     of their shards, which a caller that polls does not need.
     """
     overview = Overview(await controller.query(None, timeout))
+    if controllers and controller.last_address not in controllers:
+        # The addresses may be those of nodes. Calling the controllers instead saves a wait for a silent one.
+        status = await fetch_status(dialer, controller.last_address, "ctl.status", status_timeout)
+        if status and status.has_nodes:
+            controllers = [address for _, address in status.members.everyone()] or controllers
     targets = [(0, address) for address in controllers]
     targets += [
         (group.gid, address) for group in overview.config.groups.values() for address in group.addresses
@@ -175,9 +190,10 @@ async def fetch_overview(
     if not reachable(overview.controllers):  # The addresses may be those of nodes, which can be down or stale.
         redirects[""] = controller.last_address
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
-    _subtract_median_clock(overview)
-    if any(status.has_nodes for status in reachable(overview.controllers).values()):
+    if overview.has_nodes:
         overview.nodes = await list_nodes(controller, timeout)
+        await _add_node_reports(overview, dialer, status_timeout)
+    subtract_median_clock(overview)
     await _add_newcomers(overview, dialer, status_timeout)
     return overview
 
@@ -238,10 +254,7 @@ async def _add_other_controllers(
         if address and number not in numbers and address not in known
     )
     known |= await _fetch_controllers(dialer, list(others), timeout, rejections)
-    for address in _non_members(known):
-        del known[address]
-        if rejections is not None:
-            rejections.pop(address, None)
+    drop_non_members(known, {} if rejections is None else rejections)
 
 
 async def _controllers_named_by(dialer: Dialer, addresses: Sequence[str], timeout: float) -> set[str]:
@@ -252,18 +265,36 @@ async def _controllers_named_by(dialer: Dialer, addresses: Sequence[str], timeou
     return {*members, *redirects.values()} - {""}
 
 
-def _non_members(controllers: Statuses) -> list[str]:
-    """The addresses that belong to no current member, as in a user's list from before `member replace`."""
-    statuses = reachable(controllers).values()
+def drop_non_members(replicas: Statuses, rejections: dict[str, Rejection]) -> None:
+    """Drop the addresses that belong to no current member, as in a user's list from before `member replace`."""
+    statuses = reachable(replicas).values()
     newest = leader_among(statuses) or max(statuses, key=lambda status: status.log_position, default=None)
     members = dict(newest.members.everyone()) if newest else {}
-    if not members or not all(members.values()):
-        return []
-    return [
-        address
-        for address, status in controllers.items()
-        if address not in members.values() and not (status and str(status.replica) in members)
-    ]
+    for address, status in list(replicas.items()) if members and all(members.values()) else ():
+        if address not in members.values() and not (status and str(status.replica) in members):
+            del replicas[address]
+            rejections.pop(address, None)
+
+
+async def _add_node_reports(overview: Overview, dialer: Dialer, timeout: float) -> None:
+    """If a replica or the map is missing, ask the nodes, which know why and where the data is."""
+    listed = overview.nodes
+    groups = (overview.controllers, *overview.groups.values())
+    if not listed.is_recovering and all(all(replicas.values()) for replicas in groups):
+        return
+    present = [status for status in listed.nodes if status.node.state != Node.REMOVED]
+    # A node whose heartbeats have stopped would only cost another timeout.
+    heard = sorted({each.node.address for each in present if each.silent_ms < 1000 * OPTIONS.call_seconds})
+    reports = await asyncio.gather(*(fetch_node_report(dialer, address, timeout) for address in heard))
+    overview.reports = dict.fromkeys(each.node.address for each in present)
+    overview.reports.update(zip(heard, reports, strict=True))
+    if listed.is_recovering and not overview.config.groups:  # A rebuild needs the groups' leaders.
+        hosted = [each for report in reports if report for each in report.replicas if each.gid]
+        statuses = await asyncio.gather(
+            *(fetch_status(dialer, each.address, "kv.status", timeout, WITHOUT_SIZES) for each in hosted)
+        )
+        for replica, status in zip(hosted, statuses, strict=True):
+            overview.groups.setdefault(replica.gid, {})[replica.address] = status
 
 
 async def _add_newcomers(overview: Overview, dialer: Dialer, timeout: float) -> None:
@@ -281,7 +312,7 @@ async def _add_newcomers(overview: Overview, dialer: Dialer, timeout: float) -> 
     overview.newcomers = dict(zip(addresses, statuses, strict=True))
 
 
-def _subtract_median_clock(overview: Overview) -> None:
+def subtract_median_clock(overview: Overview) -> None:
     """Make each `wall_ahead_ms` relative to the median wall clock of the cluster."""
     statuses = [
         status

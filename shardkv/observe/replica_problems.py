@@ -87,7 +87,9 @@ class Problem(str):
 # ---- Problems of one replica
 
 
-def replica_problems(status: ReplicaStatus, commit_index: int, has_leader: bool) -> list[Problem]:
+def replica_problems(
+    status: ReplicaStatus, commit_index: int, has_leader: bool, has_nodes: bool = False
+) -> list[Problem]:
     """The problems of a reachable replica, each worded to follow its address.
 
     `commit_index` is the highest one that any replica of its group reports.
@@ -107,12 +109,14 @@ def replica_problems(status: ReplicaStatus, commit_index: int, has_leader: bool)
     found += [
         Problem(ProblemKind.CERTIFICATE, f" {text}: renew its TLS files") for text in _tls_problems(status)
     ]
-    found += [problem.with_prefix(" ") for problem in _disk_identity_problems(status, has_leader)]
+    disks = _disk_problems_of_nodes(status) if has_nodes else _disk_identity_problems(status, has_leader)
+    found += [problem.with_prefix(" ") for problem in disks]
     found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
     if (lag := commit_index - status.applied_index) > MAX_LAG_ENTRIES:
         text = (
             f" is {lag:,} entries behind. It catches up by itself; "
-            "if the number grows, its disk or network is too slow: move it to another machine"
+            "if the number grows, its disk or network is too slow: "
+            + ("decommission its node" if has_nodes else "move it to another machine")
         )
         found.append(Problem(ProblemKind.BEHIND, text))
     return found
@@ -178,6 +182,25 @@ def _disk_identity_problems(status: ReplicaStatus, has_leader: bool) -> Iterator
                 "another disk. Start that replica on its old directory, or accept the new disk: "
                 f"`shardkv admin member replace {gid} {node} {node}=HOST:PORT`",
             )
+
+
+def _disk_problems_of_nodes(status: ReplicaStatus) -> Iterator[Problem]:
+    """Like `_disk_identity_problems`, where only the planner changes members."""
+    disks = status.disks
+    given_up = (
+        "`shardkv recover` has given it up. Its node stops it once that reaches the controllers. If this "
+        "lasts, stop that node, because its old replicas may serve outdated data"
+    )
+    other_disk = "its directory is not the one that the group knows. Mount the original disk of its node"
+    if disks.is_given_up:
+        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up}")
+    elif status.has_wrong_disk:
+        yield Problem(ProblemKind.OTHER_DISK, f"takes no part: {other_disk}")
+    for node in disks.refuses:
+        if int(node) in disks.given_up:
+            yield Problem(ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {given_up}")
+        else:
+            yield Problem(ProblemKind.OTHER_DISK, f"drops messages from replica {node}: {other_disk}")
 
 
 def _rejoin_advice(gid: int, replica: int | str) -> str:
@@ -386,12 +409,17 @@ def map_problems(controllers: Statuses) -> list[Problem]:
         return [Problem(ProblemKind.MAP_IN_DOUBT, text)]
     foreign = {group.gid: ", ".join(group.addresses) for status in statuses for group in status.strangers}
     if not foreign or any(status.has_map for status in statuses):
+        has_nodes = any(status.has_nodes for status in statuses)
         return [
             Problem(
                 ProblemKind.OTHER_MAP,
-                f"group {gid} at {addresses} follows another map than the controllers, so it takes no part. If "
-                "it has no keys that are missing here, stop it, move its directories away, start it on empty "
-                f"ones, and run `shardkv admin join {gid} ADDRESSES`",
+                f"group {gid} at {addresses} follows another map than the controllers, so it takes no part. "
+                + (
+                    "Unless it is paused, the planner stops the group, and keeps its directories"
+                    if has_nodes
+                    else "If it has no keys that are missing here, stop it, move its directories away, start "
+                    f"it on empty ones, and run `shardkv admin join {gid} ADDRESSES`"
+                ),
             )
             for gid, addresses in sorted(foreign.items())
         ]
@@ -407,7 +435,7 @@ def map_problems(controllers: Statuses) -> list[Problem]:
 # ---- Notes
 
 
-def replica_notes(status: ReplicaStatus) -> list[str]:
+def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
     """Format the notes about one replica."""
     lines, corruption, truncation = [], status.damage, status.log_cut
     if corruption and not corruption.state_lost:
@@ -426,7 +454,7 @@ def replica_notes(status: ReplicaStatus) -> list[str]:
     lines += [
         f"replica {node} had lost the end of its log, entry {index:,} and perhaps more, after it had "
         "acknowledged it. The leader has sent it again; replace that replica's disk, then run "
-        "`shardkv admin member replace`"
+        + ("`shardkv status`" if has_nodes else "`shardkv admin member replace`")
         for node, index in status.forgot.items()
     ]
     lines += [_describe_catch_up(node, progress) for node, progress in status.catching_up.items()]

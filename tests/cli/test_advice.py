@@ -491,7 +491,7 @@ async def a_process_may_open_few_files(operator: Operator) -> None:
 async def a_certificate_and_its_key_do_not_match(operator: Operator) -> None:
     node, other = certify(operator.directory, "node"), certify(operator.directory, "other")
     files, good = TlsFiles(node), node.cert.read_bytes()
-    operator.add_status_fields(operator.of(1, 1), certificates=files.status)
+    operator.add_status_fields(operator.of(1, 1), certificates=lambda: files.status().as_json())
     node.cert.write_bytes(other.cert.read_bytes())
     outside(files.reload_if_changed())
     assert "renew its TLS files" in await operator.wait_for_problem(ProblemKind.CERTIFICATE)

@@ -24,6 +24,7 @@ from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.status import ReplicaStatus
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.loop import Host, world_time
@@ -193,6 +194,8 @@ class NodeWorld(World):
             agent = await NodeAgent.open(description, node.join, directory, machine, dialer, rng, OPTIONS)
 
             async def handle(method, payload):
+                if method == "node.status":
+                    return ok_reply(ReplicaStatus(node=agent.report("/data")).encode())
                 return await agent.handle_found(payload) if method == "node.found" else agent.redirect()
 
             node.agent = agent

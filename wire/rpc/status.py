@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Rejection, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Reason, Rejection, Unreachable, parse_reply
 from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.status import ReplicaStatus
@@ -74,7 +74,9 @@ async def fetch_status(
                 redirects[address] = error.text
             if redirects is not None and (isinstance(address, Candidate) or candidates_of(dialer, address)):
                 return None  # Another machine of the name can tell where the controllers are.
-            if error.code is not Code.RETRY or (timeout := deadline - loop.time() - RETRY_SECONDS) <= 0:
+            if error.code is not Code.RETRY or rejections[address].reason is Reason.NOT_FOUNDED:
+                return None
+            if (timeout := deadline - loop.time() - RETRY_SECONDS) <= 0:
                 return None
             await asyncio.sleep(RETRY_SECONDS)  # The process has just started, and does not have the users yet.
         except ValueError:

@@ -43,9 +43,17 @@ from shardkv.cli.output import (
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
 from shardkv.observe.departed import DepartedGroup, find_departed
-from shardkv.observe.diagnosis import diagnose_controllers, notes, problems, status_json, unserved_reasons
+from shardkv.observe.diagnosis import (
+    diagnose_controllers,
+    headline,
+    notes,
+    problems,
+    status_json,
+    unserved_reasons,
+)
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import MoveProgress, describe_migrations
+from shardkv.observe.node_reports import report_rows
 from shardkv.observe.overview import (
     POLL_INTERVAL_SECONDS,
     Overview,
@@ -569,8 +577,8 @@ def _redis_proxies(addresses: Iterable[str]) -> list[str]:
 @controllers_option
 @timeout_option
 @output_option_with(
-    "config_num, controllers, groups, left, nodes, notes, planner, problems, redis, serving, shards (serving: "
-    "how many of the shards are served; left: the groups that have left, each with can_stop)"
+    "config_num, controllers, groups, left, node_reports, nodes, notes, planner, problems, redis, serving, "
+    "shards (serving: how many of the shards are served; left: the groups that have left, each with can_stop)"
 )
 @handle_errors
 def status(controllers: str | None, timeout: float, output: str) -> None:
@@ -579,6 +587,8 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
     A group that has left is shown for as long as it is needed, and for a day after it left if it is running.
     Redis proxies (`serve redis`) are shown only if they run on this machine.
 
+    If the controllers are down, any node shows what is alive and what to do, and the exit status is 3.
+
     \b
     Examples:
       shardkv status
@@ -586,26 +596,35 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
     """
 
     async def run(session: Session) -> tuple[Overview, list[DepartedGroup]]:
-        # This runs alongside the query, because the timeout is over once the query has failed.
-        diagnosis = asyncio.ensure_future(diagnose_controllers(session.dialer, session.addresses, timeout))
-        try:
-            overview = await session.overview(timeout)
+        overview = await session.diagnosis(timeout)
+        if overview.failure is None:
             return overview, await find_departed(overview, session.controller, session.dialer, timeout)
-        except ControllerUnavailable as error:
-            if (reason := await diagnosis) is None:
-                raise
-            raise Failed(f"{error}\n! {reason}", UNREACHABLE) from None
-        finally:
-            diagnosis.cancel()
+        if overview.has_nodes:
+            return overview, []
+        if (reason := diagnose_controllers(overview)) is None:
+            raise overview.failure
+        raise Failed(f"{overview.failure}\n! {reason}", UNREACHABLE)
 
     overview, departed = with_session(controllers, run)
-    serving, total = overview.served_counts()
     proxies = _redis_proxies(overview.controllers)
+    # The controllers' own errors would only name single attempts, and those of old nodes advise `init`.
+    failure = f"the controllers did not serve the map within {timeout:g} s" if overview.failure else ""
     if output == "json":
         left = {str(group.gid): group.as_json() for group in departed}
-        print_json(status_json(overview) | {"redis": proxies, "left": left})
-        return
-    click.echo(f"configuration {overview.config.num}: {serving} of {total} shards serve")
+        kind = "Unreachable" if diagnose_controllers(overview) else "ControllerUnavailable"
+        error = {"kind": kind, "message": failure, "status": UNREACHABLE}
+        result = {"ok": False, "error": error} if failure else {}
+        print_json(result | status_json(overview) | {"redis": proxies, "left": left})
+    else:
+        _print_status(overview, departed, proxies, controllers)
+    if failure:
+        raise Failed(failure, UNREACHABLE)
+
+
+def _print_status(
+    overview: Overview, departed: list[DepartedGroup], proxies: list[str], controllers: str | None
+) -> None:
+    click.echo(headline(overview))
     rows: list[tuple[object, ...]] = []
     for address, replica_status in overview.controllers.items():
         rows.append(
@@ -632,8 +651,11 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
                     _size_cell(replica_status),
                 )
             )
-    print_table(("process", "address", "role", "term", "applied", "behind", "shards", "size"), rows)
+    if rows:
+        print_table(("process", "address", "role", "term", "applied", "behind", "shards", "size"), rows)
     print_nodes(overview.nodes)
+    if overview.failure is not None:
+        print_table(("node", "state", "replicas"), report_rows(overview.reports))
     if proxies:
         print_line(f"Redis clients: {' '.join(proxies)}")
     for line in describe_migrations(overview):

@@ -142,6 +142,7 @@ def node(install: bool, output: str, **given: Any) -> None:
         has_metrics=not given["no_metrics"],
         has_web=given["web"],
         reserve_bytes=given["reserve_mb"] << 20,
+        unit=systemd.own_unit(),
         controller_arguments=_arguments(settings, FOR_ALL + FOR_CONTROLLER),
         group_arguments=_arguments({"cache-mb": default_cache_mb(slots)} | settings, FOR_ALL + FOR_GROUPS),
     )

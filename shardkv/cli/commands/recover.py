@@ -38,8 +38,9 @@ def recover(data: Path, address: str, writes_may_be_lost: bool, force: bool, out
     """Make the replica in DATA the only voter of its group.
 
     This is the last resort if a majority of a group's disks is lost. `shardkv status` names the surviving
-    replica with the newest log. Stop it, run this command, and start it with its usual command. Then add new
-    replicas with `admin member add`. Former members that start again are ignored until you add them too.
+    replica with the newest log. Stop it or its node, run this command, and start it again. With nodes, the
+    planner then adds new replicas. Otherwise add them with `admin member add`. Former members that start again
+    are ignored until you add them too.
 
     The files keep the owner of DATA, even if you are root.
 

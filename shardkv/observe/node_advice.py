@@ -1,0 +1,259 @@
+"""Diagnoses the groups of a cluster of nodes, and names each recovery step with its real host and paths.
+
+The problems follow from the replicas' statuses and the nodes' own reports. What the planner does is only added
+to their texts. An unreachable machine looks like a dead one, so each text begins with the remedy that loses
+nothing, and offers a recovery only for the case that the disks are gone for good.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Iterable
+from pathlib import PurePosixPath
+
+from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
+from shardkv.observe.node_reports import UNKNOWN_DATA, node_of
+from shardkv.observe.nodes import NEW_DISK_ADVICE
+from shardkv.observe.overview import Overview
+from shardkv.observe.replica_problems import Problem, ProblemKind, lost_group_advice
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
+from shardkv.shardctrler.nodes.state import directory_name, name_of
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.status import HostedReplica, NodeReport, ReplicaStatus, reachable
+from shardkv.wire.util.address import split_address
+from shardkv.wire.util.text import plural
+
+MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
+START_FIRST = "First start their machines on their old disks, and check the network"
+
+
+def _hosted(overview: Overview, gid: Gid, address: str) -> tuple[NodeReport | None, HostedReplica | None]:
+    """The report of a replica's node if that replies, and the replica's entry if the report has one."""
+    report = overview.reports.get(node_of(overview.reports, address))
+    replicas = report.replicas if report else []
+    return report, next((each for each in replicas if (each.gid, each.address) == (gid, address)), None)
+
+
+def _run_on(report: NodeReport, command: str) -> str:
+    return f"on {split_address(report.address)[0]}, {'as root, ' if report.unit else ''}run `{command}`"
+
+
+def _run_as_node(overview: Overview, command: str, with_all_nodes: bool = False) -> str:
+    """How to run a command that needs a node's login. A node's own files spare the search for a copy."""
+    reports = [report for report in overview.reports.values() if report]
+    members = [report for report in reports if report.is_member]
+    own = next((report for report in members if report.login is not None), None)
+    addresses = [report.address for report in (members if with_all_nodes or own is None else [own])]
+    command += f" {shlex.join(['--controllers', ','.join(addresses)])}" if addresses else ""
+    if own is None:
+        return f"run `{command}` with a node's certificate or, without TLS, with the secret"
+    return _run_on(own, " ".join([command, *map(shlex.quote, own.login or ())]))
+
+
+# ---- Groups that have a leader
+
+
+def planner_text(overview: Overview, gid: Gid) -> str:
+    """A sentence about what the planner does for a group, or what it waits for."""
+    if overview.failure is not None:
+        return "The planner can repair nothing until the controllers are back"
+    lines = [
+        *(("is", line) for line in overview.nodes.doing if line.startswith("adding ")),
+        *(("waits:", line) for line in overview.nodes.waits),
+    ]
+    own = [each for each in lines if re.search(rf"{name_of(gid)}\b", each[1])]
+    general = [each for each in lines if not re.search(r"group \d|controller group", each[1])]
+    quoted = [f"The planner {verb} {line}" for verb, line in (own or general)[:MAX_PLANNER_LINES]]
+    return ". ".join(quoted) or "The planner repairs the group if this lasts"
+
+
+def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
+    """Report a group with fewer voters than it should have. A move adds a voter before it removes one."""
+    leader = overview.leader(gid)
+    wanted = REPLICAS if gid else overview.nodes.settings.controllers or REPLICAS
+    if leader is None or not 0 < (count := len(leader.members.voters)) < wanted:
+        return []
+    risk = {
+        1: "so its data has a single copy, which is lost if that disk fails",
+        2: "so it stops if either of them fails",
+    }.get(count, "so it survives fewer failures than it should")
+    text = f"{name} has only {plural(count, 'voter')} instead of {wanted}, {risk}"
+    return [Problem(ProblemKind.ONE_REPLICA, f"{text}. {planner_text(overview, gid)}")]
+
+
+def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaStatus | None) -> list[Problem]:
+    """Report a voter that does not count towards its group's majority. The text follows its address."""
+    leader = overview.leader(gid)
+    if leader and address not in (*leader.members.voters.values(), *leader.members.outgoing.values()):
+        return []  # It is being added, or the map still lists it after its replacement.
+    planner = f". {planner_text(overview, gid)}" if leader else ""
+    if status is None:
+        return [Problem(ProblemKind.SILENT, f" does not answer: {_silence(overview, gid, address)}{planner}")]
+    if leader and not status.leader and not status.is_leader and not status.has_wrong_disk:
+        text = " runs, but has no contact with its leader. If this lasts, check the network between them"
+        return [Problem(ProblemKind.BEHIND, text + planner)]
+    return []
+
+
+def _silence(overview: Overview, gid: Gid, address: str) -> str:
+    """Why a replica does not reply, as far as its node can tell."""
+    report, hosted = _hosted(overview, gid, address)
+    if report is None:
+        return "neither does its node. Start the machine and its node, or check the network"
+    if hosted is None and (report.replicas or report.login is not None or not report.is_member):
+        return f"node {report.address} runs, but its disk does not have this replica"
+    if hosted and hosted.is_missing:
+        return f"its directory {hosted.directory} is gone"
+    log = f"{hosted.directory}/log" if hosted else "its log"
+    if hosted and hosted.failure:
+        return f"it keeps exiting ({hosted.failure}). Read {log} on that machine"
+    return f"its node runs, and restarts it. If this lasts, check the firewall, and read {log} on that machine"
+
+
+# ---- Groups without a leader
+
+
+def _is_alive(overview: Overview, gid: Gid, address: str) -> bool:
+    """Whether a replica runs or is being started. Without a leader, it may be unable to check logins."""
+    if status := overview.replicas(gid).get(address):
+        return not status.has_wrong_disk
+    hosted = _hosted(overview, gid, address)[1]
+    return address in overview.rejections or bool(hosted and not hosted.is_missing and not hosted.failure)
+
+
+def _survey(overview: Overview, gid: Gid) -> tuple[list[str], list[str]]:
+    """A leaderless group's live members, newest log first, and its other voters if a majority needs them."""
+    replicas = overview.replicas(gid)
+    statuses = reachable(replicas)
+    ranked = sorted(
+        replicas, key=lambda at: statuses[at].log_position if at in statuses else (-1, -1), reverse=True
+    )
+    alive = [address for address in ranked if _is_alive(overview, gid, address)]
+    members = next((statuses[at].members for at in alive if at in statuses), None)
+    for voters in (members.voters.values(), members.outgoing.values()) if members else (replicas,):
+        lost = [address for address in voters if address and not _is_alive(overview, gid, address)]
+        if lost and 2 * len(lost) >= len(voters):
+            return alive, lost
+    return alive, []
+
+
+def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
+    """Report a group without a leader. `recovery_problems` has the steps for a lost majority."""
+    alive, lost = _survey(overview, gid)
+    text, down = f"{name} has no leader that replies", f"{', '.join(lost)} {'are' if lost[1:] else 'is'} down"
+    if alive and not lost:
+        advice = "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+        return Problem(ProblemKind.NO_LEADER, f"{text}: {advice}")
+    if alive:
+        return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {down}. {START_FIRST}")
+    text += f": {down if lost else 'none of its replicas is known'}. {START_FIRST}"
+    if gid:
+        text += f". If all of their disks are lost, {lost_group_advice(gid)}"
+    return Problem(ProblemKind.SILENT_GROUP, text)
+
+
+def recovery_problems(overview: Overview) -> list[Problem]:
+    """The last resorts, in the order in which they must run. A node is stopped once for all of its replicas."""
+    survivors: dict[str, list[tuple[Gid, list[str]]]] = {}
+    has_lost_controllers = False
+    for gid in (CONTROLLERS, *sorted(overview.groups)):
+        alive, lost = _survey(overview, gid) if overview.leader(gid) is None else ([], [])
+        if alive and lost:
+            survivors.setdefault(node_of(overview.reports, alive[0]) or alive[0], []).append((gid, alive))
+        has_lost_controllers |= gid == CONTROLLERS and bool(lost) and not alive
+    found = [_recover_step(overview, node, groups) for node, groups in sorted(survivors.items())]
+    # `init --recover` is rejected while a node has a controller's directory, even one that keeps failing.
+    hosted = [each for report in overview.reports.values() if report for each in report.replicas]
+    if has_lost_controllers and not any(each.gid == CONTROLLERS and not each.is_missing for each in hosted):
+        text = (
+            "only if the disks of all controllers are gone for good, start empty controllers: "
+            f"{_run_as_node(overview, 'shardkv init --recover', with_all_nodes=True)}. The groups keep all "
+            "keys and users, but the pins of shards, the balancing mode and the map's history are lost. Never "
+            "start the old controllers' disks afterwards. Then `shardkv status` names the next step"
+        )
+        found.append(Problem(ProblemKind.LOST_MAP, text))
+    return found
+
+
+def _recover_step(overview: Overview, node: str, groups: Collection[tuple[Gid, list[str]]]) -> Problem:
+    report = overview.reports.get(node) or NodeReport(address=node)
+    directories = [_directory(overview, gid, alive[0]) for gid, alive in groups]
+    # Another live member, which is a learner or one of five voters, has an older log.
+    commands = [
+        f"shardkv recover {shlex.quote(directory)} --writes-may-be-lost{' --force' if alive[1:] else ''}"
+        for directory, (_, alive) in zip(directories, groups, strict=True)
+    ]
+    if report.unit:
+        unit = shlex.quote(report.unit)
+        step = _run_on(report, " && ".join([f"systemctl stop {unit}", *commands, f"systemctl start {unit}"]))
+    else:
+        step = f"stop the node {node}; {_run_on(report, ' && '.join(commands))}; and start the node again"
+    if any(PurePosixPath(directory).parts[0] == UNKNOWN_DATA for directory in directories):
+        step += f" ({UNKNOWN_DATA} is its --data)"
+    names = _names(name_of(gid) for gid, _ in groups)
+    return Problem(
+        ProblemKind.NO_MAJORITY,
+        f"only if the other replicas of {names} are gone for good, go on with the newest log that is left: "
+        f"{step}. This loses the writes that only the other replicas had, and their old disks must never "
+        "start again. Then `shardkv status` names the next step",
+    )
+
+
+def _directory(overview: Overview, gid: Gid, address: str) -> str:
+    if hosted := _hosted(overview, gid, address)[1]:
+        return hosted.directory
+    status = overview.replicas(gid).get(address)
+    name = directory_name(pb.Assignment(gid=gid, replica=status.replica if status else 0))
+    return f"{UNKNOWN_DATA}/{name if status else name.removesuffix('0') + 'NUMBER'}"
+
+
+def _names(names: Iterable[str]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+# ---- The controllers and the nodes
+
+
+def rebuild_problems(overview: Overview) -> list[Problem]:
+    """Report controllers that wait for `rebuild-map`, after `recover` or `init --recover`."""
+    in_doubt = any(status.in_doubt for status in reachable(overview.controllers).values())
+    is_reported = overview.failure and any(each and each.is_recovering for each in overview.reports.values())
+    if not (in_doubt or is_reported or overview.nodes.is_recovering):
+        return []
+    step = _run_as_node(overview, "shardkv admin rebuild-map --yes")
+    text = (
+        "the controllers were recovered, and lack the map or its last changes. The groups have them, and serve "
+        f"meanwhile. Once every group has a leader, {step}. Repeat that while it waits for the groups"
+    )
+    return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
+
+
+def machine_problems(overview: Overview) -> list[Problem]:
+    """Without the controllers' list of the nodes, report those that are down or have an empty directory."""
+    if overview.failure is None:
+        return []
+    found = []
+    has_members = any(report and report.is_member for report in overview.reports.values())
+    for address, report in overview.reports.items():
+        if report is None and address in overview.rejections:
+            text = f"node {address} {describe_rejection(overview.rejections[address])}. {LOGIN_ADVICE}"
+            found.append(Problem(ProblemKind.LOGIN, text))
+        elif report is None:
+            text = f"node {address} does not answer: start the machine and its node, or check the network"
+            found.append(Problem(ProblemKind.NODE, text))
+        elif not report.is_member:
+            text = f"node {address} runs on an empty directory. {NEW_DISK_ADVICE}"
+            if has_members:
+                text += ". Otherwise it joins as a new node once the controllers are back"
+            found.append(Problem(ProblemKind.NODE, text))
+    if not has_members and not reachable(overview.controllers):
+        text = (
+            "no node that replies belongs to a cluster. If the cluster has other nodes, start them, and name "
+            "one in --controllers. Only if these machines are new, or all disks of the cluster are lost, found "
+            "a new cluster with `shardkv init`, and restore a backup if you have one"
+        )
+        found.append(Problem(ProblemKind.NO_GROUP, text))
+    return found

@@ -1,0 +1,97 @@
+"""Both ends of `node.status`, by which a node describes its own machine, also while no controller is up."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import PurePosixPath
+
+from google.protobuf.message import DecodeError
+
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.state import RUNNING, directory_name
+from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable, parse_reply
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import HostedReplica, NodeReport
+from shardkv.wire.util.address import split_address
+
+UNKNOWN_DATA = "DATA"  # This stands for the --data of a node that does not report it.
+# A node of release 0.7.1 names one random controller in each redirect. So many nearly always name all three.
+REDIRECT_SAMPLES = 16
+
+# The reports by the nodes' addresses. None stands for a node that did not reply.
+NodeReports = dict[str, NodeReport | None]
+
+
+def report_of(info: pb.NodeInfo, data: str = UNKNOWN_DATA) -> NodeReport:
+    """The part of a report that every release can supply. It omits the founding, which has a verifier."""
+    return NodeReport(
+        address=info.heartbeat.node.address,
+        is_member=bool(info.founding.id),
+        generation=info.founding.generation,
+        nodes=[node.address for node in info.founding.nodes] or list(info.join),
+        replicas=[
+            HostedReplica(
+                gid=replica.gid,
+                replica=replica.replica,
+                address=replica.address,
+                directory=str(PurePosixPath(data, directory_name(replica))),
+                is_missing=local.is_missing,
+                failure=local.failure,
+            )
+            for local in info.heartbeat.replicas
+            if (replica := local.assignment).state in RUNNING
+        ],
+    )
+
+
+async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> NodeReport | None:
+    """The report of the node at this address, or as much of it as an older release reveals to this caller."""
+    rejections, redirects = dict[str, Rejection](), dict[str, str]()
+    status, _ = await asyncio.gather(
+        fetch_status(dialer, address, "node.status", timeout),
+        fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects),
+    )
+    if status and status.node:
+        return status.node
+    if address in rejections and rejections[address].reason is Reason.NOT_FOUNDED:
+        return NodeReport(address=address)  # Such a node has no users, so it cannot check most logins.
+    if not redirects:
+        return None
+    report, named = NodeReport(address=address, is_member=True), {*redirects.values()}
+    with suppress(Unreachable, ValueError, DecodeError, TimeoutError):
+        async with asyncio.timeout(timeout):
+            # Without a founding, this call changes nothing. It needs an admin's login.
+            code, body = parse_reply(await dialer.call(address, "node.found", b"", timeout))
+            if code is Code.OK:
+                report = report_of(pb.NodeInfo.FromString(body))
+            for _ in range(REDIRECT_SAMPLES):
+                await fetch_status(dialer, address, "ctl.status", timeout, b"", None, redirects)
+                named.update(redirects.values())
+    report.controllers = sorted(named - {""})
+    return report
+
+
+def node_of(reports: NodeReports, replica: str) -> str:
+    """The address of the node whose ports include a replica's address, or "" if no such node is known."""
+    host, port = split_address(replica)
+    below = [
+        (own[1], address)
+        for address in reports
+        if address.rpartition(":")[2].isdigit() and (own := split_address(address))[0] == host and own[1] < port
+    ]
+    return max(below, default=(0, ""))[1]
+
+
+def report_rows(reports: NodeReports) -> list[tuple[str, str, str]]:
+    """The address, the state and the number of intact replicas of each node, for a table."""
+    return [
+        (address, "no answer", "-")
+        if report is None
+        else (
+            address,
+            "running" if report.is_member else "running, EMPTY",
+            str(sum(not replica.is_missing for replica in report.replicas)) if report.replicas else "-",
+        )
+        for address, report in reports.items()
+    ]

@@ -1,0 +1,143 @@
+"""The overview of a cluster whose controllers do not serve the map, collected by crawling from any process.
+
+A node names its replicas, the controllers and the other nodes. A replica names its group's members, and a
+controller also its nodes. Each address is called as soon as it is known, and a silent machine names nothing.
+So the crawl takes about one timeout, however many machines are silent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+from shardkv.observe.node_reports import fetch_node_report
+from shardkv.observe.overview import Overview, drop_non_members, subtract_median_clock
+from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, SUPERVISORS
+from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Reason, Rejection
+from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import NodeReport, reachable
+
+MAX_CALLS = 10 * OPTIONS.max_nodes  # The crawl visits at most this many addresses.
+
+
+async def overview_or_outage(
+    fetching: Awaitable[Overview],
+    controller: ControllerClient,
+    dialer: Dialer,
+    timeout: float,
+    status_timeout: float,
+) -> Overview:
+    """The result of `fetching` or, if `controller` gets it no map within `timeout`, what the crawl finds.
+
+    The crawl runs alongside the end of that time, so it neither prolongs the wait nor is out of date.
+    """
+
+    def crawl() -> Awaitable[Overview]:
+        return _Crawl(dialer, status_timeout).run(controller.address_list.with_fallbacks())
+
+    async def crawl_early() -> Overview | None:
+        await asyncio.sleep(max(timeout - status_timeout, min(timeout, 2 * ATTEMPT_SECONDS)))
+        return await crawl() if controller.current_failure is not None else None
+
+    crawling = asyncio.ensure_future(crawl_early())
+    try:
+        return await fetching
+    except ControllerUnavailable as error:
+        overview = await crawling or await crawl()
+        overview.failure = error
+        return overview
+    finally:
+        crawling.cancel()
+
+
+class _Crawl:
+    def __init__(self, dialer: Dialer, timeout: float) -> None:
+        self._dialer, self._timeout = dialer, timeout
+        self._overview, self._tasks = Overview(Config()), asyncio.TaskGroup()
+        self._visited: set[tuple[Gid, str]] = set()
+        self._unknown: dict[str, Rejection | None] = {}  # These given addresses have not said what they are.
+
+    async def run(self, addresses: Sequence[str]) -> Overview:
+        overview = self._overview
+        async with self._tasks:
+            self._visit(SUPERVISORS, addresses, self._visit_any)
+        reports = overview.reports
+        listed = {address for report in reports.values() if report for address in report.nodes}
+        if overview.has_nodes:
+            # A name for several machines is not a node, and an empty node may have replied under an alias.
+            for address in sorted(listed or self._unknown.keys() - overview.controllers.keys()):
+                if not candidates_of(self._dialer, address):
+                    reports.setdefault(address, None)
+            for address, report in list(reports.items()):
+                if report and not report.nodes and not report.is_member and listed and address not in listed:
+                    del reports[address]
+            overview.rejections |= {at: each for at, each in self._unknown.items() if each and at in reports}
+            self._drop_old_controllers()
+        else:
+            overview.controllers = dict.fromkeys(self._unknown) | overview.controllers
+            overview.rejections |= {address: each for address, each in self._unknown.items() if each}
+        for gid in (CONTROLLERS, *overview.groups):
+            drop_non_members(overview.replicas(gid), overview.rejections)
+        overview.reports = dict(sorted(reports.items()))
+        overview.controllers = dict(sorted(overview.controllers.items()))
+        overview.groups = {gid: dict(sorted(each.items())) for gid, each in sorted(overview.groups.items())}
+        subtract_median_clock(overview)
+        return overview
+
+    def _drop_old_controllers(self) -> None:
+        """Without a controller's own word, trust the nodes that have seen the latest `init --recover`."""
+        overview = self._overview
+        reports = [report for report in overview.reports.values() if report and report.controllers]
+        if reports and not reachable(overview.controllers):
+            newest = max(report.generation for report in reports)
+            current = {at for report in reports if report.generation == newest for at in report.controllers}
+            overview.controllers = dict.fromkeys(current)
+
+    def _visit(self, gid: Gid, addresses: Iterable[str], visit: Callable[[Gid, str], Awaitable[None]]) -> None:
+        async def run(address: str) -> None:
+            await visit(gid, address)
+
+        for address in addresses:
+            if address and (gid, address) not in self._visited and len(self._visited) < MAX_CALLS:
+                self._visited.add((gid, address))
+                self._tasks.create_task(run(address))
+
+    async def _visit_any(self, _: Gid, address: str) -> None:
+        """Visit a node, a controller, or a name for several of them."""
+        rejections, redirects = dict[str, Rejection](), dict[str, str]()
+        status = await fetch_status(
+            self._dialer, address, "ctl.status", self._timeout, b"", rejections, redirects
+        )
+        if candidates := candidates_of(self._dialer, address):
+            self._visit(SUPERVISORS, candidates, self._visit_any)
+        rejection, report = rejections.get(address), None
+        if status:
+            self._visit(CONTROLLERS, [address], self._visit_replica)
+        elif redirects or (rejection and rejection.reason is Reason.NOT_FOUNDED):
+            report = await fetch_node_report(self._dialer, address, self._timeout)
+        if report:
+            self._add_node(report)
+        elif not status:
+            self._unknown[address] = rejection
+
+    def _add_node(self, report: NodeReport) -> None:
+        self._overview.reports[report.address] = report
+        self._visit(SUPERVISORS, report.nodes, self._visit_any)
+        self._visit(CONTROLLERS, report.controllers, self._visit_replica)
+        for replica in report.replicas:
+            self._visit(replica.gid, [replica.address], self._visit_replica)
+
+    async def _visit_replica(self, gid: Gid, address: str) -> None:
+        overview = self._overview
+        method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
+        status = await fetch_status(self._dialer, address, method, self._timeout, payload, overview.rejections)
+        replicas = overview.groups.setdefault(gid, {}) if gid else overview.controllers
+        if status and any(each.replica == status.replica for each in reachable(replicas).values()):
+            return  # One controller may have two names.
+        replicas[address] = status = status if status and status.gid == gid else None
+        if status:
+            self._visit(gid, (at for _, at in status.members.everyone()), self._visit_replica)
+            self._visit(SUPERVISORS, status.nodes, self._visit_any)
