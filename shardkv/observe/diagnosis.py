@@ -12,11 +12,12 @@ from shardkv.observe.node_advice import (
     leaderless_problem,
     machine_problems,
     missing_voters,
+    planner_text,
     rebuild_problems,
     recovery_problems,
     voter_problems,
 )
-from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems
+from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems, planner_lines
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
@@ -91,7 +92,7 @@ def problems(overview: Overview) -> list[Problem]:
     """List every problem that needs an operator. The list is empty for a healthy cluster."""
     groups = _named_groups(overview)
     found = (rebuild_problems(overview) if overview.has_nodes else []) or map_problems(overview.controllers)
-    if not found or overview.config.groups:
+    if overview.failure is None and (not found or overview.config.groups):
         found += _unassigned_shards(overview)
     found += [
         Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
@@ -183,6 +184,8 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
             own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
         elif status:
             own = replica_problems(status, commit_index, bool(leader), has_nodes)
+            if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
+                own[0] = Problem(own[0].kind, f"{own[0]}. {planner_text(overview, gid)}")
             own += stale_users_problems(status, overview.leader(0))
             own += voter_problems(overview, gid, address, status) if has_nodes else []
         elif has_nodes:
@@ -278,7 +281,10 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
 
 def notes(overview: Overview) -> list[str]:
     """Format one line for each recent event that needs no action."""
-    return [*node_notes(overview.nodes), *(f"auto: {line}" for line in balancer_notes(overview))] + [
+    # While the planner waits for `rebuild-map`, a problem names that command together with its login.
+    planner = planner_lines(overview.nodes) if overview.nodes.is_recovering else []
+    lines = [line for line in node_notes(overview.nodes) if line not in planner]
+    return [*lines, *(f"auto: {line}" for line in balancer_notes(overview))] + [
         f"{name}: {address}: {line}"
         for _, name, replicas in _named_groups(overview)
         for address, status in reachable(replicas).items()

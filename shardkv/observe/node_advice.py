@@ -59,6 +59,8 @@ def planner_text(overview: Overview, gid: Gid) -> str:
     """A sentence about what the planner does for a group, or what it waits for."""
     if overview.failure is not None:
         return "The planner can repair nothing until the controllers are back"
+    if overview.nodes.is_recovering:
+        return "The planner can repair nothing until the map is rebuilt"
     lines = [
         *(("is", line) for line in overview.nodes.doing if line.startswith("adding ")),
         *(("waits:", line) for line in overview.nodes.waits),
@@ -143,12 +145,14 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     """Report a group without a leader. `recovery_problems` has the steps for a lost majority."""
     alive, lost = _survey(overview, gid)
     text, down = f"{name} has no leader that replies", f"{', '.join(lost)} {'are' if lost[1:] else 'is'} down"
+    has_machines = bool(lost) and all(_hosted(overview, gid, address)[0] for address in lost)
+    first = "First try to bring back their old directories" if has_machines else START_FIRST
     if alive and not lost:
         advice = "wait some seconds for an election. If it fails, check the network and the replicas' logs"
         return Problem(ProblemKind.NO_LEADER, f"{text}: {advice}")
     if alive:
-        return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {down}. {START_FIRST}")
-    text += f": {down if lost else 'none of its replicas is known'}. {START_FIRST}"
+        return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {down}. {first}")
+    text += f": {down if lost else 'none of its replicas is known'}. {first}"
     if gid:
         text += f". If all of their disks are lost, {lost_group_advice(gid)}"
     return Problem(ProblemKind.SILENT_GROUP, text)
@@ -169,7 +173,7 @@ def recovery_problems(overview: Overview) -> list[Problem]:
     if has_lost_controllers and not any(each.gid == CONTROLLERS and not each.is_missing for each in hosted):
         text = (
             "only if the disks of all controllers are gone for good, start empty controllers: "
-            f"{_run_as_node(overview, 'shardkv init --recover', with_all_nodes=True)}. The groups keep all "
+            f"{_run_as_node(overview, 'shardkv init --recover', with_all_nodes=True)}. The groups keep their "
             "keys and users, but the pins of shards, the balancing mode and the map's history are lost. Never "
             "start the old controllers' disks afterwards. Then `shardkv status` names the next step"
         )

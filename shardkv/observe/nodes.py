@@ -116,6 +116,8 @@ def node_notes(listed: pb.NodeList) -> list[str]:
         if status.used_slots > node.slots:
             used = f"{plural(status.used_slots, 'replica')} in {plural(node.slots, 'slot')}"
             lines.append(f"node {node.address} is overcommitted, with {used}: add a machine")
+        if status.is_reachable and node.state == pb.Node.ACTIVE and not status.spare_bytes:
+            lines.append(f"node {node.address} has no disk space to spare, so it gets no replicas: free some")
         is_idle = not _has_replicas(status) and not _blocks(status, successor) and not listed.is_recovering
         if is_idle and (state := state_of(status)) in ("dead", "unreachable"):
             if successor is not None:

@@ -18,7 +18,8 @@ from google.protobuf.message import DecodeError
 from shardkv.observe.http import serve_http
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.metrics import Metrics, MetricsServer
-from shardkv.observe.overview import fetch_overview
+from shardkv.observe.outage import overview_or_outage
+from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview, fetch_overview
 from shardkv.process.identity import CannotStart
 from shardkv.process.options import ProcessOptions
 from shardkv.process.wiring import Server
@@ -138,6 +139,14 @@ class Listeners:
                 return ""
             return remote_browser_denial(address)
 
+        async def fetch(with_sizes: bool) -> Overview:
+            """For a browser, a cluster of nodes is also diagnosed while the controllers have no majority."""
+            addresses = list(voters(server.replica))
+            fetching = fetch_overview(client, dialer, addresses, OVERVIEW_SECONDS, with_sizes=with_sizes)
+            if not (with_sizes and isinstance(server, ControllerServer) and server.machine.nodes.founding):
+                return await fetching
+            return await overview_or_outage(fetching, client, dialer, OVERVIEW_SECONDS, STATUS_TIMEOUT_SECONDS)
+
         names = {
             socket.gethostname(),
             *options.web_names,
@@ -145,9 +154,7 @@ class Listeners:
         }
         page = Page(
             options.cluster,
-            lambda with_sizes: fetch_overview(
-                client, dialer, list(voters(server.replica)), OVERVIEW_SECONDS, with_sizes=with_sizes
-            ),
+            fetch,
             authorizer.page_rejection,
             names,
             denial_for,

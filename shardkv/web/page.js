@@ -66,7 +66,7 @@ function drawHealth(data) {
   const {verdict, problems, unavailable_shards: unavailable, replicas, replicas_up: up} = data.health;
   const moving = new Set(data.moves.map(move => move.shard)).size;
   const facts = [
-    unavailable.length ? `${count(unavailable.length)} of ${plural(data.total, "shard")} unavailable`
+    data.outage ? data.outage : unavailable.length ? `${count(unavailable.length)} of ${plural(data.total, "shard")} unavailable`
       : `${count(data.total)} of ${plural(data.total, "shard")} available`,
     `${count(up)} of ${plural(replicas, "replica")} up`,
     ...moving ? [`${plural(moving, "shard")} moving`] : [],
@@ -201,7 +201,7 @@ function draw(data) {
   annotate(data);
   last = data;
   setText("cluster", `cluster ${data.cluster}`);
-  setText("caption", `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`);
+  setText("caption", data.outage || `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`);
   drawHealth(data);
   drawTotals(data);
   drawMoves(data);

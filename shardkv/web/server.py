@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from shardkv.observe.diagnosis import balancer_notes, problems
+from shardkv.observe.diagnosis import balancer_notes, headline, problems
 from shardkv.observe.load import Load
 from shardkv.observe.logs import TracebackToWarning
 from shardkv.observe.nodes import node_notes, node_rows
@@ -149,7 +149,8 @@ class Page:
             if loop.time() - self._cached_at >= CACHE_SECONDS:
                 try:
                     self._overview = await self._fetch_with_retry()
-                    self._history.record(self._overview, loop.time())
+                    if self._overview.failure is None:
+                        self._history.record(self._overview, loop.time())
                 except (ControllerUnavailable, AccessDenied) as error:
                     return web.json_response({"error": str(error)}, status=503)
                 self._cache, self._cached_at = {}, loop.time()
@@ -267,6 +268,7 @@ def page_json(
         "config_num": overview.config.num,
         "seconds": now,
         "serving": serving,
+        "outage": headline(overview) if overview.failure is not None else "",
         "problems": found,
         "health": health_json(overview, found),
         "automatic": balancer_notes(overview),

@@ -163,7 +163,7 @@ def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | N
     if recover:
         return [
             f"cluster {founding.cluster} has new controllers. Unless that is done already, run `shardkv admin "
-            "rebuild-map`, and then `shardkv admin node resume`"
+            "rebuild-map` with this login, and then `shardkv admin node resume`"
         ]
     if not is_new:
         return [f"cluster {founding.cluster} is already founded, and keeps its admins and settings"]

@@ -14,17 +14,17 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.common import MAX_NUMBER, Seconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keyboard import keyboard, run_until_quit
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import with_session
-from shardkv.observe.diagnosis import problems, status_json
+from shardkv.observe.diagnosis import headline, problems, status_json
 from shardkv.observe.load import Load, LoadTracker
 from shardkv.observe.nodes import node_rows, planner_lines
 from shardkv.observe.overview import Overview
-from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.status import ReplicaStatus
 
 # These columns are left-aligned. All others hold numbers.
@@ -57,10 +57,9 @@ class Screen:
 
     def draw(self, overview: Overview, now: float) -> Group:
         """Render one update at monotonic time `now`. Problems come first, as the end may be off the screen."""
-        serving, total = overview.served_counts()
         loads = self._loads.update(overview, now)
         return Group(
-            Text(f"configuration {overview.config.num}: {serving} of {total} shards serve"),
+            Text(headline(overview)),
             *(Text(f"! {escaped(problem)}", style="bold red") for problem in problems(overview)),
             *(Text(line) for line in self._migration_lines(overview, now)),
             *(Text(escaped(line)) for line in planner_lines(overview.nodes)),
@@ -160,6 +159,20 @@ def _raft_cells(status: ReplicaStatus | None, newest: int) -> tuple[str, str, st
     return str(status.term), format_number(behind), format_number(status.log_bytes), format_number(watchers)
 
 
+async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool) -> Group | Text:
+    """Only the first update fails without the controllers. Later ones go on, because those may come back."""
+    overview = await session.diagnosis(timeout)
+    if overview.failure is not None and not overview.has_nodes:
+        if is_first:
+            raise overview.failure
+        return Text(str(overview.failure))
+    if overview.failure is not None and is_first:
+        raise Failed(
+            "\n! ".join([headline(overview), *problems(overview)]), UNREACHABLE, "ControllerUnavailable"
+        )
+    return screen.draw(overview, time.monotonic())
+
+
 @click.command()
 @click.option("--interval", type=Seconds(), default=1.0, show_default=True, help="Seconds between two updates.")
 @click.option(
@@ -171,8 +184,8 @@ def _raft_cells(status: ReplicaStatus | None, newest: int) -> tuple[str, str, st
 @controllers_option
 @timeout_option
 @output_option_with(
-    "config_num, controllers, groups, nodes, notes, planner, problems, serving, shards (serving: how many of "
-    "the shards are served)"
+    "config_num, controllers, groups, node_reports, nodes, notes, planner, problems, serving, shards (serving: "
+    "how many of the shards are served)"
 )
 @handle_errors
 def top(interval: float, max_updates: int | None, controllers: str | None, timeout: float, output: str) -> None:
@@ -198,12 +211,7 @@ def top(interval: float, max_updates: int | None, controllers: str | None, timeo
                 if output == "json":
                     print_json(status_json(await session.overview(timeout)))
                 else:
-                    try:
-                        drawn: Group | Text = screen.draw(await session.overview(timeout), time.monotonic())
-                    except ControllerUnavailable as error:
-                        if update == 1:
-                            raise
-                        drawn = Text(str(error))  # Keep polling, because the controllers may come back.
+                    drawn = await _draw(screen, session, timeout, is_first=update == 1)
                     if live is not None:
                         live.update(Group(drawn, *hint), refresh=True)
                     else:
