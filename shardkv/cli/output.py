@@ -84,7 +84,7 @@ def print_line(line: str, err: bool = False) -> None:
 
 
 def print_fields(*fields: object) -> None:
-    """Print one line with tabs between the fields. Unlike a table, it never folds a long field."""
+    """Print one line with tabs between the fields. Unlike a table, it never wraps a long field."""
     click.echo("\t".join(escaped(str(field)) for field in fields))
 
 
@@ -103,15 +103,15 @@ def print_result(output: str, document: object, line: object) -> None:
 
 def print_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table. Cells are not interpreted as markup, and their control characters are escaped."""
-    from rich.table import Table
     from rich.text import Text
 
-    table = Table(box=None, header_style="bold", pad_edge=False)
-    for header in headers:
-        table.add_column(header, overflow="fold")
-    for row in rows:
-        table.add_row(*[Text(escaped(str(cell))) for cell in row])
-    console().print(table, highlight=False)
+    from shardkv.cli.layout import lay_out_table
+
+    cells = [[escaped(str(cell)) for cell in row] for row in (headers, *rows)]
+    header, *body = lay_out_table(cells, console().width, may_split=console().is_terminal)
+    console().print(Text("\n".join(header), style="bold"), soft_wrap=True)
+    if body:
+        console().print(Text("\n".join(line for lines in body for line in lines)), soft_wrap=True)
 
 
 def format_bytes(data: bytes) -> str:

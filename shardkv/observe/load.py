@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from shardkv.observe.overview import Overview
@@ -75,6 +75,7 @@ class LoadTracker:
         previous, self._counts_by_address = self._counts_by_address, {}
         loads: dict[Gid, Load] = {}
         cluster_delta, cluster_shards = Counts(), list[ShardStatus]()
+        owned = overview.config.counts()
         for gid, replicas in overview.groups.items():
             delta = Counts()
             for address, status in reachable(replicas).items():
@@ -88,10 +89,13 @@ class LoadTracker:
             leader = overview.leader(gid)
             shards = [shard for shard in overview.shards(gid).values() if shard.state != "PULLING"]
             loads[gid] = _load(shards, delta, seconds, leader.locks if leader else 0, leader is None)
+            if leader is None:  # The shards still belong to the group, although their sizes are unknown.
+                loads[gid] = replace(loads[gid], shards=owned.get(gid, 0))
             cluster_shards += shards
         locks = sum(load.locks for load in loads.values())
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
-        return loads | {0: _load(cluster_shards, cluster_delta, seconds, locks, lacks_group)}
+        total = _load(cluster_shards, cluster_delta, seconds, locks, lacks_group)
+        return loads | {0: replace(total, shards=sum(load.shards for load in loads.values()))}
 
 
 def _counts_of(status: ReplicaStatus) -> Counts:

@@ -6,18 +6,19 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import nullcontext
+from dataclasses import dataclass
 from itertools import count
 
 import click
-from rich.console import Group
+from rich.console import Console, ConsoleOptions, Group, RenderResult
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.common import MAX_NUMBER, Seconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keyboard import keyboard, run_until_quit
+from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import with_session
@@ -48,7 +49,7 @@ def _format_ms(latency: float | None) -> str:
 
 
 class Screen:
-    """Renders successive overviews in 80 columns. Rates and latencies come from the difference between two."""
+    """Renders successive overviews. Rates and latencies come from the difference between two."""
 
     def __init__(self) -> None:
         self._loads = LoadTracker()
@@ -60,11 +61,11 @@ class Screen:
         loads = self._loads.update(overview, now)
         return Group(
             Text(headline(overview)),
-            *(Text(f"! {escaped(problem)}", style="bold red") for problem in problems(overview)),
+            *(_Advice(f"! {problem}", "bold red") for problem in problems(overview)),
             *(Text(line) for line in self._migration_lines(overview, now)),
-            *(Text(escaped(line)) for line in planner_lines(overview.nodes)),
+            *(_Advice(line) for line in planner_lines(overview.nodes)),
             "",
-            _groups_table(loads),
+            _groups_table(overview, loads),
             *([Group("", _nodes_table(overview))] if overview.nodes.nodes else []),
             "",
             _replicas_table(overview),
@@ -87,12 +88,33 @@ class Screen:
         ]
 
 
-def _table(*headers: str) -> Table:
-    table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
-    for header in headers:
-        is_text = header in TEXT_COLUMNS
-        table.add_column(header, justify="left" if is_text else "right", no_wrap=True, overflow="ellipsis")
-    return table
+@dataclass
+class _Advice:
+    """A text that may contain commands."""
+
+    text: str
+    style: str = ""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        yield Text("\n".join(wrap_advice(escaped(self.text), options.max_width)), style=self.style)
+
+
+class _Table:
+    """A table whose rows have styles. Unlike that of rich, it neither folds nor truncates a word."""
+
+    def __init__(self, *headers: str) -> None:
+        self._rows, self._styles = [headers], ["bold"]
+
+    def add_row(self, *cells: object, style: str = "") -> None:
+        self._rows.append(tuple(escaped(str(cell)) for cell in cells))
+        self._styles.append(style)
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        numbers = [at for at, header in enumerate(self._rows[0]) if header not in TEXT_COLUMNS]
+        for lines, style in zip(
+            lay_out_table(self._rows, options.max_width, numbers), self._styles, strict=True
+        ):
+            yield Text("\n".join(lines), style=style)
 
 
 def _format_measured(number: int, load: Load) -> str:
@@ -102,14 +124,14 @@ def _format_measured(number: int, load: Load) -> str:
     return ("~" if load.estimated else "") + format_number(number) + ("+" if load.partial else "")
 
 
-def _groups_table(loads: Mapping[int, Load]) -> Table:
-    table = _table("group", "shards", "keys", "locks", "bytes", "reads/s", "p99 ms", "writes/s", "p99 ms")
+def _groups_table(overview: Overview, loads: Mapping[int, Load]) -> _Table:
+    table = _Table("group", "shards", "keys", "locks", "bytes", "reads/s", "p99 ms", "writes/s", "p99 ms")
     for gid, load in sorted(loads.items(), key=lambda item: item[0] or MAX_NUMBER):
         table.add_row(
             str(gid or "all"),
             str(load.shards),
             _format_measured(load.keys, load),
-            format_number(load.locks),
+            format_number(None if gid and not overview.leader(gid) else load.locks),
             _format_measured(load.size, load),
             format_number(load.reads),
             _format_ms(load.read_ms),
@@ -119,8 +141,8 @@ def _groups_table(loads: Mapping[int, Load]) -> Table:
     return table
 
 
-def _nodes_table(overview: Overview) -> Table:
-    table = _table("node", "state", "zone", "slots", "leaders")
+def _nodes_table(overview: Overview) -> _Table:
+    table = _Table("node", "state", "zone", "slots", "leaders")
     for row in node_rows(overview.nodes):
         cells = (
             row["address"],
@@ -129,12 +151,12 @@ def _nodes_table(overview: Overview) -> Table:
             f"{row['used_slots']}/{row['slots']}",
             row["leaders"],
         )
-        table.add_row(*(Text(escaped(str(cell))) for cell in cells), style="" if row["is_reachable"] else "red")
+        table.add_row(*cells, style="" if row["is_reachable"] else "red")
     return table
 
 
-def _replicas_table(overview: Overview) -> Table:
-    table = _table("replica", "address", "role", "term", "behind", "log", "watchers")
+def _replicas_table(overview: Overview) -> _Table:
+    table = _Table("replica", "address", "role", "term", "behind", "log", "watchers")
     groups = [
         ("control", overview.controllers),
         *((f"group {gid}", members) for gid, members in sorted(overview.groups.items())),
