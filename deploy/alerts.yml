@@ -2,15 +2,61 @@
 groups:
   - name: shardkv
     rules:
+      # Prometheus keeps the last list of a dead discovery source for ever. So a discovered target, which has the
+      # label `host`, counts only while the controllers assign its replica. If they report nothing, all targets count.
+      - record: shardkv:assigned_replica
+        expr: max by (job, instance) (label_replace(shardkv_replica_assigned, "instance", "$1", "address", "(.*)"))
+      - record: shardkv:former_replica
+        expr: up{host!=""} and on (job) shardkv:assigned_replica unless on (job, instance) shardkv:assigned_replica
+      - alert: ShardkvNoMetrics
+        expr: absent(shardkv_raft_up)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "no replica delivers metrics, so the cluster is down or unobserved"
+          do: "Run `shardkv status`. If the cluster is healthy, check the targets and discovery sources of Prometheus."
+      - alert: ShardkvNoControllerLeader
+        # Only controllers have shardkv_groups.
+        expr: absent(shardkv_raft_is_leader == 1 and shardkv_groups) and on () count(shardkv_raft_up)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "no leader of the controllers delivers metrics, so nothing is repaired, and other alerts may be missing"
+          do: "Run `shardkv status`. If the cluster is healthy, check the targets and discovery sources of Prometheus."
+      - alert: ShardkvReplicaNotScraped
+        expr: shardkv:assigned_replica and on (job) up{host!=""} unless on (job, instance) up
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "no discovery source lists the replica {{ $labels.instance }}"
+          do: "Put nodes from `shardkv admin node list` into the http_sd_configs of Prometheus."
+      - alert: ShardkvUnavailable
+        expr: max by (job) (shardkv_unavailable) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "some keys cannot be read or written"
+          do: "`shardkv status` says why, and what to do."
+      - alert: ShardkvProblem
+        # An operator may have chosen to run without TLS or access control.
+        expr: max by (job, kind) (shardkv_problems{kind!~"no_tls|no_access_control"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has a problem of the kind {{ $labels.kind }}"
+          do: "`shardkv status` describes it, and says what to do."
       - alert: ShardkvReplicaDown
-        expr: up{job="shardkv"} == 0 or shardkv_raft_up == 0
+        # An outdated list may name a replica with the metrics port that its machine had before a reinstallation.
+        expr: >-
+          (up{job="shardkv"} == 0 unless on (job, instance) shardkv_raft_up or shardkv_raft_up == 0)
+          unless on (job, instance) shardkv:former_replica
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is unreachable, or has stopped because of a fault"
           do: "Read its log, and start it again. `shardkv status` says whether its group still has a majority."
       - alert: ShardkvNoQuorum
-        expr: shardkv_raft_has_leader == 0
+        expr: shardkv_raft_has_leader == 0 unless on (job, instance) shardkv:former_replica
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -24,7 +70,11 @@ groups:
           summary: "replica {{ $labels.replica }} is far behind its leader {{ $labels.instance }}, or is unreachable"
           do: "Check the disk and the network of that replica."
       - alert: ShardkvDiskFills
-        expr: shardkv_disk_space_state > 0 or predict_linear(shardkv_disk_free_bytes[6h], 86400) < 0
+        # The last hour must confirm the trend, so that the alert ends once space is freed or the replica is gone.
+        expr: >-
+          (shardkv_disk_space_state > 0 or predict_linear(shardkv_disk_free_bytes[6h], 86400) < 0
+          and 24 * (shardkv_disk_free_bytes offset 1h - shardkv_disk_free_bytes) > shardkv_disk_free_bytes)
+          unless on (job, instance) shardkv:former_replica
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -32,9 +82,10 @@ groups:
           do: "Free space or enlarge the disk. Below --reserve-mb of free space, the group accepts only deletes."
       - alert: ShardkvCertificateExpires
         expr: >-
-          shardkv_certificate_expiry_time_seconds - time() < 14 * 86400
+          (shardkv_certificate_expiry_time_seconds - time() < 14 * 86400
           or shardkv_revocation_list_expiry_time_seconds - time() < 86400
-          or shardkv_certificate_files_broken == 1
+          or shardkv_certificate_files_broken == 1)
+          unless on (job, instance) shardkv:former_replica
         labels: {severity: warning}
         annotations:
           summary: "the TLS files of {{ $labels.instance }} expire soon, or cannot be used"
@@ -42,8 +93,9 @@ groups:
       - alert: ShardkvStateDamaged
         # A repair may take less time than one scrape interval, so the alert stays on for an hour.
         expr: >-
-          shardkv_scrub_damaged_files > 0 or shardkv_raft_state_lost == 1
-          or time() - (shardkv_damage_found_time_seconds > 0) < 3600
+          (shardkv_scrub_damaged_files > 0 or shardkv_raft_state_lost == 1
+          or time() - (shardkv_damage_found_time_seconds > 0) < 3600)
+          unless on (job, instance) shardkv:former_replica
         labels: {severity: critical}
         annotations:
           summary: "a file of {{ $labels.instance }} was corrupt within the last hour; the replica repairs itself, or has stopped"

@@ -1,4 +1,5 @@
 # Scrapes a cluster of nodes. Each node lists all replicas of the cluster, at its --port + 1.
+# One living node is enough, so update the list when you retire a machine.
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: shardkv

@@ -347,6 +347,7 @@ class ReplicaStatus(Document):
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
     users_age_seconds: float = 0.0
+    backup_ms: int | None = None  # The Unix time of the latest backup that it knows, or 0 if it knows none.
     nodes: list[str] = []  # The nodes that run the controllers, each of which knows all other nodes.
 
     # ---- The reply of `node.status` has only this

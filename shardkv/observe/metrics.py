@@ -33,12 +33,14 @@ from prometheus_client.registry import Collector
 from shardkv.observe.backup_times import BackupTimes
 from shardkv.observe.http import http_response
 from shardkv.observe.nodes import STATES, node_problems, node_rows, placement_problems
+from shardkv.observe.replica_problems import ProblemKind
 from shardkv.raft.replica import Replica, raft_stats, voters
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.server.watching import WatchService
 from shardkv.server.writes.group_commit import GroupCommit
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.state.machine import ShardMachine
@@ -460,9 +462,19 @@ def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
     placement = {gid: group.addresses for gid, group in replica.machine.config.groups.items()}
     unsafe = placement_problems(placement | {0: voters(replica)}, nodes)
     yield _gauge("unsafe_placements", "Hosts and zones without which some group has no majority", len(unsafe))
-    if not nodes.nodes:
-        return
+    if nodes.nodes:
+        yield from node_metrics(nodes)
+
+
+def node_metrics(nodes: NodeList) -> Iterator[Metric]:
     rows = node_rows(nodes)
+    assigned = (each for status in nodes.nodes for each in status.replicas if each.state in RUNNING)
+    yield _labeled_gauge(
+        "replica_assigned",
+        "1 for each replica and controller that a node should run",
+        "address",
+        {each.address: 1 for each in assigned},
+    )
     states = Tally(row["state"] for row in rows)
     yield _labeled_gauge("nodes", "Nodes by state", "state", {state: states[state] for state in STATES})
     rows.sort(key=lambda row: row["is_reachable"])  # Of several disks at one address, the running one counts.
@@ -480,6 +492,15 @@ def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
     # A countdown in a label would begin a new time series at each scrape.
     reasons = {re.sub(r"\b\d+ s\b", "N s", reason): 1.0 for reason in nodes.waits}
     yield _labeled_gauge("planner_waiting", "1 for each reason to wait", "reason", reasons)
+
+
+def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:
+    """The problems and the verdict in the web page's `health` document."""
+    kinds = Tally(problem["kind"] for problem in health["problems"])
+    counts = {str(kind): float(kinds[kind]) for kind in ProblemKind}
+    yield _labeled_gauge("problems", "Problems that `shardkv status` lists, by kind", "kind", counts)
+    is_critical = health["verdict"] == "critical"
+    yield _gauge("unavailable", "1 while some keys cannot be read or written", is_critical)
 
 
 # ---- The HTTP server

@@ -58,6 +58,7 @@ from shardkv.process.listeners import (
 )
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, STDERR, ProcessOptions
 from shardkv.process.preflight import PreflightChecks
+from shardkv.process.problem_metrics import ProblemExporter
 from shardkv.process.secret_file import BadSecretFile, SecretFile, read_secrets
 from shardkv.process.wiring import Interfaces, Server, Settings, open_server, store_of, with_relative_path
 from shardkv.raft import replica
@@ -309,6 +310,14 @@ async def _listen(
             lambda: placement_metrics(replica, server.nodes.node_list()) if replica.is_leader else ()
         )
         controller_client = ControllerClient(server.controllers, dialer, rng)
+        problems = ProblemExporter(
+            replica,
+            lambda: fetch_overview(
+                controller_client, dialer, list(voters(replica)), PREFLIGHT_SECONDS, with_sizes=False
+            ),
+        )
+        metrics.export(problems.gather)
+        background.append(asyncio.create_task(problems.diagnose_on_demand()))
         server.guard = PreflightChecks(
             server,
             dialer,
@@ -370,6 +379,8 @@ async def _listen(
         status = static_status | ReplicaStatus(secrets=secrets.ids, connections=listener.acceptor.status())
         status.latency, status.knows_users = metrics.latency(), authorizer.has_users
         status.lacks = listeners.missing_protections(authorizer) + ["strong secret"] * secrets.any_guessable
+        if isinstance(server, ControllerServer):
+            status.backup_ms = backed_up.until_ms["backup"]
         return status if certificates is None else status | ReplicaStatus(certificates=certificates.status())
 
     server.process_status = process_status

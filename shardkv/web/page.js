@@ -75,16 +75,22 @@ function drawHealth(data) {
 }
 
 function drawFailure(error) {
-  const age = last ? ` The figures below are from ${clock(last.receivedAt, {second: "2-digit"})}.` : "";
-  drawVerdict("unknown", "", `Cannot get the cluster's status: ${error.message}. Retrying.${age}`, []);
+  const note = last ? ` The figures below are from ${clock(last.receivedAt, {second: "2-digit"})}.` : "";
+  drawVerdict("unknown", "", `Cannot get the cluster's status: ${error.message}. Retrying.${note}`, []);
 }
 
 // ---- Totals, migrations and groups
 
+function age(seconds) {
+  const [unit, length] = [["days", 86400], ["h", 3600], ["min", 60]].find(([, each]) => seconds >= 2 * each) ?? ["s", 1];
+  return `${count(Math.floor(seconds / length))} ${unit}`;
+}
+
 function drawTotals(data) {
   const load = {...data.loads[0], partial: data.loads[0].partial || data.health.unavailable_shards.length > 0};
   const totals = {"Reads/s": short(load.reads), "Writes/s": short(load.writes), Keys: measured(short, load.keys, load),
-    "Data size": measured(size, load.size, load), Shards: count(data.total), Groups: count(data.groups.length - 1)};
+    "Data size": measured(size, load.size, load), Shards: count(data.total), Groups: count(data.groups.length - 1),
+    "Last backup": data.backup_age_seconds === null ? "none known" : `${age(data.backup_age_seconds)} ago`};
   update(byId("totals"), Object.entries(totals).map(([name, value]) => element("div", [element("dt", name), element("dd", value)], "card")));
 }
 
@@ -136,6 +142,7 @@ function groupCard({gid, replicas}, load) {
   const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}`] : "Controllers"), "title");
   const watchers = replicas.reduce((sum, replica) => sum + (replica.watchers || 0), 0);
   let line = "They keep the shard map and the users.";
+  if (gid && !hasLeader) title.append(element("span", plural(load.shards, "shard"), "quiet"));
   if (gid && hasLeader) {
     const contents = [plural(load.shards, "shard"), `${measured(short, load.keys, load)} keys`, measured(size, load.size, load),
       ...load.locks ? [plural(load.locks, "lock")] : [], ...watchers ? [plural(watchers, "watcher")] : []];

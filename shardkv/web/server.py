@@ -39,7 +39,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
-from shardkv.wire.status import ReplicaStatus, Statuses
+from shardkv.wire.status import ReplicaStatus, Statuses, reachable
 
 log = logging.getLogger(__name__)
 
@@ -302,10 +302,19 @@ def page_json(
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
         ],
         "total": total,
+        "backup_age_seconds": _backup_age_seconds(overview),
         "loads": {str(gid): asdict(load) for gid, load in loads.items()},
         "history": list(history),
         "history_seconds": HISTORY.span_seconds,
     }
+
+
+def _backup_age_seconds(overview: Overview) -> float | None:
+    """The age of the latest backup that any controller knows, or None if they know none."""
+    statuses = reachable(overview.controllers).values()
+    return min(
+        (max(0, each.wall_ms - each.backup_ms) / 1000 for each in statuses if each.backup_ms), default=None
+    )
 
 
 def _key_text(key: bytes) -> str:

@@ -30,9 +30,11 @@ from shardkv.cli.commands.top import Screen
 from shardkv.client import ShardClerk
 from shardkv.observe.diagnosis import balancer_notes, problems, restore_problems, status_json, unserved_reasons
 from shardkv.observe.load import Load, LoadTracker
+from shardkv.observe.metrics import node_metrics
 from shardkv.observe.migrations import describe_migrations
 from shardkv.observe.overview import Overview, wait_until_served
 from shardkv.observe.replica_problems import ProblemKind
+from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject
 from shardkv.wire.rpc.status import fetch_status
@@ -123,6 +125,7 @@ def test_status_shows_how_far_a_clock_is_ahead_of_the_others(live: LiveCluster) 
 @pytest.mark.processes
 def test_the_dashboard_queries_only_existing_metrics(live: LiveCluster) -> None:
     names = {name for process in live.cluster().processes for name, _ in scrape(process.metrics)}
+    names |= {family.name for family in node_metrics(NodeList())}  # This cluster has no nodes.
     dashboard = json.loads((ROOT / "deploy/grafana.json").read_text())
     asked = {
         name

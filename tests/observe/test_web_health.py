@@ -11,6 +11,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from shardkv.observe.load import LoadTracker
+from shardkv.observe.metrics import problem_metrics
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -71,6 +72,19 @@ def test_the_verdict_follows_from_the_problems(
     critical = [problem["critical"] for problem in health["problems"]]
     assert critical == sorted(critical, reverse=True)
     assert (health["replicas"], health["replicas_up"]) == (4, 4 - list(replicas.values()).count(None))
+    exported = {family.name: family.samples for family in problem_metrics(health)}
+    assert sum(sample.value for sample in exported["shardkv_problems"]) == len(document["problems"])
+    assert exported["shardkv_unavailable"][0].value == (verdict == "critical")
+
+
+@pytest.mark.parametrize(
+    ("times", "age"),
+    [([{}], None), ([{"backup_ms": 0}], None), ([{"backup_ms": 1000}, {"backup_ms": 7000}], 2)],
+)
+def test_the_page_has_the_age_of_the_newest_backup_that_any_controller_knows(times, age):
+    controllers = {f"c:{n}": FOLLOWER | {"wall_ms": 9000} | each for n, each in enumerate(times)}
+    overview = overview_of(CONFIG, controllers | {"dead:1": None}, {})
+    assert server.page_json("name", overview, 0.0, {})["backup_age_seconds"] == age
 
 
 def test_the_history_is_bounded_and_rounded_for_a_user_with_prefixes() -> None:

@@ -181,13 +181,13 @@ def _raft_cells(status: ReplicaStatus | None, newest: int) -> tuple[str, str, st
     return str(status.term), format_number(behind), format_number(status.log_bytes), format_number(watchers)
 
 
-async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool) -> Group | Text:
+async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool) -> Group | _Advice:
     """Only the first update fails without the controllers. Later ones go on, because those may come back."""
     overview = await session.diagnosis(timeout)
     if overview.failure is not None and not overview.has_nodes:
         if is_first:
             raise overview.failure
-        return Text(str(overview.failure))
+        return _Advice(str(overview.failure))
     if overview.failure is not None and is_first:
         raise Failed(
             "\n! ".join([headline(overview), *problems(overview)]), UNREACHABLE, "ControllerUnavailable"

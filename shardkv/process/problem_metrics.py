@@ -1,0 +1,59 @@
+"""Exports the problems that `shardkv status` lists, so that alerts follow the same rule as the command.
+
+An overview may wait seconds for dead machines, which a scrape must not. So a scrape gets the latest diagnosis
+and requests the next, as in HTTP's stale-while-revalidate. Only the controllers' leader diagnoses, and only
+while it is scraped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from prometheus_client.core import Metric
+
+from shardkv.observe.diagnosis import problems
+from shardkv.observe.metrics import problem_metrics
+from shardkv.observe.overview import Overview
+from shardkv.raft.replica import Replica, raft_stats
+from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
+from shardkv.web.verdict import health_json
+
+log = logging.getLogger(__name__)
+
+MIN_INTERVAL_SECONDS = 3.0  # Each diagnosis costs one status request to every process.
+
+
+class ProblemExporter:
+    """Register `gather` with the metrics, and run `diagnose_on_demand` in the background."""
+
+    def __init__(self, replica: Replica, fetch_overview: Callable[[], Awaitable[Overview]]) -> None:
+        self._replica, self._fetch_overview = replica, fetch_overview
+        self._is_wanted = asyncio.Event()
+        self._health: dict[str, Any] | None = None
+        self._term = 0  # The term in which `_health` was requested.
+
+    def gather(self) -> Iterable[Metric]:
+        if not self._replica.is_leader:
+            return ()
+        self._is_wanted.set()
+        if self._health is None or self._term != raft_stats(self._replica).term:
+            return ()
+        return problem_metrics(self._health)
+
+    async def diagnose_on_demand(self) -> None:
+        while True:
+            await self._is_wanted.wait()
+            self._is_wanted.clear()
+            term, health = raft_stats(self._replica).term, None
+            try:
+                overview = await self._fetch_overview()
+                health = health_json(overview, problems(overview))
+            except (ControllerUnavailable, AccessDenied) as error:
+                log.debug("the metrics lack the cluster's problems: %s", error)
+            except Exception:
+                log.exception("cannot diagnose the cluster for the metrics")
+            self._term, self._health = term, health
+            await asyncio.sleep(MIN_INTERVAL_SECONDS)
