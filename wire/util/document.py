@@ -38,7 +38,7 @@ class Document:
         return self
 
     def encode(self) -> bytes:
-        return json.dumps(self, default=Document._items).encode()
+        return json.dumps(self, default=Document._items, check_circular=False).encode()
 
     def as_json(self) -> Json:
         return json.loads(self.encode())
@@ -47,8 +47,8 @@ class Document:
         return self._received | self.__dict__ if self._received else self.__dict__
 
     def __or__(self, other: Self) -> Self:
-        merged = type(self)(**self.__dict__ | other.__dict__)
-        merged._received = self._received
+        merged = object.__new__(type(self))  # This runs for every shard, and `__init__` would copy the fields.
+        merged.__dict__, merged._received = self.__dict__ | other.__dict__, self._received
         return merged
 
     def __bool__(self) -> bool:
