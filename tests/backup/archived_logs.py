@@ -141,7 +141,7 @@ class Cluster:
     replica.
     """
 
-    cluster = CLUSTER
+    cluster, last_address = CLUSTER, "controller:1"
 
     def __init__(self, log: Log) -> None:
         self.log, self.base = log, 0
@@ -156,6 +156,8 @@ class Cluster:
         return Config(1, {1: Group(1, ONE.addresses, 1)})
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        if method == "ctl.status":
+            return ok_reply(b"{}")
         after = pb.LogRequest.FromString(payload).after
         reply = pb.LogReply(base_index=self.base, applied_index=len(self.log.entries), now_ms=self.log.now_ms)
         reply.incarnation, reply.claimed, reply.clock_ms = 1, True, self.log.now_ms

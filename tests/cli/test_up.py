@@ -411,6 +411,7 @@ def test_up_does_not_wait_for_a_group_that_has_lost_the_disks_of_its_majority(
 
         controller = dialer = property(lambda self: self)
         looks = 0
+        last_address = cluster.addresses("controller", 0)[0]
 
         async def query(self, num: int | None, timeout: float) -> Config:
             if gid == 0:
@@ -610,6 +611,7 @@ def test_half_of_the_disks_are_no_majority(
         "shardkv.process.repair.lost_replicas",
         lambda _: [SimpleNamespace(address=each) for each in addresses[:lost]],
     )
-    status = ReplicaStatus.parse({"role": "follower", "members": {"voters": dict(enumerate(addresses))}})
+    voters = {str(number): address for number, address in enumerate(addresses)}
+    status = ReplicaStatus.parse({"role": "follower", "members": {"voters": voters}})
     statuses = {each: None if each in addresses[:lost] else status for each in addresses}
     assert has_lost_quorum(None, statuses) is is_dead
