@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from random import Random
 from typing import Protocol
@@ -105,6 +105,7 @@ class NodeAgent:
             self.controllers.update(stored.controllers, have_moved=True)
         self._dialer, self._client = dialer, ControllerClient(self.controllers, dialer, rng)
         self.problem = ""  # Why the last heartbeat or its orders have failed.
+        self.is_exposed = False  # Whether other machines can reach the node's ports, for `init`.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
         self._has_controllers, self._disk_failure = False, ""
         self._nodes_checksum = checksum_of(stored.nodes)
@@ -136,11 +137,7 @@ class NodeAgent:
             check_node(node)
         except ValueError as error:
             raise CannotStart(str(error)) from None
-        if stored is not None and stored.founding.id and stored.address != node.address:
-            raise CannotStart(
-                f"the directory belongs to the node at {stored.address}, not {node.address}: start it with "
-                "that address and port, or start a new node on an empty directory"
-            )
+        check_address(stored, node.address)
         agent = cls(stored or pb.NodeFile(), node, join, directory, machine, dialer, rng, options)
         await agent._store(changed(agent._stored, id=node.id, address=node.address))
         return agent
@@ -207,6 +204,7 @@ class NodeAgent:
             join=self._join,
             is_started=self._stored.is_started,
             has_controllers=self._has_controllers,
+            is_exposed=self.is_exposed,
         )
 
     async def _found(self, request: pb.FoundRequest) -> None:
@@ -441,14 +439,31 @@ class NodeAgent:
             await asyncio.sleep(delay_after(exits - 1, options.restart_seconds))
 
 
+def check_address(stored: pb.NodeFile | None, address: str) -> None:
+    """Raise CannotStart if a member of a cluster starts at another address, since its groups store that."""
+    if stored is not None and stored.founding.id and stored.address != address:
+        raise CannotStart(
+            f"the directory belongs to the node at {stored.address}, not {address}, and a node's address is "
+            "permanent. Start it with that --address and --port; --listen can bind another one. To move, add "
+            f"a new node with another --data, and run `shardkv admin node decommission {stored.address}`"
+        )
+
+
 def read_node_file(directory: Directory) -> pb.NodeFile | None:
     """The stored identity and assignments, or None if the directory has none. Raises CannotStart."""
-    if NODE_FILE not in directory.names():
-        return None
+    return decode_node_file(lambda: directory.read(NODE_FILE)) if NODE_FILE in directory.names() else None
+
+
+def decode_node_file(read: Callable[[], bytes]) -> pb.NodeFile:
+    """Raises CannotStart."""
     try:
-        return pb.NodeFile.FromString(unpack_file(MAGIC, VERSION, directory.read(NODE_FILE)))
-    except (OSError, ValueError, DecodeError) as error:
+        return pb.NodeFile.FromString(unpack_file(MAGIC, VERSION, read()))
+    except OSError as error:
         raise CannotStart(
-            f"the file {NODE_FILE!r} in the data directory is unusable: {error}. Move the directory away, and "
-            "start the machine as a new node"
+            f"cannot read the file {NODE_FILE!r} in the data directory: {error}. Check its owner and the disk"
+        ) from None
+    except (ValueError, DecodeError) as error:
+        raise CannotStart(
+            f"the file {NODE_FILE!r} in the data directory is unusable: {error}. Start a new node with another "
+            "--data, and keep this directory until `shardkv status` shows that its replicas are replaced"
         ) from None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import socket
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
+from itertools import product
 
-from shardkv.node.agent import read_node_file
+from shardkv.node.addresses import bind
+from shardkv.node.agent import check_address, decode_node_file
 from shardkv.node.options import SupervisorOptions, ports_of
 from shardkv.process.file_names import IDENTITY, NODE_FILE
 from shardkv.process.identity import CannotStart, open_data
@@ -20,12 +21,23 @@ from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.rpc.candidates import by_family, candidates_of
-from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
-from shardkv.wire.util.address import split_address
 from shardkv.wire.util.platform import MachineLock
+
+
+class LoginRejected(CannotStart):
+    """The nodes of --join and this one do not accept each other's credentials."""
+
+    def __init__(self, reasons: Sequence[str]) -> None:
+        # OpenSSL's verification error and the TLS alert both have this word.
+        expired = [reason for reason in reasons if "expired" in reason]
+        self.reason, self.is_expiry = (expired or reasons)[0], bool(expired)
+        advice = "All nodes need the same secret, or certificates of the same CA and cluster"
+        if expired:
+            advice = "Renew the expired certificates with `shardkv certs`, and check the clocks"
+        super().__init__(f"the nodes of --join and this one reject each other ({self.reason}). {advice}")
 
 
 def cluster_of(tls: Tls) -> str:
@@ -34,22 +46,10 @@ def cluster_of(tls: Tls) -> str:
 
 
 def check_options(options: SupervisorOptions) -> None:
-    """Check what depends neither on the disk nor on other nodes. Also raises BadCertificate."""
+    """Check what depends neither on the disk nor on the network. Also raises BadCertificate."""
     host, tls, node = options.host, options.tls, options.describe(None)
-    if host in ("0.0.0.0", "::"):
-        raise CannotStart(
-            f"--address {host} is every interface: give the address at which others reach this node"
-        )
-    if is_loopback(host) and not all(is_loopback(split_address(at)[0]) for at in options.join):
-        raise CannotStart(f"the nodes of --join cannot reach {host}: give this machine's address in --address")
-    if not is_loopback(host) and tls is None and options.secret_file is None:
-        raise CannotStart(
-            f"other machines can reach {host}, so it needs TLS (`shardkv certs --node`) or a --secret-file"
-        )
-    if ports_of(node)[-1] >= 1 << 16:
-        raise CannotStart(
-            f"the node needs {len(ports_of(node))} ports: choose a lower --port, or fewer --slots"
-        )
+    if ports_of(node)[-1] + max(0, options.listen_offset) >= 1 << 16:
+        raise CannotStart(f"the node needs {len(ports_of(node))} ports: choose a lower port, or fewer --slots")
     try:
         check_node(changed(node, id=1))
     except ValueError as error:
@@ -63,7 +63,7 @@ def check_options(options: SupervisorOptions) -> None:
         tls.check_signed(host)
 
 
-def check_directory(options: SupervisorOptions) -> pb.NodeFile | None:
+def check_directory(options: SupervisorOptions, may_be_running: bool = False) -> pb.NodeFile | None:
     """Return the node's stored state, or None if it is new. Also raises DirectoryInUse."""
     data = options.data
     if not (data / NODE_FILE).is_file():
@@ -72,39 +72,44 @@ def check_directory(options: SupervisorOptions) -> pb.NodeFile | None:
         if (identity := next(data.glob(f"*/{IDENTITY}"), None)) is not None:
             raise CannotStart(
                 f"{data} has the replica {identity.parent.name}, but no file {NODE_FILE!r}, so it belongs to "
-                "processes that were started by hand, or has lost that file. Give the node an empty directory"
+                "processes that were started by hand, or has lost that file. Keep this directory, and give the "
+                "node another --data"
             )
         return None
-    with closing(open_data(data)) as directory:
-        stored = read_node_file(directory)
-    if stored and stored.founding.id and options.tls and cluster_of(options.tls) != stored.founding.cluster:
+    if not may_be_running:
+        open_data(data).close()
+    stored = decode_node_file((data / NODE_FILE).read_bytes)
+    if stored.founding.id and options.tls and cluster_of(options.tls) != stored.founding.cluster:
         raise CannotStart(
             f"{data} belongs to cluster {stored.founding.cluster!r}, but certificate {options.tls.cert} is for "
-            f"{cluster_of(options.tls)!r}: give the node the right certificate, or an empty directory"
+            f"{cluster_of(options.tls)!r}: give the node a certificate from `shardkv certs --cluster "
+            f"{stored.founding.cluster}`. A node of another cluster needs another --data"
         )
+    check_address(stored, options.address())
     return stored
 
 
-def claim_ports(options: SupervisorOptions, node: pb.Node, is_new: bool, locks: ExitStack) -> None:
-    """Keep the other nodes of this machine out of the node's ports, and check that a new node's are free.
+def claim_ports(
+    options: SupervisorOptions, node: pb.Node, is_new: bool, locks: ExitStack, ips: Sequence[str] = ()
+) -> None:
+    """Keep the other nodes of this machine out of the node's ports, and check that they are free at `ips`.
 
     A node that has data starts even if a replica's port is in use, so that its other replicas serve.
     """
-    ports = ports_of(node)
+    host, ports = options.listen_host, [port + options.listen_offset for port in ports_of(node)]
     advice = f"The node needs the ports {ports[0]} to {ports[-1]}"
-    advice += ": choose another --port" if is_new else ": stop what uses them"
+    option = "port in --listen" if options.listen_offset else "--port"
+    advice += f": choose another {option}" if is_new else ": stop what uses them"
     for port in ports:
-        if not locks.enter_context(MachineLock(f"shardkv node {options.host[-80:]} {port}")).try_acquire():
-            raise CannotStart(f"another node at {options.host} uses port {port}. {advice}")
-    try:
-        family, _, _, _, (host, *_) = socket.getaddrinfo(options.host, 0, type=socket.SOCK_STREAM)[0]
-        for port in ports if is_new else ports[:1]:
-            socket.create_server((host, port), family=family).close()
-    except OSError as error:
-        if error.errno in (errno.EADDRINUSE, errno.EACCES):
-            reason = "is in use by another program" if error.errno == errno.EADDRINUSE else "is privileged"
+        if not locks.enter_context(MachineLock(f"shardkv node {host[-80:]} {port}")).try_acquire():
+            raise CannotStart(f"another node at {host} uses port {port}. {advice}")
+    for ip, port in product(ips, ports if is_new else ports[:1]):
+        try:
+            bind(ip, port)
+        except OSError as error:
+            reasons = {errno.EADDRINUSE: "is in use by another program", errno.EACCES: "is privileged"}
+            reason = reasons.get(error.errno or 0, f"cannot be opened: {error.strerror}")
             raise CannotStart(f"port {port} {reason}. {advice}") from None
-        raise CannotStart(f"--address {options.host} is not an address of this machine") from None
 
 
 async def check_join(dialer: Dialer, join: Sequence[str]) -> None:
@@ -114,10 +119,7 @@ async def check_join(dialer: Dialer, join: Sequence[str]) -> None:
     """
     replies = await asyncio.gather(*(_rejection_by_name(dialer, address) for address in join))
     if len(rejections := list(filter(None, replies))) >= majority(len(join)):
-        raise CannotStart(
-            f"the nodes of --join and this one reject each other ({rejections[0]}). All nodes need the same "
-            "secret, or certificates of the same CA and cluster"
-        )
+        raise LoginRejected(rejections)
 
 
 async def _rejection_by_name(dialer: Dialer, address: str) -> str:

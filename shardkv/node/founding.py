@@ -21,6 +21,8 @@ from shardkv.shardctrler.nodes.state import RUNNING, changed, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.rpc.candidates import Candidate, by_family, candidates_of
+from shardkv.wire.rpc.resolver import is_loopback
+from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 
 CALL_SECONDS = 10.0
@@ -43,11 +45,13 @@ async def found_cluster(
     make_verifier: Callable[[], bytes] = bytes,
     replace_after: float = REPLACE_AFTER_SECONDS,
     controllers: int = REPLICAS,
+    on_exposed: Callable[[], None] = lambda: None,
 ) -> tuple[pb.Founding, bool]:
     """Found a cluster on these nodes and on all of their --join addresses, or finish an earlier founding.
 
     `make_verifier` returns the verifier of the token of `admin`. It is called only for a new founding, before
-    any node stores that. Returns the founding, and whether it is this call's. Raises CannotFound.
+    any node stores that. So is `on_exposed`, if other machines can reach a node; it may raise an error.
+    Returns the founding, and whether it is this call's. Raises CannotFound.
     """
     infos, missing = await _query(dialer, addresses)
     joined = {address for info in infos.values() for address in info.join} - set(addresses)
@@ -78,9 +82,18 @@ async def found_cluster(
     if is_reserved_name(admin):
         raise CannotFound(f"the cluster itself uses the name {admin!r}: choose another one for the admin")
     _place_controllers(founding, infos, controllers)
+    if any(map(_is_exposed, infos.values())):
+        on_exposed()
     founding.verifier = make_verifier()
     stored = await _commit(dialer, infos, founding)
     return stored, stored == founding
+
+
+def _is_exposed(info: pb.NodeInfo) -> bool:
+    """A node of release 0.7 does not report this, and listens on its address."""
+    if info.HasField("is_exposed"):
+        return info.is_exposed
+    return not is_loopback(split_address(info.heartbeat.node.address)[0])
 
 
 def _is_complete(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> bool:
@@ -96,7 +109,8 @@ def _is_complete(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> bool:
             raise CannotFound(
                 f"{members[0]} already belongs to a cluster, and {address} does not. A new node joins a "
                 "running cluster by itself. If the controllers' disks are lost, run `shardkv init --recover`. "
-                f"To found a new cluster, start {members[0]} on an empty directory"
+                f"If the disk of {address} is not mounted, mount it. A separate cluster needs other nodes, or "
+                "another --data on these"
             )
     founders = {node.id for node in founding.nodes} if not founding.generation else set()
     waiting = [info for info in infos.values() if not info.is_started and info.heartbeat.node.id in founders]
@@ -111,7 +125,10 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
     infos = _distinct((await _query(dialer, addresses))[0])
     last = _common_founding(infos)
     if last is None:
-        raise CannotFound("none of these nodes belongs to a cluster, so there is nothing to recover")
+        raise CannotFound(
+            "none of these nodes belongs to a cluster, so there is nothing to recover: check that their disks "
+            "are mounted"
+        )
     current = {address: info for address, info in infos.items() if info.founding.generation == last.generation}
     survivors = [address for address, info in current.items() if info.has_controllers or _has_controller(info)]
     planned = {each.node for each in last.controllers}
@@ -151,8 +168,8 @@ def _common_founding(infos: dict[str, pb.NodeInfo]) -> pb.Founding | None:
     members = {info.founding.id: address for address, info in infos.items() if info.founding.id}
     if len(members) > 1:
         raise CannotFound(
-            f"{' and '.join(members.values())} belong to different clusters: start the wrong node on an empty "
-            "directory"
+            f"{' and '.join(members.values())} belong to different clusters: name only the nodes of one in "
+            "--controllers and --join, and check that each has the right disk at --data"
         )
     foundings = [info.founding for info in infos.values() if info.founding.id]
     return max(foundings, key=lambda each: (each.generation, len(each.nodes)), default=None)
@@ -184,7 +201,10 @@ async def _commit(dialer: Dialer, infos: dict[str, pb.NodeInfo], founding: pb.Fo
         if position == 0 and stored.nodes:
             founding = stored  # Another command may have come first.
         elif (stored.id, stored.generation) != (founding.id, founding.generation):
-            raise CannotFound(f"{address} belongs to another cluster: start it on an empty directory")
+            raise CannotFound(
+                f"{address} belongs to another cluster: leave it out of --controllers and --join, or give it "
+                "another --data"
+            )
     await asyncio.gather(*(_call(dialer, at, pb.FoundRequest(founding=founding, start=True)) for at in infos))
     return founding
 

@@ -96,12 +96,14 @@ class RealMachine:
         if options.tls is not None:
             tls = options.tls
             values |= {"tls-cert": tls.cert, "tls-key": tls.key, "tls-ca": tls.ca, "tls-crl": tls.crl}
+        if options.listen:
+            values["listen"] = options.bound(replica.address)
         if options.has_metrics:
-            values["metrics"] = metrics_address(self._node, replica)
+            values["metrics"] = options.bound(metrics_address(self._node, replica))
         if replica.gid:
             values |= {"gid": replica.gid, "controllers": ",".join(dict.fromkeys(controllers))}
         elif options.has_web:
-            values["web"] = options.address(WEB_OFFSET)
+            values["web"] = options.bound(options.address(WEB_OFFSET))
         return [
             *serve_command("group" if replica.gid else "controller"),
             *(f"--{name}={value}" for name, value in values.items() if value is not None),

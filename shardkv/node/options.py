@@ -44,10 +44,20 @@ class SupervisorOptions:
     # These options of `shardkv serve` are passed on.
     controller_arguments: tuple[str, ...] = ()
     group_arguments: tuple[str, ...] = ()
+    listen: str = ""  # The host to bind if it differs from `host`, as behind a NAT or in a container.
+    listen_offset: int = 0  # The node binds each port this far above the one at which others reach it.
+
+    @property
+    def listen_host(self) -> str:
+        return self.listen or self.host
+
+    def bound(self, address: str) -> str:
+        """The address to bind for one of the node's addresses."""
+        return _join_address(self.listen_host, split_address(address)[1] + self.listen_offset)
 
     def address(self, offset: int = 0) -> str:
         """The address of the node's own port, or of the port that lies `offset` above it."""
-        return f"{f'[{self.host}]' if ':' in self.host else self.host}:{self.port + offset}"
+        return _join_address(self.host, self.port + offset)
 
     def login_arguments(self) -> list[str]:
         """The options with which a command on this machine logs in as the node."""
@@ -63,6 +73,10 @@ class SupervisorOptions:
         return pb.Node(
             address=self.address(), zone=self.zone, slots=self.slots, first_port=first, last_port=last
         )
+
+
+def _join_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def ports_of(node: pb.Node) -> range:

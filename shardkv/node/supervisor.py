@@ -13,12 +13,14 @@ import logging
 import signal
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from random import Random, SystemRandom
 from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
+from shardkv.node.addresses import check_addresses, wait_for_new_ips
 from shardkv.node.agent import IS_EMPTY, NodeAgent
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
 from shardkv.node.data_directory import HERE, DataDirectory
@@ -44,6 +46,7 @@ from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
 from shardkv.wire.rpc.listener import Listener
+from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
@@ -69,27 +72,48 @@ async def supervise(options: SupervisorOptions, on_ready: Callable[[], None]) ->
 
     Raises CannotStart, StorageError, BadCertificate, BadSecretFile, TooFewDescriptors and OSError.
     """
+    stopping = asyncio.Event()
+    while not stopping.is_set():
+        await _run_until_moved(options, on_ready, stopping)
+
+
+async def _run_until_moved(
+    options: SupervisorOptions, on_ready: Callable[[], None], stopping: asyncio.Event
+) -> None:
+    """Run the node until it stops, or until its name has other IP addresses, which all processes must bind."""
+    ips, is_exposed = await check_addresses(options)
     check_options(options)
-    supervisor = Supervisor(options)
+    if options.tls is None and options.secret_file is None and not is_loopback(options.listen_host):
+        options = replace(options, listen=ips[0])  # The node stays on loopback, wherever its name moves.
+
+    async def wait_until_moved() -> None:
+        moved = await wait_for_new_ips(options.listen_host, ips)
+        log.warning("%s has moved to %s, so the node restarts", options.listen_host, ", ".join(moved))
+
+    supervisor = Supervisor(options, is_exposed)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(supervisor.dialer.close)
         stored = check_directory(options)
         node, is_new = options.describe(stored), not (stored and stored.founding.id)
-        claim_ports(options, node, is_new, stack.enter_context(ExitStack()))
+        claim_ports(options, node, is_new, stack.enter_context(ExitStack()), ips)
         if is_new:
             await check_join(supervisor.dialer, options.join)
         await supervisor.open(node, stack.enter_context(closing(DataDirectory(options.data))), stack)
         ports, slots = ports_of(node), plural(node.slots, "slot")
         log.info("node %s has %s, and uses the ports %d to %d", node.address, slots, ports[0], ports[-1])
+        if ips != [options.host]:
+            scope = "" if is_exposed else ", which is loopback, so no other machine can reach it"
+            log.info("the node listens on %s%s", ", ".join(ips), scope)
         on_ready()
-        await supervisor.run()
+        await supervisor.run(stopping, wait_until_moved)
 
 
 class Supervisor:
     """The services of one node's process. Call `open`, and then `run`."""
 
-    def __init__(self, options: SupervisorOptions) -> None:
+    def __init__(self, options: SupervisorOptions, is_exposed: bool = True) -> None:
         self._options, self._rng = options, Random(SystemRandom().getrandbits(128))
+        self._is_exposed = is_exposed
         self._certificates = TlsFiles(options.tls) if options.tls is not None else None
         self._certified_cluster = cluster_of(options.tls) if options.tls is not None else ""
         self._secrets = Secrets(read_secrets(options.secret_file) if options.secret_file is not None else ())
@@ -107,6 +131,7 @@ class Supervisor:
             warn_if_open(file)
         machine, dialer = RealMachine(options, node, directory), _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
+        self._agent.is_exposed = self._is_exposed
         self._jobs += [self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
@@ -123,7 +148,7 @@ class Supervisor:
         self._authenticator = Authenticator(
             member,
             secrets,
-            {node.address},
+            {node.address, options.bound(node.address)},
             access.user_verifier,
             lambda: certificates.certificate_hashes if certificates is not None else (),
             partial(self._users.refresh, self._controller),
@@ -144,25 +169,23 @@ class Supervisor:
             certificates.on_revocations = lambda: listener.acceptor.evict_all("the revocation list changed")
             self._jobs.append(certificates.watch)
 
-        port = options.port
+        host, port = options.listen_host, options.port + options.listen_offset
         try:
-            await listener.open(options.host, port, certificates.server if certificates is not None else None)
+            await listener.open(host, port, certificates.server if certificates is not None else None)
             stack.push_async_callback(listener.close)
             if options.has_metrics:
                 port += DISCOVERY_OFFSET
-                stack.push_async_callback(
-                    await serve_http(self._targets, options.host, port, budget.pages, audit)
-                )
+                stack.push_async_callback(await serve_http(self._targets, host, port, budget.pages, audit))
         except OSError as error:
             raise CannotStart(f"cannot listen on port {port}: {error.strerror or error}") from None
 
-    async def run(self) -> None:
-        """Run the jobs until a signal arrives or one of them fails."""
-        loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    async def run(self, stopping: asyncio.Event, until: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run the jobs until one of them fails, a signal sets `stopping`, or `until` returns."""
+        loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
         loop.add_signal_handler(signal.SIGHUP, self._certificates.wake if self._certificates else lambda: None)
-        tasks = [loop.create_task(job()) for job in (*self._jobs, stopping.wait)]
+        tasks = [loop.create_task(job()) for job in (*self._jobs, stopping.wait, until)]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:

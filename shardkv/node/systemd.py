@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import pwd
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.node.checks import check_directory, check_join, check_options, claim_ports
+from shardkv.node.addresses import check_addresses
+from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
 from shardkv.node.supervisor import Supervisor
-from shardkv.process.file_names import NODE_FILE
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.file_permissions import DIRECTORY_MODE
+from shardkv.wire.security.tls import BadCertificate, Tls
 from shardkv.wire.util.files import replace_file, sync_directory
 
 USER, SERVICE = "shardkv", "shardkv-node"
@@ -56,26 +60,51 @@ def own_unit() -> str:
     return SERVICE if sys.argv[1:] == ["node", "--config", str(CONFIG)] else ""
 
 
-async def check_installation(options: SupervisorOptions) -> None:
-    """Raise what a start with these options would, or CannotStart if the service cannot be installed."""
+async def check_installation(options: SupervisorOptions) -> str:
+    """Raise what a start with these options would, or CannotStart if the service cannot be installed.
+
+    Returns a warning for the operator, if any.
+    """
+    ips, _ = await check_addresses(options)
     check_options(options)
     for path in (options.data, options.data.resolve(), Path(sys.executable)):
         if not re.fullmatch(r"[\w/.+-]+", str(path)):
             raise CannotStart(f"a unit cannot name {path}: choose a path without spaces and symbols")
     if os.geteuid() or not shutil.which("systemctl"):
         raise CannotStart("--install needs systemd, and must run as root")
-    is_node = (options.data / NODE_FILE).is_file()
+    stored = check_directory(options, may_be_running=True)
+    is_member = bool(stored and stored.founding.id)
     with suppress(DirectoryInUse), ExitStack() as locks:  # The service may be running already.
-        stored = check_directory(options)
-        claim_ports(options, options.describe(stored), not (stored and stored.founding.id), locks)
+        check_directory(options)
+        claim_ports(options, options.describe(stored), not is_member, locks, ips)
     # The service's user becomes the owner of the directory, which must not affect other files.
-    if not is_node and any(path.name != "lost+found" for path in options.data.glob("*")):
+    if stored is None and any(path.name != "lost+found" for path in options.data.glob("*")):
         raise CannotStart(f"{options.data} is not empty: give the node a directory of its own")
+    if options.tls is not None and _has_expired(options.tls):
+        raise CannotStart(
+            f"certificate {options.tls.cert} or its CA has expired by this machine's clock: repeat `shardkv "
+            "certs`, and copy all files of the node's folder"
+        )
     dialer = Supervisor(options).dialer
     try:
         await check_join(dialer, options.join)
+    except LoginRejected as error:
+        # The certificates of all nodes expire together, so the first renewed one works with no peer.
+        installed = Tls(*(CREDENTIALS / COPIES[f"tls-{name}"] for name in ("cert", "key", "ca")))
+        if not (is_member and options.tls and (error.is_expiry or _has_expired(installed))):
+            raise
+        return f"the node reaches the others once their certificates are renewed too ({error.reason})"
     finally:
         await dialer.close()
+    return ""
+
+
+def _has_expired(tls: Tls) -> bool:
+    """Whether the certificate has expired, or all of the CAs have. False if the files are unusable."""
+    with suppress(BadCertificate):
+        authorities = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in tls.client().get_ca_certs()]
+        return min(tls.expires_at(), max(authorities, default=math.inf)) <= time.time()
+    return False
 
 
 def install(data: Path, settings: Mapping[str, object]) -> None:

@@ -58,6 +58,26 @@ class Authority:
         replace_file(self.certificate, signed.public_bytes(serialization.Encoding.PEM), 0o644)
         return key
 
+    def renew_if_expired(self, days: int = AUTHORITY_DAYS) -> bool:
+        """Sign an expired CA again for `days`, and return whether it was expired. Raises BadCertificate.
+
+        The CA keeps its name and key, so the certificates that it has signed work with the new ca.pem.
+        """
+        key, now = self.ensure(), datetime.datetime.now(datetime.UTC)
+        name, everyone = self._name_of(key), x509.load_pem_x509_certificates(self.certificate.read_bytes())
+        own = [each for each in everyone if each.public_key() == key.public_key()]
+        if any(each.not_valid_after_utc > now for each in own):
+            return False
+        if own[0].issuer != name:
+            raise BadCertificate(f"the CA in {self.certificate} has expired: let its issuer renew it")
+        begins, ends = now - datetime.timedelta(minutes=5), now + datetime.timedelta(days=days)
+        serial, extensions = x509.random_serial_number(), list(own[0].extensions)
+        builder = x509.CertificateBuilder(name, name, key.public_key(), serial, begins, ends, extensions)
+        kept = [builder.sign(key, hashes.SHA256()), *(each for each in everyone if each not in own)]
+        pem = b"".join(each.public_bytes(serialization.Encoding.PEM) for each in kept)
+        replace_file(self.certificate, pem, 0o644)
+        return True
+
     def for_process(self, name: NodeName, hosts: Sequence[str], to: Path) -> None:
         """Create TO.pem and TO.key for the processes that `name` covers, which others reach at `hosts`."""
         names: list[Any] = [_host(host) for host in hosts]

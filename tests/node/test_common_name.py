@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
 ]
 
-# Every process resolves the name to the addresses in this file. Nodes on loopback may join no other name.
+# Every process resolves the name to the addresses in this file.
 RESOLVER = """
 import pathlib, socket
 look_up, hosts = socket.getaddrinfo, pathlib.Path(__file__).with_name("hosts")

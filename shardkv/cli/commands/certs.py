@@ -105,8 +105,8 @@ def certs(
     With --node, the command creates a folder DIRECTORY/HOST for each node instead. Copy it to that machine.
 
     Certificates expire 365 days after they were created: repeat the command to renew them. The CA lasts for ten
-    years or --ca-days, and no certificate works after its CA has expired. This command cannot revoke a
-    certificate. For automatic renewal, use your own CA.
+    years or --ca-days, and no certificate works after its CA has expired. The command then renews ca.pem too,
+    with the same key. It cannot revoke a certificate. For automatic renewal, use your own CA.
 
     A node's certificate, and any other without --group and --replica, is valid for every process of the
     cluster: anyone with its key can pose as any of them.
@@ -129,7 +129,9 @@ def certs(
     if NodeName.parse(node_name.uri) != node_name:
         raise click.UsageError(f"--cluster {cluster!r}: use 1 to 128 characters, without spaces and slashes")
     authority = Authority(directory)
-    if ca_days is not None and authority.certificate.exists():
+    if authority.certificate.exists() and authority.renew_if_expired(ca_days or AUTHORITY_DAYS):
+        warn(f"shardkv: the expired CA is renewed: give {authority.certificate} to all nodes and clients")
+    elif ca_days is not None and authority.certificate.exists():
         warn(
             f"shardkv: {authority.certificate} exists, and keeps its lifetime: --ca-days needs a new directory"
         )

@@ -27,9 +27,7 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.wire.calls import Dialer, HandshakeFailed
 from shardkv.wire.rpc.candidates import Candidate, candidates_of
-from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import NodeLogin, Operator
-from shardkv.wire.util.address import split_address
 
 POLL_SECONDS = 0.5
 
@@ -103,15 +101,13 @@ def init(
         """Only a new founding calls this, so a repeated command needs neither option."""
         if admin and login is None:
             raise click.UsageError("--admin needs nodes with TLS or a secret, and the same for this command")
-        if (
-            not admin
-            and not no_access_control
-            and not all(is_loopback(split_address(at)[0]) for at in addresses)
-        ):
+        return verifier_of(token) if admin else b""
+
+    def on_exposed() -> None:
+        if not admin and not no_access_control:
             raise click.UsageError(
                 "other machines can reach the nodes: give --admin NAME, or --no-access-control"
             )
-        return verifier_of(token) if admin else b""
 
     async def run(session: Session) -> None:
         deadline = asyncio.get_running_loop().time() + timeout
@@ -120,7 +116,16 @@ def init(
             lambda: (
                 recover_cluster(dialer, addresses)
                 if recover
-                else found_cluster(dialer, addresses, cluster, rng, admin or "", make_verifier, replace_after)
+                else found_cluster(
+                    dialer,
+                    addresses,
+                    cluster,
+                    rng,
+                    admin or "",
+                    make_verifier,
+                    replace_after,
+                    on_exposed=on_exposed,
+                )
             ),
             deadline,
         )

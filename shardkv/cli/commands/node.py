@@ -16,7 +16,7 @@ from shardkv.admin.errors import Failed
 from shardkv.cli import server_options as server
 from shardkv.cli.common import NonEmptyPath, handle_errors, output_option, parsed_with
 from shardkv.cli.options import given_tls, tls_options
-from shardkv.cli.output import print_result
+from shardkv.cli.output import print_result, warn
 from shardkv.node import systemd
 from shardkv.node.data_directory import HERE
 from shardkv.node.options import SupervisorOptions, default_cache_mb, default_slots, ports_of
@@ -27,7 +27,7 @@ from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.wire.rpc.acceptor import TooFewDescriptors
 from shardkv.wire.security.tls import Tls
-from shardkv.wire.util.address import bare_host, split_addresses
+from shardkv.wire.util.address import bare_host, single_address, split_address, split_addresses
 from shardkv.wire.util.extras import install_advice
 
 # These options are passed on to all processes, to the groups' replicas, and to the controller.
@@ -36,13 +36,28 @@ FOR_GROUPS = ("max-key-bytes", "max-value-bytes", "scrub-rate", "cache-mb")
 FOR_CONTROLLER = ("web-host", "web-open")
 
 
+def _parse_listen(value: str) -> tuple[str, int]:
+    """The host and the port, which is 0 if it is omitted. Raises ValueError."""
+    if "]:" in value or value.count(":") == 1:
+        return split_address(single_address(value))
+    return bare_host(value), 0
+
+
 @click.command(context_settings={"auto_envvar_prefix": "SHARDKV_NODE"})
 @click.option(
     "--address",
     callback=parsed_with(bare_host),
     required=True,
     metavar="HOST",
-    help="Host name or IP address at which clients and other nodes reach this machine.",
+    help="Host name or IP address at which clients and other nodes reach this machine. It is permanent, like "
+    "--port, so prefer a name, whose IP address may change.",
+)
+@click.option(
+    "--listen",
+    callback=parsed_with(lambda value: value and _parse_listen(value) and value),
+    metavar="HOST[:PORT]",
+    help="Address to listen on, if it differs from --address, as behind NAT or in a container. It applies to "
+    "all of the node's ports, which begin at PORT or else at --port.",
 )
 @click.option(
     "--join",
@@ -113,7 +128,8 @@ def node(install: bool, output: str, **given: Any) -> None:
     as SHARDKV_NODE_ZONE.
 
     --install creates the user shardkv, copies the TLS files and the secret to /etc/shardkv/node/, and writes
-    the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate.
+    the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate, also after
+    it has expired.
 
     \b
     Example:
@@ -129,9 +145,12 @@ def node(install: bool, output: str, **given: Any) -> None:
     settings, tls = _settings(given), given_tls()
     files = {name: getattr(tls, name) for name in tls.files()} if tls is not None else {}
     slots = given["slots"] or default_slots()
+    listen, listen_port = _parse_listen(given["listen"]) if given["listen"] else ("", 0)
     options = SupervisorOptions(
         host=given["address"],
         port=given["port"],
+        listen=listen,
+        listen_offset=listen_port and listen_port - given["port"],
         join=given["join"],
         data=given["data"].absolute(),
         slots=slots,
@@ -153,7 +172,8 @@ def node(install: bool, output: str, **given: Any) -> None:
 
     try:
         if install:
-            asyncio.run(systemd.check_installation(options))
+            if warning := asyncio.run(systemd.check_installation(options)):
+                warn(f"shardkv: {warning}")
             systemd.install(options.data, settings | {f"tls-{name}": path for name, path in files.items()})
             ports = ports_of(options.describe(None))
             line = f"the service {systemd.SERVICE} runs, and uses the ports {ports[0]} to {ports[-1]}"
@@ -161,7 +181,9 @@ def node(install: bool, output: str, **given: Any) -> None:
         else:
             configure(given["log_format"], given["log_level"], options.data / LOG_FILE)
             asyncio.run(supervise(options, on_ready))
-    except (CannotStart, StorageError, TooFewDescriptors) as error:
+    except CannotStart as error:
+        raise Failed(str(error), kind=CannotStart.__name__) from None
+    except (StorageError, TooFewDescriptors) as error:
         raise Failed(str(error), kind=type(error).__name__) from None
 
 
