@@ -152,7 +152,7 @@ ALLOWED_IMPORTERS = {
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "matplotlib": ("shardkv/load/plot.py",),
     "obstore": ("shardkv/backup/",),
-    "prometheus_client": ("shardkv/observe/",),
+    "prometheus_client": ("shardkv/observe/", "shardkv/process/problem_metrics.py"),
     "psutil": ("wire/util/platform.py",),
     "pytest": ("shardkv/testing.py",),
     "redis": ("shardkv/interchange/from_redis.py",),
