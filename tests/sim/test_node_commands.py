@@ -37,7 +37,8 @@ async def test_commands_cover_or_list_all_disks_of_an_address(world):
         assert real in (text := await refusal(world, decommission=name)) and leftover in text
     result = await command("admin", "node", "decommission", "n1")
     assert result.exit_code and f"{real} at n1:7400 (running, 2 replicas)" in " ".join(result.stderr.split())
-    assert all(node.state == pb.Node.ACTIVE for node in world.table.nodes.values())
+    states = {f"{id:016x}": node.state for id, node in world.table.nodes.items()}
+    assert states == dict.fromkeys(states, pb.Node.ACTIVE) | {leftover: pb.Node.DEAD}
 
     world.crash_node(world.nodes[1])
     await asyncio.sleep(3)
