@@ -19,4 +19,4 @@ def cases(every: Iterable[object], fast: int) -> list[object]:
 
 def examples(count: int) -> int:
     """Scale the `max_examples` of a property test: `make test` tries a fifth, and `make test-slow` all."""
-    return count * settings().max_examples // settings.get_profile("repeatable").max_examples
+    return count * settings().max_examples // settings.get_profile("default").max_examples
