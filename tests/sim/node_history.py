@@ -177,6 +177,15 @@ class History:
     async def _pause(self):
         await asyncio.sleep(self.rng.choice(OUTAGE_SECONDS) * self.rng.uniform(0.5, 1.5))
 
+    async def _mount(self, node, volume):
+        """Change a mount between two steps of the node. Returns the previous volume.
+
+        Within a step, a real node is protected by its working directory. The simulator has only paths, so that
+        it tests the node's own checks.
+        """
+        await self.world.until(lambda: node.host is None or (node.agent and not node.agent._lock.locked()))
+        return self.world.mount(node, volume)
+
     async def _give_work_to(self, **properties):
         """Add a node that the planner will want to use: for a new group, or in the place of another node."""
         if self.rng.random() < 0.5:
@@ -297,7 +306,7 @@ class History:
         disk = world.unmount(node)
         await asyncio.sleep(1.0)
         await self._pause()
-        world.mount(node, disk)
+        await self._mount(node, disk)
         if self.rng.random() < 0.7:
             world.kill(await world.leader(CONTROLLER))  # The node stores the address of each new leader.
             await self._pause()
@@ -309,10 +318,10 @@ class History:
     async def lose_mount(self):
         """A disk is unmounted while its node runs, and may return."""
         world, node = self.world, await self._victim()
-        disk = world.unmount(node)
+        disk = await self._mount(node, node.mount_point)
         await asyncio.sleep(self.rng.uniform(0, 2 * REPLACE_AFTER))
         if self.rng.random() < 0.5:
-            world.mount(node, disk)
+            await self._mount(node, disk)
             await self._pause()
         world.restart_node(node, 0.1, power=False)
 

@@ -56,6 +56,7 @@ class NodeRules:
         self._down_at = {}  # When that was last so.
         self._majority_at = defaultdict(float)  # When each group last had a leader.
         self._up_at = defaultdict(float)  # When each machine was last running.
+        self._mounted_at = defaultdict(float)  # When each node's path last led to the disk that it has locked.
         self._had_space_at = defaultdict(lambda: -inf)  # When each node last sent a heartbeat and had space.
         self._were_callable = set()  # These nodes have had their own port open.
         self._sampled_at = world_time()
@@ -338,6 +339,10 @@ class NodeRules:
             if node.agent is None:
                 continue
             self._up_at[node.address] = now
+            if node.volume is node.locked:
+                self._mounted_at[node.address] = now
+            is_recent = now - max(node.started_at, self._mounted_at[node.address]) < SLACK_SECONDS
+            check(6, is_recent, f"{node.address} keeps running although its path leads to another disk")
             if self._options.call_seconds + 1.0 < now - node.started_at < self._options.call_seconds + 1.5:
                 for each in node.agent.replicas:
                     has_run = each.replica in self._created and node.incarnation(each.replica)
