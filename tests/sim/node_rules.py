@@ -40,6 +40,7 @@ class NodeRules:
         self.levels = Counter()  # The feature level of each group.
         self.joined = set()  # The groups in the newest map.
         self.ordered_at = defaultdict(float)  # When each node last got orders from its own controllers.
+        self.added_by_hand = set()  # An operator may add these learners before their versions are known.
         self.foreign_orders = self.deletions = 0
         self._founding, self._generation = 0, 0
         self._created = {}  # The directory of every replica that has ever run.
@@ -98,7 +99,7 @@ class NodeRules:
         self._memberships[gid] = index, new
         self._changed_at[gid] = world_time()
         self._have_voted |= new.voters
-        for number in sorted((new.voters - old.voters) | (new.learners - old.learners)):
+        for number in sorted((new.voters - old.voters) | (new.learners - old.learners - self.added_by_hand)):
             level, role = (
                 self._world.node_at(new.addresses[number]).level,
                 "voter" if number in new.voters else "learner",
