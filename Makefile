@@ -86,11 +86,12 @@ proto: venv
 proto-check: venv
 	$(BIN)/python proto/generate.py --check .
 
-# Runs SEEDS random walks over bare Raft cores, and then SEEDS simulations of a whole cluster with every fault.
-# It stops at the first failure.
+# Runs SEEDS random walks over bare Raft cores, SEEDS simulations of a whole cluster with every fault, and SEEDS
+# simulations of a cluster of nodes. It stops at the first kind that fails.
 sim-soak: venv
 	$(BIN)/python -m tests.sim.raft_walk 0 $(SEEDS)
 	$(BIN)/python -m tests.sim.soak --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.node_soak --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.

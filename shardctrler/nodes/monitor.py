@@ -35,6 +35,7 @@ class Callee(NamedTuple):
 class _Call(NamedTuple):
     at: float  # When the last call began. If calls keep failing, it is when the first of them began.
     level: int | None  # The feature level that a replica supports. It is None if the call has failed.
+    has_replied: bool  # This call or an earlier one has succeeded.
 
 
 class _Advance(NamedTuple):
@@ -131,12 +132,14 @@ class Monitor:
     def record_call(self, callee: Callee, began: float, level: int | None) -> None:
         """Record the level in the reply to a call, or None if there was no reply."""
         last = self._calls.get(callee)
-        was_failing = last is not None and last.level is None
-        if callee in self._calls and not (was_failing and level is None):
-            self._calls[callee] = _Call(began, level)
-            if was_failing and callee.replica != OWN_PORT:
-                # The replica has only just started, so its group gets the full time to reach it.
-                self._down_since.pop((callee.gid, callee.replica), None)
+        if callee not in self._calls or (last is not None and last.level is None and level is None):
+            return
+        self._calls[callee] = _Call(began, level, level is not None or (last is not None and last.has_replied))
+        if last is not None and not last.has_replied and callee.replica != OWN_PORT:
+            # The replica has only just started, so its group gets the full time to elect a leader and to reach
+            # it. Later starts do not count, or a replica that keeps crashing would never be given up.
+            self._down_since.pop((callee.gid, callee.replica), None)
+            self._down_since.pop((callee.gid, WHOLE_GROUP), None)
 
     def record_reports(
         self,

@@ -168,6 +168,14 @@ class Survey:
         seconds = self.seen.unanswered_seconds.get((replica.node, replica.replica), 0.0)
         return seconds >= self.options.start_seconds
 
+    def is_starting(self, replica: pb.Assignment) -> bool:
+        """Whether a new replica does not reply, but is not overdue yet.
+
+        Its timer begins with the first call, and so later than its group's. If it were abandoned before it is
+        overdue, it would not become a probe, and its node would count as usable.
+        """
+        return (replica.node, replica.replica) in self.seen.unanswered_seconds and not self.is_overdue(replica)
+
     def is_blocking(self, replica: pb.Assignment) -> bool:
         """Whether an overdue replica keeps others off its node.
 

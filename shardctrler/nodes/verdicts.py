@@ -97,7 +97,7 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
     # A learner may have copied much data, whereas a replica that was not added yet has nothing to lose.
     timeout = max(survey.options.start_seconds, survey.replace_after if member is not None else 0.0)
     down, reason = survey.seen.down_seconds.get((group.gid, number), 0.0), hindrance(survey, group, pending)
-    is_late = down >= backed_off(timeout, group.replicas)
+    is_late = down >= backed_off(timeout, group.replicas) and not survey.is_starting(pending)
     if is_late and local is not None and local.failure:
         return f"it keeps failing: {local.failure}"  # Another port or directory of the same node may work.
     avoid = [site, *survey.outdated_sites(group)]
@@ -122,7 +122,7 @@ def has_failed_to_start(survey: Survey, group: PlacedGroup) -> bool:
     timeout = max(
         backed_off(survey.options.start_seconds, survey.table.replicas_on(site.node.id)) for site in sites
     )
-    if down < timeout:
+    if down < timeout or any(map(survey.is_starting, group.replicas)):
         return False
     chosen: list[Site] = []
     for site in survey.targets.sites:

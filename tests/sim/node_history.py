@@ -49,10 +49,6 @@ OPERATIONS = {
     "lose_group": 0.7,
     "lose_controllers": 0.4,
 }
-# The product does not withstand these operations yet, so they run only if `--only` names them.
-OPT_IN = {"add_closed", "add_old", "add_slow", "add_to_host", "retire_founders", "mount_late", "lose_mount"}
-OPT_IN |= {"fill_disk", "close_ports", "lose_group"}
-DEFAULT = {name: weight for name, weight in OPERATIONS.items() if name not in OPT_IN}
 
 
 class History:

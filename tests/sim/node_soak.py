@@ -20,7 +20,7 @@ from tests.sim import loop
 from tests.sim.loop import world_time
 from tests.sim.network import NetworkFaults
 from tests.sim.node_goals import reach_goals
-from tests.sim.node_history import DEFAULT, OPERATIONS, History
+from tests.sim.node_history import OPERATIONS, History
 from tests.sim.node_world import NodeWorld
 from tests.sim.processes import Settings
 from tests.sim.workload import Workload
@@ -61,7 +61,7 @@ async def scenario(seed: int, printing, operations) -> Counter:
     return history.counts + Counter(totals)
 
 
-def run_seed(seed: int, printing=None, operations=DEFAULT) -> Counter:
+def run_seed(seed: int, printing=None, operations=OPERATIONS) -> Counter:
     with loop.logging_disabled():
         return loop.run(scenario(seed, printing, operations), LIMIT_SECONDS)
 
@@ -72,7 +72,7 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seed", type=int, help="run only this seed, and print its faults and steps")
     parser.add_argument(
-        "--only", nargs="+", choices=OPERATIONS, default=DEFAULT, help="use only these operations"
+        "--only", nargs="+", choices=OPERATIONS, default=OPERATIONS, help="use only these operations"
     )
     options = parser.parse_args()
     operations = {name: OPERATIONS[name] for name in options.only}
