@@ -322,7 +322,7 @@ class ReplicaStatus(Document):
 
     # ---- Groups only
     controllers: list[str] = []
-    incarnation: Hex | None = None
+    incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
     level: int = 0
     limits: SizeLimits = SizeLimits()  # Releases before 0.4 send none.
