@@ -759,6 +759,7 @@ def status(replica: Replica) -> ReplicaStatus:
         damage=replica.corruption_status(),
         log_cut=replica.torn_write,
         preferred_leader=replica.preferred_leader,
+        silent_followers=[node for node, peer in _progress(core.role).items() if peer.is_silent],
         forgot={str(n): p.lost_index for n, p in _progress(core.role).items() if p.lost_index},
     )
 

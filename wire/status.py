@@ -288,6 +288,7 @@ class ReplicaStatus(Document):
     backlog_bytes: int = 0
     members: Members = Members()
     lost_replicas: list[int] = []  # `shardkv recover` has removed these voters.
+    silent_followers: list[int] = []  # The leader has had no reply from these for an election timeout.
 
     # ---- Storage
     space: str = _SPACE_OF_OLDER_RELEASE  # ENOUGH, LOW or FULL.

@@ -50,6 +50,7 @@ class Progress:
     probe_seq: int = 0  # The sequence number of the last heartbeat before the probe.
     probe_end: Index = 0  # The follower must acknowledge this index to leave PROBE mode.
     recently_active: bool = True  # The follower has replied since the last CheckQuorum.
+    is_silent: bool = False  # It has not replied for a whole CheckQuorum interval. Only the status reads this.
     is_disconnected: bool = False  # The connection broke, and the follower has not replied since.
     read_seq: int = 0  # The newest read round that the follower has confirmed.
     # The time at which the leader *sent* the newest round that the follower confirmed with a lease promise.
@@ -114,7 +115,7 @@ class Progress:
         return advanced
 
     def on_reply(self) -> None:
-        self.recently_active, self.is_disconnected = True, False
+        self.recently_active, self.is_silent, self.is_disconnected = True, False, False
 
     def retry_probe_if_lost(self, rejected: Index, seq: int) -> None:
         """Allow resending the probe if the reply to a later heartbeat, `seq`, rejects the probe's last entry.

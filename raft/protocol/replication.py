@@ -80,7 +80,7 @@ def tick_leader(raft: RaftState, leader: Leader, count: int) -> None:
             raft.become_follower(raft.term)  # CheckQuorum (thesis §6.2)
             return
         for peer in leader.progress.values():
-            peer.recently_active = False
+            peer.is_silent, peer.recently_active = not peer.recently_active, False
     leader.heartbeat_elapsed += count
     if leader.heartbeat_elapsed >= heartbeat_interval(raft, leader):
         _broadcast_heartbeat(raft, leader)

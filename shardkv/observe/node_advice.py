@@ -93,7 +93,9 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
     planner = f". {planner_text(overview, gid)}" if leader else ""
     if status is None:
         return [Problem(ProblemKind.SILENT, f" does not answer: {_silence(overview, gid, address)}{planner}")]
-    if leader and not status.leader and not status.is_leader and not status.has_wrong_disk:
+    # A partition may block only one direction, so the views of both ends count.
+    is_cut_off = leader and (not status.leader or status.replica in leader.silent_followers)
+    if is_cut_off and not status.is_leader and not status.has_wrong_disk:
         text = " runs, but has no contact with its leader. If this lasts, check the network between them"
         return [Problem(ProblemKind.BEHIND, text + planner)]
     return []
