@@ -74,13 +74,10 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
 
 def node_of(reports: NodeReports, replica: str) -> str:
     """The address of the node whose ports include a replica's address, or "" if no such node is known."""
-    host, port = split_address(replica)
-    below = [
-        (own[1], address)
-        for address in reports
-        if address.rpartition(":")[2].isdigit() and (own := split_address(address))[0] == host and own[1] < port
-    ]
-    return max(below, default=(0, ""))[1]
+    # This runs several times for each silent replica, so it parses only the addresses on the replica's host.
+    host, port = f"{replica.rpartition(':')[0]}:", split_address(replica)[1]
+    ports = {split_address(address)[1]: address for address in reports if address.startswith(host)}
+    return ports.get(max((each for each in ports if each < port), default=0), "")
 
 
 def report_rows(reports: NodeReports) -> list[tuple[str, str, str]]:

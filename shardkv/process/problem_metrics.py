@@ -23,7 +23,9 @@ from shardkv.web.verdict import health_json
 
 log = logging.getLogger(__name__)
 
-MIN_INTERVAL_SECONDS = 3.0  # Each diagnosis costs one status request to every process.
+MIN_INTERVAL_SECONDS = 3.0
+# A diagnosis costs the leader about half a millisecond for each replica. This bounds it to 5% of a core.
+SECONDS_PER_REPLICA = 0.01
 
 
 class ProblemExporter:
@@ -56,4 +58,5 @@ class ProblemExporter:
             except Exception:
                 log.exception("cannot diagnose the cluster for the metrics")
             self._term, self._health = term, health
-            await asyncio.sleep(MIN_INTERVAL_SECONDS)
+            replicas = health["replicas"] if health else 0
+            await asyncio.sleep(max(MIN_INTERVAL_SECONDS, SECONDS_PER_REPLICA * replicas))
