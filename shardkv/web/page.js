@@ -89,7 +89,8 @@ function age(seconds) {
 function drawTotals(data) {
   const load = {...data.loads[0], partial: data.loads[0].partial || data.health.unavailable_shards.length > 0};
   const totals = {"Reads/s": short(load.reads), "Writes/s": short(load.writes), Keys: measured(short, load.keys, load),
-    "Data size": measured(size, load.size, load), Shards: count(data.total), Groups: count(data.groups.length - 1),
+    "Data size": measured(size, load.size, load), Shards: data.outage ? short(null) : count(data.total),
+    Groups: count(data.groups.length - 1),
     "Last backup": data.backup_age_seconds === null ? "none known" : `${age(data.backup_age_seconds)} ago`};
   update(byId("totals"), Object.entries(totals).map(([name, value]) => element("div", [element("dt", name), element("dd", value)], "card")));
 }
@@ -142,7 +143,7 @@ function groupCard({gid, replicas}, load) {
   const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}`] : "Controllers"), "title");
   const watchers = replicas.reduce((sum, replica) => sum + (replica.watchers || 0), 0);
   let line = "They keep the shard map and the users.";
-  if (gid && !hasLeader) title.append(element("span", plural(load.shards, "shard"), "quiet"));
+  if (gid && !hasLeader && load.shards) title.append(element("span", plural(load.shards, "shard"), "quiet"));
   if (gid && hasLeader) {
     const contents = [plural(load.shards, "shard"), `${measured(short, load.keys, load)} keys`, measured(size, load.size, load),
       ...load.locks ? [plural(load.locks, "lock")] : [], ...watchers ? [plural(watchers, "watcher")] : []];

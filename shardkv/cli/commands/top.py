@@ -129,7 +129,7 @@ def _groups_table(overview: Overview, loads: Mapping[int, Load]) -> _Table:
     for gid, load in sorted(loads.items(), key=lambda item: item[0] or MAX_NUMBER):
         table.add_row(
             str(gid or "all"),
-            str(load.shards),
+            str(load.shards) if overview.config.groups or overview.leader(gid) else format_number(None),
             _format_measured(load.keys, load),
             format_number(None if gid and not overview.leader(gid) else load.locks),
             _format_measured(load.size, load),
