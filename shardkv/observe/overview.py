@@ -198,19 +198,11 @@ async def fetch_overview(
     return overview
 
 
-async def fetch_controller_statuses(
-    dialer: Dialer,
-    controllers: Sequence[str],
-    rejections: dict[str, Rejection] | None = None,
-    timeout: float = INTERACTIVE_TIMEOUT_SECONDS,
-) -> Statuses:
-    """Fetch the statuses of these controllers and of the other members that they report.
-
-    `rejections` and `timeout` are as for `fetch_status`.
-    """
+async def fetch_controller_statuses(dialer: Dialer, controllers: Sequence[str]) -> Statuses:
+    """Fetch the statuses of these controllers and of the other members that they report."""
     redirects: dict[str, str] = {}
-    statuses = await _fetch_controllers(dialer, controllers, timeout, rejections, redirects)
-    await _add_other_controllers(statuses, redirects, dialer, timeout, rejections)
+    statuses = await _fetch_controllers(dialer, controllers, INTERACTIVE_TIMEOUT_SECONDS, None, redirects)
+    await _add_other_controllers(statuses, redirects, dialer, INTERACTIVE_TIMEOUT_SECONDS, {})
     return statuses
 
 
@@ -231,11 +223,7 @@ async def _fetch_controllers(
 
 
 async def _add_other_controllers(
-    known: Statuses,
-    redirects: dict[str, str],
-    dialer: Dialer,
-    timeout: float,
-    rejections: dict[str, Rejection] | None,
+    known: Statuses, redirects: dict[str, str], dialer: Dialer, timeout: float, rejections: dict[str, Rejection]
 ) -> None:
     """Make `known` match the membership, since a user may name one controller, a removed one, or a node."""
     candidates = [each for address in known for each in candidates_of(dialer, address)]
@@ -254,7 +242,7 @@ async def _add_other_controllers(
         if address and number not in numbers and address not in known
     )
     known |= await _fetch_controllers(dialer, list(others), timeout, rejections)
-    drop_non_members(known, {} if rejections is None else rejections)
+    drop_non_members(known, rejections)
 
 
 async def _controllers_named_by(dialer: Dialer, addresses: Sequence[str], timeout: float) -> set[str]:

@@ -109,8 +109,7 @@ def replica_problems(
     found += [
         Problem(ProblemKind.CERTIFICATE, f" {text}: renew its TLS files") for text in _tls_problems(status)
     ]
-    disks = _disk_problems_of_nodes(status) if has_nodes else _disk_identity_problems(status, has_leader)
-    found += [problem.with_prefix(" ") for problem in disks]
+    found += [problem.with_prefix(" ") for problem in _disk_identity_problems(status, has_leader, has_nodes)]
     found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
     if (lag := commit_index - status.applied_index) > MAX_LAG_ENTRIES:
         text = (
@@ -152,62 +151,49 @@ def _tls_problems(status: ReplicaStatus) -> Iterator[str]:
                 yield f"has a {name} that {expiry} on {datetime.fromtimestamp(expires_at, UTC):%Y-%m-%d}"
 
 
-def _disk_identity_problems(status: ReplicaStatus, has_leader: bool) -> Iterator[Problem]:
+def _disk_identity_problems(status: ReplicaStatus, has_leader: bool, has_nodes: bool) -> Iterator[Problem]:
     """Report that this replica's disk, or a peer's, is not the one that is registered with the group."""
     disks, gid, replica = status.disks, status.gid, status.replica
+
+    def given_up(node: int | str) -> str:
+        return "`shardkv recover` has given it up. " + (
+            "Its node stops it once that reaches the controllers. If this lasts, stop that node, because its "
+            "old replicas may serve outdated data"
+            if has_nodes
+            else "Stop it, move its directory away, start it with --join, and add it: "
+            f"`shardkv admin member add {gid} {node}=HOST:PORT`"
+        )
+
+    def other_disk(node: int | str, text: str) -> str:
+        if has_nodes:  # Only the planner changes the members.
+            return "its directory is not the one that the group knows. Mount the original disk of its node"
+        return f"{text}: `shardkv admin member replace {gid} {node} {node}=HOST:PORT`"
+
     if disks.is_given_up:
-        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {_rejoin_advice(gid, replica)}")
-    elif status.has_wrong_disk and not has_leader:
+        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up(replica)}")
+    elif status.has_wrong_disk and not has_leader and not has_nodes:
         yield Problem(
             ProblemKind.DISK_LOST,
             f"has lost its disk, and its group has no leader that could accept disk {disks.incarnation}: "
             "start the group's other replicas first",
         )
     elif status.has_wrong_disk:
-        yield Problem(
-            ProblemKind.OTHER_DISK,
-            f"takes no part: its disk is {disks.incarnation}, but the group knows replica {replica} with "
-            f"disk {disks.known_as}. Start it on that disk's directory, or let the group accept the new "
-            f"one: `shardkv admin member replace {gid} {replica} {replica}=HOST:PORT`",
+        text = (
+            f"its disk is {disks.incarnation}, but the group knows replica {replica} with disk "
+            f"{disks.known_as}. Start it on that disk's directory, or let the group accept the new one"
         )
+        yield Problem(ProblemKind.OTHER_DISK, f"takes no part: {other_disk(replica, text)}")
     for node, incarnation in disks.refuses.items():
+        text = (
+            f"they come from disk {incarnation}, but the group knows another disk. Start that replica on its "
+            "old directory, or accept the new disk"
+        )
         if int(node) in disks.given_up:
-            yield Problem(
-                ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {_rejoin_advice(gid, node)}"
-            )
+            yield Problem(ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {given_up(node)}")
         else:
             yield Problem(
-                ProblemKind.OTHER_DISK,
-                f"drops messages from replica {node}: they come from disk {incarnation}, but the group knows "
-                "another disk. Start that replica on its old directory, or accept the new disk: "
-                f"`shardkv admin member replace {gid} {node} {node}=HOST:PORT`",
+                ProblemKind.OTHER_DISK, f"drops messages from replica {node}: {other_disk(node, text)}"
             )
-
-
-def _disk_problems_of_nodes(status: ReplicaStatus) -> Iterator[Problem]:
-    """Like `_disk_identity_problems`, where only the planner changes members."""
-    disks = status.disks
-    given_up = (
-        "`shardkv recover` has given it up. Its node stops it once that reaches the controllers. If this "
-        "lasts, stop that node, because its old replicas may serve outdated data"
-    )
-    other_disk = "its directory is not the one that the group knows. Mount the original disk of its node"
-    if disks.is_given_up:
-        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up}")
-    elif status.has_wrong_disk:
-        yield Problem(ProblemKind.OTHER_DISK, f"takes no part: {other_disk}")
-    for node in disks.refuses:
-        if int(node) in disks.given_up:
-            yield Problem(ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {given_up}")
-        else:
-            yield Problem(ProblemKind.OTHER_DISK, f"drops messages from replica {node}: {other_disk}")
-
-
-def _rejoin_advice(gid: int, replica: int | str) -> str:
-    return (
-        "`shardkv recover` has given it up. Stop it, move its directory away, start it with --join, and add "
-        f"it: `shardkv admin member add {gid} {replica}=HOST:PORT`"
-    )
 
 
 def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None) -> list[Problem]:
