@@ -84,7 +84,8 @@ async def _run_until_moved(
     ips, is_exposed = await check_addresses(options)
     check_options(options)
     if options.tls is None and options.secret_file is None and not is_loopback(options.listen_host):
-        options = replace(options, listen=ips[0])  # The node stays on loopback, wherever its name moves.
+        # The node stays on one loopback address, wherever its name moves.
+        options, ips = replace(options, listen=ips[0]), ips[:1]
 
     async def wait_until_moved() -> None:
         moved = await wait_for_new_ips(options.listen_host, ips)
