@@ -1,0 +1,77 @@
+"""A client keeps to the founding of the controllers that first gave it a current reply."""
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
+
+import pytest
+
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.handshake import Authenticator, FoundingId
+from shardkv.wire.rpc.server_stream import ServerStream
+from shardkv.wire.security.auth import Operator
+from shardkv.wire.security.secrets import Secrets
+from tests.wire.streams import SECRET, A, Server, run_scenario
+
+
+class Controller(Server):
+    def __init__(self, founding):
+        super().__init__()
+        self.greeter = Authenticator(A, Secrets([SECRET]), founding=FoundingId(founding))
+        self.reply = pb.ChangesReply(num=1)
+
+    def _stream(self):
+        async def handle(method, payload):
+            return b"\0" + self.reply.SerializeToString()
+
+        self.streams.append(ServerStream(self.greeter, handle, lambda *_: None))
+        return self.streams[-1]
+
+
+@asynccontextmanager
+async def dialer_and_servers(*foundings):
+    async with AsyncExitStack() as stack:
+        servers = [await Controller(founding).open() for founding in foundings]
+        for server in servers:
+            stack.callback(server.close)
+        stack.push_async_callback((dialer := TcpDialer(login=Operator(SECRET))).close)
+        yield dialer, *servers
+
+
+def call(dialer, server):
+    return dialer.call(server.address, "echo", b"", 10.0)
+
+
+def test_a_client_and_its_clones_reject_another_founding_and_accept_servers_without_one():
+    async def scenario():
+        async with dialer_and_servers(1, 2, 0) as (dialer, own, other, released):
+            for server in (other, own):
+                await call(dialer, server)
+            dialer.adopt_founding(own.address)
+            dialer.adopt_founding(other.address)
+            await call(dialer, released)
+            clone = dialer.clone()
+            try:
+                await call(clone, own)
+                with pytest.raises(HandshakeFailed, match="founded anew"):
+                    await call(clone, other)
+            finally:
+                await clone.close()
+            with pytest.raises(Unreachable):  # Its earlier stream to that server is closed too.
+                await call(dialer, other)
+
+    run_scenario(scenario)
+
+
+def test_a_controller_without_a_quorum_does_not_decide_the_founding():
+    async def scenario():
+        async with dialer_and_servers(1) as (dialer, server):
+            client = ControllerClient([server.address], dialer, Random(1))
+            for may_be_outdated, founding in ((True, 0), (False, 1)):
+                server.reply.may_be_outdated = may_be_outdated
+                await client._changes(pb.ChangesRequest(), 0.0, 10.0)
+                assert dialer.founding.value == founding
+
+    run_scenario(scenario)
