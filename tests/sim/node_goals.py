@@ -30,11 +30,35 @@ def defect_of(world, replica: pb.Assignment) -> str:
     return "is too old for its group" if node.level < world.rules.levels[replica.gid] else ""
 
 
+def _free_domains(world) -> set[str]:
+    """The zones or hosts that have a usable node with a free slot."""
+    load = Counter(world.node_of(each) for each in world.running() if each.gid != CONTROLLER)
+    return {_domain(node) for node in _usable_nodes(world) if load[node] < node.slots}
+
+
+def _domain(node) -> str:
+    return node.zone or host_of(node.address)
+
+
+def _usable_nodes(world):
+    active = [world.node_of(each) for each in world.table.nodes.values() if each.state == pb.Node.ACTIVE]
+    return [node for node in active if node.is_usable]
+
+
+def expected_to_work(world) -> list[pb.Assignment]:
+    """The running replicas, without the new groups that must wait for a firewall to open or for a free slot."""
+    replicas, waiting = world.running(), set()
+    for gid in {each.gid for each in replicas} - {CONTROLLER, *world.rules.have_joined}:
+        nodes = [world.node_of(each) for each in replicas if each.gid == gid]
+        domains = _free_domains(world) | {_domain(node) for node in nodes if not node.closed_ports}
+        if any(node.closed_ports for node in nodes) and len(domains) < VOTERS:
+            waiting.add(gid)
+    return [each for each in replicas if each.gid not in waiting]
+
+
 def unmet_goals(world, may_grow: bool) -> list[str]:
     """What the cluster has yet to achieve. With `may_grow`, the number of groups follows the slots."""
-    table, rules, replicas = world.table, world.rules, world.running()
-    active = [world.node_of(each) for each in table.nodes.values() if each.state == pb.Node.ACTIVE]
-    usable = [node for node in active if node.is_usable]
+    table, rules, replicas = world.table, world.rules, expected_to_work(world)
     unmet = [
         f"node {node.address} does not find the cluster"
         for node in world.nodes
@@ -49,7 +73,7 @@ def unmet_goals(world, may_grow: bool) -> list[str]:
         is_voting = each.state == pb.Assignment.MEMBER and rules.is_working(each.replica)
         if defect := defect_of(world, each) or ("" if is_voting else "is no working voter"):
             unmet.append(f"replica {each.replica} of group {each.gid} at {each.address} {defect}")
-    has_three_hosts = len({host_of(node.address) for node in usable}) >= VOTERS
+    has_three_hosts = len({host_of(node.address) for node in _usable_nodes(world)}) >= VOTERS
     for gid in sorted({CONTROLLER, *rules.joined, *(each.gid for each in replicas)}):
         hosts = Counter(host_of(each.address) for each in replicas if each.gid == gid)
         if gid != CONTROLLER and gid not in rules.joined:
@@ -58,9 +82,7 @@ def unmet_goals(world, may_grow: bool) -> list[str]:
             unmet.append(f"group {gid} has {hosts.total()} replicas")
         elif has_three_hosts and 2 * max(hosts.values()) > hosts.total():
             unmet.append(f"a host keeps a majority of group {gid}")
-    load = Counter(world.node_of(each) for each in replicas if each.gid != CONTROLLER)
-    free = {node.zone or host_of(node.address) for node in usable if load[node] < node.slots}
-    if may_grow and len(free) >= VOTERS:
+    if may_grow and len(free := _free_domains(world)) >= VOTERS:
         unmet.append(f"no group is created in the free slots of {', '.join(sorted(free))}")
     return unmet
 

@@ -17,7 +17,7 @@ from shardkv.shardctrler.client import AdminRefused, ControllerClient, Controlle
 from shardkv.wire.kv.features import LEVEL
 from tests.sim.loop import world_time
 from tests.sim.lost_groups import give_up, record_losses
-from tests.sim.node_goals import defect_of, reach_goals
+from tests.sim.node_goals import defect_of, expected_to_work, reach_goals
 from tests.sim.node_machine import FIRST_PORT, NODE_PORTS, host_of
 from tests.sim.node_rules import STALE_SECONDS
 from tests.sim.node_world import REPLACE_AFTER, NodeWorld
@@ -148,7 +148,7 @@ class History:
         world = self.world
 
         def defects():
-            replicas = world.running()
+            replicas = expected_to_work(world)
             counts = Counter(each.gid for each in replicas if each.state == pb.Assignment.MEMBER)
             found = [f"group {gid} has {count} voters" for gid, count in counts.items() if count < 3]
             for each in replicas:
@@ -182,6 +182,15 @@ class History:
         await self.world.until(lambda: node.host is None or (node.agent and not node.agent._lock.locked()))
         return self.world.mount(node, volume)
 
+    async def _decommission(self, node) -> bool:
+        """The operator names the running node by its id if its address has had several disks."""
+        await self.world.until(lambda: node.agent)
+        has_others = sum(each.address == node.address for each in self.world.table.nodes.values()) > 1
+        name = f"{node.agent.node.id:016x}" if has_others else node.address
+        if is_accepted := await self.world.try_admin(decommission=name):
+            self._retired.add(node)
+        return is_accepted
+
     async def _give_work_to(self, **properties):
         """Add a node that the planner will want to use: for a new group, or in the place of another node."""
         if self.rng.random() < 0.5:
@@ -190,8 +199,7 @@ class History:
             return nodes[0]
         victim = await self._victim()
         await self._until_registered(node := self._new_node(victim.zone, **properties))
-        if await self.world.try_admin(decommission=victim.address):
-            self._retired.add(victim)
+        await self._decommission(victim)
         return node
 
     # ---- New nodes
@@ -244,11 +252,9 @@ class History:
     async def decommission(self):
         node = await self._victim()
         await self._until_registered(self._new_node(node.zone))
-        if await self.world.try_admin(decommission=node.address):
-            self._retired.add(node)
-            if self.rng.random() < 0.3:
-                await asyncio.sleep(self.rng.uniform(0, 1.5))
-                self.counts["cancelled"] += await self.world.try_admin(cancel=node.address)
+        if await self._decommission(node) and self.rng.random() < 0.3:
+            await asyncio.sleep(self.rng.uniform(0, 1.5))
+            self.counts["cancelled"] += await self.world.try_admin(cancel=node.address)
 
     async def retire_founders(self):
         """Replace all --join nodes while another node is off."""
@@ -256,11 +262,13 @@ class History:
         await world.admin(pause=True)
         absent, *successors = [self._new_node() for _ in range(4)]
         await self._until_registered(absent, *successors)
-        registered_at = world_time()
-        await world.until(lambda: world.rules.ordered_at[absent.address] > registered_at + 1.0)
+        # A node that crashes before it has stored the list cannot know the successors.
+        await world.until(lambda: absent.agent and len(absent.agent._written.nodes) == len(world.nodes))
         world.lose_node(absent)
         for node in founders:
-            while not await world.try_admin(decommission=node.address):
+            deadline = world_time() + 10 * REPLACE_AFTER
+            while not await self._decommission(node):
+                assert world_time() < deadline, f"the decommission of {node.address} is always rejected"
                 await asyncio.sleep(1.0)
         await world.admin(pause=False)
         await world.until(lambda: all(each.state != pb.Node.DRAINING for each in world.table.nodes.values()))

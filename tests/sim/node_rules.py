@@ -48,7 +48,7 @@ class NodeRules:
         self._memberships = {}  # The index and the content of each group's newest committed membership.
         self._changed_at = defaultdict(float)  # When that membership was committed.
         self._config_num = 0
-        self._have_joined = set()
+        self.have_joined = set()
         self._have_voted = set()
         self._assigned_at = {}
         self._abandoned_at = defaultdict(list)  # When new replicas were given up, by their node and purpose.
@@ -122,12 +122,12 @@ class NodeRules:
         self._observe_all()
         for each in self.table.replicas.values():
             # A rebuilt map and an operator's `join` add groups that have been in a map before.
-            if each.gid in added - self._have_joined and each.state in RUNS:
+            if each.gid in added - self.have_joined and each.state in RUNS:
                 is_working = world_time() - self._working_at[each.replica] < SLACK_SECONDS
                 check(
                     1, is_working, f"group {each.gid} joins although its voter at {each.address} does not work"
                 )
-        self._have_joined |= added
+        self.have_joined |= added
 
     def _on_state(self, state):
         old, new = self.table, copy(state)
@@ -160,7 +160,7 @@ class NodeRules:
 
     def _check_backoff(self, replica):
         """A replica that had its full time to start is given up. Such attempts must become rarer."""
-        now, is_member = world_time(), replica.replica in self._have_voted and replica.gid in self._have_joined
+        now, is_member = world_time(), replica.replica in self._have_voted and replica.gid in self.have_joined
         if is_member or now - self._assigned_at.get(replica.replica, now) < self._replace_after:
             return
         times = self._abandoned_at[replica.node, None if replica.first_members else replica.gid]
