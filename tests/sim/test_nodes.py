@@ -43,6 +43,13 @@ def test_random_histories_keep_the_safety_rules_and_all_writes(seed):
     assert run_seed(seed)["operations checked"] > 20
 
 
+@pytest.mark.parametrize(
+    "names", cases(["mount_late lose_mount", "fill_disk add_old add_to_host", "close_ports add_closed"], fast=2)
+)
+def test_random_histories_with_faults_of_machines_keep_them_too(names):
+    assert run_seed(1, operations=dict.fromkeys(names.split(), 1))["operations checked"] > 20
+
+
 # ---- Founding
 
 
