@@ -136,6 +136,8 @@ def _survey(overview: Overview, gid: Gid) -> tuple[list[str], list[str]]:
     )
     alive = [address for address in ranked if _is_alive(overview, gid, address)]
     members = next((statuses[at].members for at in alive if at in statuses), None)
+    if members is None and alive and not overview.rejections.keys() & alive:
+        return alive, []  # A replica that is still starting may be the only voter, as after `recover`.
     for voters in (members.voters.values(), members.outgoing.values()) if members else (replicas,):
         lost = [address for address in voters if address and not _is_alive(overview, gid, address)]
         if lost and 2 * len(lost) >= len(voters):

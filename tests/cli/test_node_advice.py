@@ -1,0 +1,102 @@
+"""What `status` says about a simulated cluster of nodes. tests/node/test_failures.py follows it on real ones."""
+
+import asyncio
+import json
+from unittest import mock
+
+from shardkv.admin.errors import UNREACHABLE
+from shardkv.node.agent import NodeAgent
+from shardkv.observe.diagnosis import problems
+from shardkv.observe.overview import Overview
+from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.status import HostedReplica, NodeReport
+from shardkv.wire.util.address import host_of
+from tests.sim.console import Console
+from tests.sim.node_world import with_nodes
+
+
+async def status(world, *nodes, options=()):
+    addresses = ["--controllers", ",".join(node.address for node in nodes)] if nodes else []
+    return await Console(world).type("status", "--timeout", "5", *addresses, *options)
+
+
+def problem_lines(done):
+    return [line for line in done.output.splitlines() if line.startswith("! ")]
+
+
+@with_nodes()
+async def test_one_node_names_the_survivors_although_the_others_are_silent(world):
+    survivor, *others = world.nodes
+    for node in others:
+        world.isolate_node(node)
+        world.network.blocked_links |= {("console", host_of(node.address))}
+    await asyncio.sleep(5)
+    began = asyncio.get_running_loop().time()
+    done = await status(world, survivor)
+    assert done.exit_code == UNREACHABLE and asyncio.get_running_loop().time() - began < 6
+    lines = problem_lines(done)
+    assert "First start their machines" in done.output and "admin join" not in done.output
+    assert lines[-1].count("shardkv recover /data/") == 2 and f"stop the node {survivor.address}" in lines[-1]
+    document = json.loads((await status(world, survivor, options=["-o", "json"])).stdout)
+    assert document["error"]["status"] == UNREACHABLE and document["config_num"] is None
+    assert [address for address, report in document["node_reports"].items() if report] == [survivor.address]
+    top = await Console(world).type("top", "--count", "1", "--timeout", "5")
+    assert top.exit_code == UNREACHABLE and lines[-1] in top.output
+
+
+@with_nodes()
+async def test_a_node_without_the_report_still_leads_to_the_survivors(world):
+    for node in world.nodes[1:]:
+        world.crash_node(node)
+    await asyncio.sleep(5)
+    with mock.patch.object(NodeAgent, "report", return_value=NodeReport()):
+        last = problem_lines(await status(world))[-1]
+    assert "shardkv recover DATA/controller-1 " in last and "shardkv recover DATA/group-1-" in last, last
+
+
+@with_nodes()
+async def test_machines_that_return_empty_are_not_blamed_on_credentials(world):
+    for node in world.nodes[1:]:
+        world.wipe_node(node)
+        world.restart_node(node, 0.1)
+    await asyncio.sleep(5)
+    for given in world.nodes[:2]:
+        shown = (await status(world, given)).output
+        assert shown.count("runs on an empty directory") == 2 and "shardkv recover /data/" in shown, shown
+        assert "`shardkv init`" not in shown and "TLS" not in shown, shown
+
+
+@with_nodes(slots=(1,) * 6)
+async def test_each_group_is_recovered_on_the_node_where_it_has_survived(world):
+    survivors = [world.running(gid)[0] for gid in (1, 2)]
+    for node in world.nodes:
+        if node not in map(world.node_of, survivors):
+            world.crash_node(node)
+    await asyncio.sleep(5)
+    lines = problem_lines(await status(world, world.node_of(survivors[1])))
+    for replica in survivors:
+        (line,) = (line for line in lines if f"recover /data/group-{replica.gid}-{replica.replica} " in line)
+        assert f"on {replica.address.split(':')[0]}, run" in line
+
+
+@with_nodes()
+async def test_routine_moves_and_new_groups_are_no_problem(world):
+    for _ in range(3):
+        world.add_node()
+    await world.until(lambda: len(world.table.nodes) == 6)
+    await world.admin(decommission=world.nodes[0].address)
+    await world.admin(groups=2)
+    async with asyncio.timeout(60):
+        while not world.is_idle():
+            assert problems(await world.overview()) == []
+            await asyncio.sleep(0.05)
+    shown = (await status(world, world.nodes[1])).output
+    assert "fixed at 2" in shown and "`shardkv admin node groups 0`" in shown
+
+
+def test_a_survivor_that_is_still_starting_is_not_recovered_again():
+    """After `recover`, the map lists the lost replicas until it is rebuilt."""
+    report = NodeReport(address="a:1", is_member=True, replicas=[HostedReplica(gid=1, address="a:4")])
+    overview = Overview(Config(), groups={1: dict.fromkeys(["a:4", "b:4", "c:4"])}, reports={"a:1": report})
+    shown = "\n".join(problems(overview))
+    assert "its node runs, and restarts it" in shown and "shardkv recover" not in shown
