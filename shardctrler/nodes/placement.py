@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import ZONE, Domain, domains_of, enforced_kinds, vital_domains
 
+NEW_DISK = "has a new disk, and its old one is neither dead nor decommissioned yet"
+
 
 @dataclass(slots=True, eq=False)
 class Site:
@@ -84,7 +86,7 @@ def make_sites(
             site.obstacle = "is decommissioned"
         elif node.state == pb.Node.ACTIVE and first_at.setdefault(site.address, node.id) != node.id:
             # The old disk may only have failed to mount. Its replicas are intact if it returns.
-            site.obstacle = "has a new disk, and its old one is neither dead nor decommissioned yet"
+            site.obstacle = NEW_DISK
         elif site.heartbeat is None or node.state == pb.Node.DEAD:
             site.obstacle = "is unreachable"
         elif not site.heartbeat.failure:  # A disk that rejects writes may still report free space.

@@ -13,6 +13,7 @@ from shardkv.observe.node_advice import (
     machine_problems,
     missing_voters,
     planner_text,
+    quoted_part,
     rebuild_problems,
     recovery_problems,
     voter_problems,
@@ -38,6 +39,7 @@ from shardkv.observe.replica_problems import (
 )
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
+from shardkv.shardctrler.nodes.state import name_of
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Reason
 from shardkv.wire.status import Statuses, documents, reachable
@@ -157,7 +159,7 @@ def diagnose_controllers(overview: Overview) -> Problem | None:
 
 def _named_groups(overview: Overview) -> list[tuple[Gid, str, Statuses]]:
     groups = ((gid, f"group {gid}", group) for gid, group in sorted(overview.groups.items()))
-    return [(0, "the controller", overview.controllers), *groups]
+    return [(0, name_of(0) if overview.has_nodes else "the controller", overview.controllers), *groups]
 
 
 def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
@@ -281,8 +283,11 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
 
 def notes(overview: Overview) -> list[str]:
     """Format one line for each recent event that needs no action."""
-    # While the planner waits for `rebuild-map`, a problem names that command together with its login.
-    planner = planner_lines(overview.nodes) if overview.nodes.is_recovering else []
+    planner = planner_lines(overview.nodes)
+    # Problems quote the planner. While it waits for `rebuild-map`, one names that command with its login.
+    if planner and not overview.nodes.is_recovering:
+        shown = "\n".join(problems(overview))
+        planner = [line for line in planner if quoted_part(line.partition(": ")[2]) in shown]
     lines = [line for line in node_notes(overview.nodes) if line not in planner]
     return [*lines, *(f"auto: {line}" for line in balancer_notes(overview))] + [
         f"{name}: {address}: {line}"

@@ -19,6 +19,7 @@ from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import Problem, ProblemKind, lost_group_advice
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
+from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.nodes.state import directory_name, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, ReplicaStatus, reachable
@@ -26,6 +27,7 @@ from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 
 MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
+START_NODE = "start the machine and its node, or check the network"
 START_FIRST = "First start their machines on their old disks, and check the network"
 
 
@@ -61,14 +63,21 @@ def planner_text(overview: Overview, gid: Gid) -> str:
         return "The planner can repair nothing until the controllers are back"
     if overview.nodes.is_recovering:
         return "The planner can repair nothing until the map is rebuilt"
+    if overview.nodes.settings.is_paused:
+        return f"Nothing is repaired while {PAUSED}"
     lines = [
         *(("is", line) for line in overview.nodes.doing if line.startswith("adding ")),
         *(("waits:", line) for line in overview.nodes.waits),
     ]
     own = [each for each in lines if re.search(rf"{name_of(gid)}\b", each[1])]
     general = [each for each in lines if not re.search(r"group \d|controller group", each[1])]
-    quoted = [f"The planner {verb} {line}" for verb, line in (own or general)[:MAX_PLANNER_LINES]]
-    return ". ".join(quoted) or "The planner repairs the group if this lasts"
+    quoted = [f"The planner {verb} {quoted_part(line)}" for verb, line in own or general]
+    return ". ".join(quoted[:MAX_PLANNER_LINES]) or "The planner repairs the group if this lasts"
+
+
+def quoted_part(line: str) -> str:
+    """A line of the planner without the number of voters, which the problem that quotes it has given."""
+    return re.sub(r"^[\w ]+ has only \d+ voters?, but |: [\w ]+ has only \d+ voters?$", "", line)
 
 
 def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
@@ -92,7 +101,9 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
         return []  # It is being added, or the map still lists it after its replacement.
     planner = f". {planner_text(overview, gid)}" if leader else ""
     if status is None:
-        return [Problem(ProblemKind.SILENT, f" does not answer: {_silence(overview, gid, address)}{planner}")]
+        if not leader and not _hosted(overview, gid, address)[0] and address in _survey(overview, gid)[1]:
+            return []  # `leaderless_problem` names it, with the same remedy.
+        return [Problem(ProblemKind.SILENT, f" does not answer{_silence(overview, gid, address)}{planner}")]
     # A partition may block only one direction, so the views of both ends count.
     is_cut_off = leader and (not status.leader or status.replica in leader.silent_followers)
     if is_cut_off and not status.is_leader and not status.has_wrong_disk:
@@ -102,18 +113,22 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
 
 
 def _silence(overview: Overview, gid: Gid, address: str) -> str:
-    """Why a replica does not reply, as far as its node can tell."""
+    """Why a replica does not reply, as far as its node can tell. The text follows "does not answer"."""
     report, hosted = _hosted(overview, gid, address)
     if report is None:
-        return "neither does its node. Start the machine and its node, or check the network"
+        # A node that the cluster cannot reach either is a problem of its own, which names the remedy.
+        leader = overview.leader(gid)
+        silent = [leader.members.voters.get(str(each)) for each in leader.silent_followers] if leader else []
+        is_listed = overview.failure is not None or address in silent
+        return f", and neither does its node{'' if is_listed else f': {START_NODE}'}"
     if hosted is None and (report.replicas or report.login is not None or not report.is_member):
-        return f"node {report.address} runs, but its disk does not have this replica"
+        return f": node {report.address} runs, but its disk does not have this replica"
     if hosted and hosted.is_missing:
-        return f"its directory {hosted.directory} is gone"
+        return f": its directory {hosted.directory} is gone"
     log = f"{hosted.directory}/log" if hosted else "its log"
     if hosted and hosted.failure:
-        return f"it keeps exiting ({hosted.failure}). Read {log} on that machine"
-    return f"its node runs, and restarts it. If this lasts, check the firewall, and read {log} on that machine"
+        return f": it keeps exiting ({hosted.failure}). Read {log} on that machine"
+    return f": its node runs, and restarts it. If this lasts, check the firewall, and read {log} there"
 
 
 # ---- Groups without a leader
@@ -175,11 +190,14 @@ def recovery_problems(overview: Overview) -> list[Problem]:
     # `init --recover` is rejected while a node has a controller's directory, even one that keeps failing.
     hosted = [each for report in overview.reports.values() if report for each in report.replicas]
     if has_lost_controllers and not any(each.gid == CONTROLLERS and not each.is_missing for each in hosted):
+        keys = "The groups keep the keys and users that are on their surviving disks, but the"
+        if not overview.groups:
+            keys = "No node that replies has a replica of a group, so only a backup may have the keys. The"
         text = (
             "only if the disks of all controllers are gone for good, start empty controllers: "
-            f"{_run_as_node(overview, 'shardkv init --recover', with_all_nodes=True)}. The groups keep their "
-            "keys and users, but the pins of shards, the balancing mode and the map's history are lost. Never "
-            "start the old controllers' disks afterwards. Then `shardkv status` names the next step"
+            f"{_run_as_node(overview, 'shardkv init --recover', with_all_nodes=True)}. {keys} pins of "
+            "shards, the balancing mode and the map's history are lost. Never start the old controllers' disks "
+            "afterwards. Then `shardkv status` names the next step"
         )
         found.append(Problem(ProblemKind.LOST_MAP, text))
     return found
@@ -250,7 +268,7 @@ def machine_problems(overview: Overview) -> list[Problem]:
             text = f"node {address} {describe_rejection(overview.rejections[address])}. {LOGIN_ADVICE}"
             found.append(Problem(ProblemKind.LOGIN, text))
         elif report is None:
-            text = f"node {address} does not answer: start the machine and its node, or check the network"
+            text = f"node {address} does not answer: {START_NODE}"
             found.append(Problem(ProblemKind.NODE, text))
         elif not report.is_member:
             text = f"node {address} runs on an empty directory. {NEW_DISK_ADVICE}"

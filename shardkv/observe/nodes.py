@@ -9,6 +9,7 @@ from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
+from shardkv.shardctrler.nodes.placement import NEW_DISK
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.util.text import plural
@@ -135,27 +136,28 @@ def node_notes(listed: pb.NodeList) -> list[str]:
 
 def node_problems(listed: pb.NodeList, leaderless: Collection[Gid] = ()) -> list[Problem]:
     """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned."""
-    texts, successors = list[str](), _successors(listed)
+    texts, successors, explained = list[str](), _successors(listed), set[str]()
     for status in _present(listed):
         node, successor = status.node, successors.get(status.node.address)
         texts += status.problems
         if successor and successor.id != node.id and (_blocks(status, successor) or _has_replicas(status)):
             text = f"node {node.address} has returned without its old disk. {NEW_DISK_ADVICE}"
             remedy = f"If the disk is lost for good, {_decommission(status)} lets the new one get replicas"
+            explained.add(f"node {node.address} {NEW_DISK}")
         elif _is_silent(status) and _has_replicas(status):
             text = f"node {node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s: start it"
+            if listed.is_recovering:
+                text += ", unless the recovery has given up its disk, which must then never start again"
             usable = sum(each.state == pb.Node.ACTIVE for each in successors.values())
-            remedy = (
-                f"If it is gone for good, {'add a machine, and then ' if usable < REPLICAS else ''}"
-                f"{_decommission(status)} replaces its replicas at once"
-            )
+            first = "add a machine, because no other can take its replicas. Then " if usable < REPLICAS else ""
+            remedy = f"If it is gone for good, {first}{_decommission(status)} replaces its replicas at once"
         else:
             continue
         is_stuck = listed.is_recovering or any(
             each.gid in leaderless and each.state in RUNNING for each in status.replicas
         )
         texts.append(text if is_stuck or node.state == pb.Node.DRAINING else f"{text}. {remedy}")
-    return [Problem(ProblemKind.NODE, text) for text in texts]
+    return [Problem(ProblemKind.NODE, text) for text in texts if text not in explained]
 
 
 # ---- Placement

@@ -1,4 +1,4 @@
-"""What `status` says about a simulated cluster of nodes. tests/node/test_failures.py follows it on real ones."""
+"""What `status` says about a simulated cluster of nodes. tests/node/test_failures.py uses real ones."""
 
 import asyncio
 import json
@@ -100,3 +100,26 @@ def test_a_survivor_that_is_still_starting_is_not_recovered_again():
     overview = Overview(Config(), groups={1: dict.fromkeys(["a:4", "b:4", "c:4"])}, reports={"a:1": report})
     shown = "\n".join(problems(overview))
     assert "its node runs, and restarts it" in shown and "shardkv recover" not in shown
+
+
+@with_nodes()
+async def test_a_dead_node_gets_its_remedy_and_the_planners_reasons_once(world):
+    world.crash_node(world.nodes[2])
+    await asyncio.sleep(20)
+    shown = (await status(world, world.nodes[0])).output
+    assert shown.lower().count("start") == 1 and shown.count("planner waits") == 2, shown
+    assert "! group 1: " in shown and "! the controller group: " in shown, shown
+    world.crash_node(world.nodes[1])
+    await asyncio.sleep(5)
+    lines = problem_lines(await status(world, world.nodes[0]))
+    assert len(lines) == 5, "two nodes, two groups, and the recovery"
+
+
+@with_nodes()
+async def test_a_node_with_a_new_disk_is_one_problem(world):
+    world.wipe_node(node := world.nodes[2])
+    world.restart_node(node, 0.1)
+    await asyncio.sleep(3)
+    lines = problem_lines(await status(world, world.nodes[0]))
+    (line,) = (line for line in lines if line.startswith("! node "))
+    assert "mount the disk" in line and "decommission" in line
