@@ -27,6 +27,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
+from tests.observe.test_web_health import cluster
 from tests.sim.network import SimDialer
 from tests.sim.node_world import with_nodes
 from tests.sim.world import in_world
@@ -158,8 +159,9 @@ def test_a_group_that_lacks_voters_is_a_problem(voters, is_problem):
     assert (ProblemKind.ONE_REPLICA in kinds(overview)) == is_problem
 
 
-def test_a_lost_majority_is_critical_also_without_the_map():
-    assert health_json(Overview(Config()), [Problem(ProblemKind.NO_MAJORITY, "")])["verdict"] == "critical"
+def test_a_lost_majority_is_critical_although_all_shards_are_served():
+    health = health_json(cluster(), [Problem(ProblemKind.NO_MAJORITY, "")])
+    assert health["verdict"] == "critical" and not health["unavailable_shards"]
 
 
 # ---- Nodes and controllers
