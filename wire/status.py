@@ -255,6 +255,7 @@ class NodeReport(Document):
     unit: str = ""  # The systemd unit that runs the node, if any.
     login: list[str] | None = None  # The options with which a command logs in as this node.
     is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
+    lacks_space: bool = False  # The free space of its disk is below the reserve.
     replicas: list[HostedReplica] = []
     controllers: list[str] = []
     nodes: list[str] = []

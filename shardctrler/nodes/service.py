@@ -22,7 +22,7 @@ from shardkv.shardctrler.nodes.executor import NEW_LEADER, Executor
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS
-from shardkv.shardctrler.nodes.planner import RECOVERING
+from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -133,8 +133,11 @@ class NodeService:
             return pb.NodeList()
         seen, plan = self._observe(), self.executor.plan
         survey = Survey(table, machine.config, machine.known_groups, seen, self.executor.options)
+        # These reasons name a command, which may have run since the last round. So they follow the state.
+        waits = [RECOVERING] if table.is_recovering else [PAUSED] if table.settings.is_paused else []
+        waits += [reason for reason in plan.waits if reason not in (RECOVERING, PAUSED)]
         reply = pb.NodeList(
-            settings=table.settings, is_recovering=table.is_recovering, doing=plan.doing, waits=plan.waits
+            settings=table.settings, is_recovering=table.is_recovering, doing=plan.doing, waits=waits
         )
         for id, site in sorted(survey.sites.items(), key=lambda item: item[1].address):
             replicas = table.replicas_on(id)

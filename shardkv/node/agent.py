@@ -193,6 +193,7 @@ class NodeAgent:
         """The report for `node.status`. `data` is the path of the node's directory."""
         return report_of(self._info(), data) | NodeReport(
             is_recovering=self._has_controllers and self._is_recovering,
+            lacks_space=not self._machine.spare_bytes(),
             controllers=list(self._stored.controllers),
             nodes=list(self.nodes or self._join),
         )

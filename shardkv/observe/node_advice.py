@@ -16,7 +16,7 @@ from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
 from shardkv.observe.node_reports import UNKNOWN_DATA, node_of
 from shardkv.observe.nodes import NEW_DISK_ADVICE
 from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import Problem, ProblemKind, lost_group_advice
+from shardkv.observe.replica_problems import FREE_SPACE, Problem, ProblemKind, lost_group_advice
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
 from shardkv.shardctrler.nodes.planner import PAUSED
@@ -128,6 +128,8 @@ def _silence(overview: Overview, gid: Gid, address: str) -> str:
     log = f"{hosted.directory}/log" if hosted else "its log"
     if hosted and hosted.failure:
         return f": it keeps exiting ({hosted.failure}). Read {log} on that machine"
+    if report.lacks_space:
+        return f": its node lacks disk space, and a replica stops while its disk is full. {FREE_SPACE}"
     return f": its node runs, and restarts it. If this lasts, check the firewall, and read {log} there"
 
 

@@ -8,6 +8,7 @@ from shardkv.admin.errors import UNREACHABLE
 from shardkv.node.agent import NodeAgent
 from shardkv.observe.diagnosis import problems
 from shardkv.observe.overview import Overview
+from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
@@ -123,3 +124,28 @@ async def test_a_node_with_a_new_disk_is_one_problem(world):
     lines = problem_lines(await status(world, world.nodes[0]))
     (line,) = (line for line in lines if line.startswith("! node "))
     assert "mount the disk" in line and "decommission" in line
+
+
+@with_nodes()
+async def test_a_replica_that_waits_for_space_is_not_blamed_on_the_firewall(world):
+    world.fill_disk(node := world.nodes[2])
+    world.close_ports(node, only_replicas=True)
+    await asyncio.sleep(3)
+    shown = (await status(world, world.nodes[0])).output
+    assert shown.count("while its disk is full. Free some space") == 2 and "firewall" not in shown, shown
+
+
+@with_nodes()
+async def test_a_paused_planner_is_named_with_its_remedy(world):
+    await world.admin(pause=True)
+    world.crash_node(world.nodes[2])
+    await asyncio.sleep(3)
+    line = problem_lines(await status(world, world.nodes[0]))[-1]
+    assert line.endswith("Nothing is repaired while the planner is paused: run `shardkv admin node resume`")
+
+
+@with_nodes()
+async def test_the_planners_last_round_does_not_repeat_a_command_that_has_run(world):
+    with mock.patch("shardkv.shardctrler.nodes.planner.plan", return_value=Plan(waits=[RECOVERING, PAUSED])):
+        await asyncio.sleep(6)
+        assert "planner" not in (await status(world)).output
