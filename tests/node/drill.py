@@ -217,6 +217,7 @@ class Drill:
 
     def kill(self, *hosts):
         """Cut the power: the processes die, and the machines drop all packets."""
+        assert not self._dead.intersection(hosts), "`run` would power it on"
         for host in hosts:
             self._hosts.unplug(host)
         for host in hosts:
@@ -271,19 +272,14 @@ class Drill:
                     return json.loads(self.fetch(f"https://{address}:7402/api/cluster", Authorization=login))
         return None
 
-    def verdict(self):
-        """What a browser shows: "healthy", "degraded", "critical", or "unknown" if no page has data."""
-        return page["health"]["verdict"] if (page := self.page()) else "unknown"
-
     def query(self, expression):
         """The labels of each series that a PromQL expression returns."""
         reply = json.loads(self.fetch(f"http://127.0.0.1:9090/api/v1/query?query={quote(expression)}"))
         return [series["metric"] for series in reply["data"]["result"]]
 
-    def alerts(self, state="firing"):
-        """The names of the alerts that fire, or with "firing|pending" also of those that are about to.
+    def alerts(self):
+        """The labels of each alert that fires.
 
         ShardkvBackupOld is left out, because it fires until the first backup, which `status` does not judge.
         """
-        found = self.query(f'ALERTS{{alertstate=~"{state}", alertname!="ShardkvBackupOld"}}')
-        return {labels["alertname"] for labels in found}
+        return self.query('ALERTS{alertstate="firing", alertname!="ShardkvBackupOld"}')
