@@ -18,6 +18,7 @@ Hex = Annotated[str, lambda text: int(text or "0", 16)]
 # These are times since 1970 that `datetime` can format.
 TimeMs = Annotated[int, range(1 << 47).index]
 TimeSeconds = Annotated[float, lambda seconds: range(253_402_300_800).index(int(seconds))]
+LEASE_SECONDS = 120.0  # An archiver that has not called for this long loses its lease (`raft/retention.py`).
 
 
 class ShardStatus(Document):

@@ -12,14 +12,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
-from shardkv.raft.retention import LEASE_SECONDS
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus, Statuses, documents, leader_among, reachable
+from shardkv.wire.status import LEASE_SECONDS, ReplicaStatus, Statuses, documents, leader_among, reachable
 from shardkv.wire.util.text import plural
 
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.

@@ -7,12 +7,11 @@ from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
-from shardkv.raft.retention import LEASE_SECONDS
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.status import ArchiveProgress
+from shardkv.wire.status import LEASE_SECONDS, ArchiveProgress
 
 BEYOND_ANY_LOG = 1 << 62  # No log reaches this index.
 
