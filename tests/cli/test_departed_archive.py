@@ -54,7 +54,8 @@ async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_relea
     console, store = Console(world), InMemory()
     await start_archiver(world, store)  # Without a lease, it calls like the archiver of version 0.7.
     left = await console.type(*LEAVE, "--wait-timeout", "1000")
-    assert left.exit_code == 3 and "run `shardkv backup archive URL` again" in left.stderr
+    assert left.exit_code == 0 and "run `shardkv backup archive URL` again" in left.stdout
+    assert CAN_STOP not in left.stdout
     assert world_time() < 200
     async with (await start_archiver(world, store)).retaining_logs():
         pass

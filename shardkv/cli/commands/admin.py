@@ -176,7 +176,7 @@ def _change_map(
             elif leaving:
                 deadline = _wait_deadline(moves, wait_timeout, is_limited)
                 departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
-                if busy := [str(group) for group in departed if group.readers]:
+                if busy := [str(each) for each in departed if each.readers and not each.has_lost_archiver]:
                     reason = f"the wait has ended: {'; '.join(busy)}"
         if output == "json":
             waited: dict[str, object] = {} if served is None else {"served": served}
