@@ -61,7 +61,7 @@ const boundaryLabel = (key, prefix) => key ? (prefix && "…") + key.slice(prefi
 async function poll(path, periodMs, onData, onError) {
   try {
     const response = await fetch(path, {signal: AbortSignal.timeout(FETCH_TIMEOUT_MS)}), body = await response.json();
-    if (!response.ok) throw new Error(body.error || response.statusText);
+    if (!response.ok && !body.outage) throw new Error(body.error || response.statusText);
     onData(body);
   } catch (error) {
     onError(error);

@@ -154,12 +154,15 @@ class Page:
                 except (ControllerUnavailable, AccessDenied) as error:
                     return web.json_response({"error": str(error)}, status=503)
                 self._cache, self._cached_at = {}, loop.time()
+        failure = self._overview.failure
         if visibility not in self._cache:
             overview, loads = filter_for_user(self._overview, self._history.loads(self._overview), visibility)
             history = self._history.points(visibility)
             document = page_json(self._cluster, overview, self._cached_at, loads, history)
-            self._cache[visibility] = json.dumps(document).encode()
-        return web.Response(body=self._cache[visibility], content_type="application/json")
+            error_key = {"error": str(failure)} if failure else {}
+            self._cache[visibility] = json.dumps(document | error_key).encode()
+        body = self._cache[visibility]
+        return web.Response(body=body, status=503 if failure else 200, content_type="application/json")
 
     def _visibility(self, request: Any) -> KeyVisibility:
         return self._visibility_of(_parse_login(request.headers.get("Authorization", "")))

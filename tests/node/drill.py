@@ -17,6 +17,7 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import quote
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
@@ -258,8 +259,16 @@ class Drill:
 
         def get():
             opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
-            with opener.open(Request(url, headers=headers), timeout=20) as reply:
-                return reply.read()
+            try:
+                with opener.open(Request(url, headers=headers), timeout=20) as reply:
+                    body, status = reply.read(), reply.status
+            except HTTPError as error:
+                body, status = error.read(), error.code
+                if b'"health"' not in body:
+                    raise
+            if url.endswith("/api/cluster"):  # A page reports an outage of the controllers with both.
+                assert status == (503 if json.loads(body)["outage"] else 200)
+            return body
 
         return self._browser.submit(get).result()
 
