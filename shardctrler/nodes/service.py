@@ -71,7 +71,7 @@ class NodeService:
             # The node's own controllers may be at another of its addresses, so it must keep trying.
             return reject(Code.RETRY, "these controllers belong to another cluster than the node's directory")
         if heartbeat.founding and (known := table.nodes.get(node.id, node)).address != node.address:
-            reason = f"this directory is a copy of the node at {known.address}: start on an empty directory"
+            reason = f"this directory is a copy of the node at {known.address}: a new node needs another --data"
             return reject(Code.BAD_REQUEST, reason)
         monitor, leader = self.executor.monitor, self._replica.leader_address
         if node.id not in table.nodes and len(table.nodes) >= self.executor.options.max_nodes:
@@ -250,7 +250,7 @@ class NodeService:
                 nodes=[node], events=[{"what": f"node {node.address} is being decommissioned"}]
             )
         if operation == "cancel" and node.state == pb.Node.REMOVED:
-            reason = f"node {node.address} is decommissioned: to add it again, empty its directory"
+            reason = f"node {node.address} is decommissioned: to add it again, give it another --data"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
         if operation == "cancel" and is_leaving:
             node = changed(node, state=pb.Node.ACTIVE, since=self._machine.nodes.version + 1)

@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 
 MAGIC, VERSION = b"SKVNODE\0", 1
 MAX_FAILURE_LENGTH = 200  # The reason for a failure is truncated to this many characters.
-IS_EMPTY = f"{NOT_FOUNDED}: its directory is empty, and `shardkv status` says what to do"
+IS_EMPTY = f"{NOT_FOUNDED}: a new cluster needs `shardkv init`; otherwise see `shardkv status`"
 
 
 class Machine(Protocol):
