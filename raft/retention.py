@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from shardkv.raft.protocol.messages import Index
 from shardkv.wire.status import LEASE_SECONDS
 
-# A lease keeps the log for this long, which outlasts the restart of an archiver.
 # A reader that has been silent for longer may have stopped, so nothing waits for it.
 ACTIVE_SECONDS = 15.0
 # Beyond this number of leases, the one that was renewed least recently ends.

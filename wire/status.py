@@ -18,7 +18,8 @@ Hex = Annotated[str, lambda text: int(text or "0", 16)]
 # These are times since 1970 that `datetime` can format.
 TimeMs = Annotated[int, range(1 << 47).index]
 TimeSeconds = Annotated[float, lambda seconds: range(253_402_300_800).index(int(seconds))]
-LEASE_SECONDS = 120.0  # An archiver that has not called for this long loses its lease (`raft/retention.py`).
+# An archiver's lease (`raft/retention.py`) keeps the log for this long, which outlasts its restart.
+LEASE_SECONDS = 120.0
 
 
 class ShardStatus(Document):
