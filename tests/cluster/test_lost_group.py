@@ -52,8 +52,8 @@ def test_a_lost_group_serves_nothing_and_its_number_can_be_used_again(tmp_path: 
         assert attempt(cluster, "backup", "archive", archive, "--once").returncode == 0
 
         # First an orderly leave: its shards go to group 2, its disks are wiped, and it joins again.
-        while (left := attempt(cluster, "admin", "leave", "1", "--wait", "--wait-timeout", "2")).returncode:
-            assert left.returncode == 3, left.stderr  # The group is needed until its log is archived.
+        cluster.run("admin", "leave", "1")
+        while not cluster.json("admin", "status")["left"]["1"]["can_stop"]:  # Its log must be archived too.
             assert attempt(cluster, "backup", "archive", archive, "--once").returncode == 0
         (replica,) = wipe(cluster, 1)
         cluster.run("admin", "join", "1", replica.address, "--wait", "--timeout", "60")
