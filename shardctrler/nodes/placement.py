@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import ZONE, Domain, domains_of, enforced_kinds, vital_domains
 
+UNREACHABLE = "is unreachable"
 NEW_DISK = "has a new disk, and its old one is neither dead nor decommissioned yet"
 
 
@@ -88,7 +89,7 @@ def make_sites(
             # The old disk may only have failed to mount. Its replicas are intact if it returns.
             site.obstacle = NEW_DISK
         elif site.heartbeat is None or node.state == pb.Node.DEAD:
-            site.obstacle = "is unreachable"
+            site.obstacle = UNREACHABLE
         elif not site.heartbeat.failure:  # A disk that rejects writes may still report free space.
             site.spare_bytes = site.heartbeat.spare_bytes
     return sites
@@ -144,7 +145,8 @@ class Targets:
             if site.address in taken or site.node.state != pb.Node.ACTIVE:
                 continue
             if len(reasons) == 3:
-                return "; ".join([*reasons, "and so on"])
+                reasons.append("and so on")
+                break
             if domain := conflict(site, others, voters):
                 reasons.append(f"{site.address} would give {domain} a majority")
             elif site in outdated:
@@ -158,6 +160,8 @@ class Targets:
                     else "has no free port"
                 )
                 reasons.append(f"{site.address} {site.obstacle or lack}")
+        if any(reason.endswith(UNREACHABLE) for reason in reasons):
+            return f"{'; '.join(reasons)}. If those machines are gone for good, add new ones"
         return (
             "; ".join(reasons) or "there are too few nodes, since each voter needs one of its own: add a node"
         )

@@ -11,6 +11,7 @@ from shardkv.node.founding import _place_controllers
 from shardkv.observe.nodes import placement_problems
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.placement import Targets, make_sites
 from shardkv.shardctrler.nodes.survey import Survey
 from tests.shardctrler.test_node_planner import running, settled
 
@@ -78,3 +79,8 @@ def test_status_finds_no_vital_domain_after_the_planner_has_settled(seed):
     zone_of = dict(zip("abcde", [*"xyz", *rng.choices("xyz ", k=2)], strict=True))
     model = on_hosts(hosts, rng.randint(1, 3), "".join(map(zone_of.get, hosts)) if seed % 2 else "")
     assert model.config.groups and not any("no majority" in each for each in problems(model))
+
+
+def test_a_wait_for_unreachable_nodes_names_the_remedy():
+    sites = list(make_sites(on_hosts("abc").table.nodes.values(), {}, ()).values())
+    assert Targets(sites).explain(sites[:1], 3, 0).endswith("are gone for good, add new ones")

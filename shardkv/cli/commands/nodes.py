@@ -201,7 +201,7 @@ async def _wait_removed(session: Session, id: int, timeout: float, output: str) 
             # The planner's own count also has the replicas that only wait for their deletion.
             doing = [each for each in listed.doing if not each.startswith("decommissioning ")]
             total, reasons = max(total, left), [*listed.waits, *doing][:MAX_REASONS]
-            progress.show("; ".join([f"{plural(left, 'replica')} left", *reasons]), total - left, total + 1)
+            progress.show("; ".join([f"{plural(left, 'replica')} to move", *reasons]), total - left, total + 1)
             await asyncio.sleep(POLL_SECONDS)
 
 
