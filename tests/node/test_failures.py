@@ -51,8 +51,9 @@ class Operator:
 
     def follow_until(self, is_done):
         def step():
+            self.follow()
             self.look()
-            return is_done() or self.follow()
+            return is_done()
 
         until(step, 150, lambda: self.shown)
 
