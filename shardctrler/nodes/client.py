@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClient
+from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.nodes.options import NEW_LEADER, OPTIONS
 
 
 async def list_nodes(controller: ControllerClient, timeout: float) -> pb.NodeList:
@@ -15,10 +16,17 @@ async def list_nodes(controller: ControllerClient, timeout: float) -> pb.NodeLis
 async def node_admin(controller: ControllerClient, request: pb.NodeAdminRequest, timeout: float) -> int:
     """Carry out a request. Returns the id of the node that it names, or 0. Raises AdminRefused.
 
-    One attempt gets the whole timeout, because the controllers may first have to query the node's groups.
+    One attempt gets the whole timeout, because the controllers may first have to query the node's groups. A new
+    leader first waits for silent nodes, as when the last one has died with its machine. That time is added.
     """
     is_change = not request.HasField("can_stop")
-    body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
+    try:
+        body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
+    except ControllerUnavailable as error:
+        if NEW_LEADER not in str(error):
+            raise
+        timeout += OPTIONS.unreachable_seconds
+        body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
     reply = pb.NodeAdminReply.FromString(body)
     if reply.refusal:
         raise AdminRefused(reply.refusal, reply.message)

@@ -21,7 +21,7 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes import planner
 from shardkv.shardctrler.nodes.callbacks import call_back
 from shardkv.shardctrler.nodes.monitor import Monitor
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, NEW_LEADER, OPTIONS
 from shardkv.shardctrler.nodes.planner import MemberChange, Plan, Transfer
 from shardkv.shardctrler.nodes.reports import fetch_report, report_members
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
@@ -32,7 +32,6 @@ from shardkv.wire.util.tasks import cancel_and_wait
 log = logging.getLogger(__name__)
 
 REQUEST_SECONDS = 35.0  # The timeout of a request to a group, which exceeds its own limit for one attempt.
-NEW_LEADER = "the controllers have a new leader, which waits for the nodes' heartbeats"
 
 
 class Executor:

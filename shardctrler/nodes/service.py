@@ -18,10 +18,10 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
-from shardkv.shardctrler.nodes.executor import NEW_LEADER, Executor
+from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, NEW_LEADER
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey

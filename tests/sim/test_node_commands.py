@@ -1,6 +1,7 @@
 """Tests which nodes a command means, and what a leave does to the number of groups, in the simulator."""
 
 import asyncio
+import json
 from unittest import mock
 
 import pytest
@@ -95,3 +96,13 @@ def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(fixe
         assert world.table.settings.groups == 1
 
     scenario()
+
+
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
+    hosts = ("n1", "n2", "n3", "n4")
+    status = json.loads((await Console(world).type("status", "-o", "json")).stdout)
+    (leader,) = (at.split(":")[0] for at, each in status["controllers"].items() if each["role"] == "leader")
+    world.crash_node(world.nodes[hosts.index(leader)])
+    result = await Console(world).type("admin", "node", "decommission", leader, "--timeout", "5")
+    assert result.exit_code == 0, result.output
