@@ -71,7 +71,7 @@ def planner_text(overview: Overview, gid: Gid) -> str:
     ]
     own = [each for each in lines if re.search(rf"{name_of(gid)}\b", each[1])]
     general = [each for each in lines if not re.search(r"group \d|controller group", each[1])]
-    quoted = [f"The planner {verb} {quoted_part(line)}" for verb, line in own or general]
+    quoted = [f"The planner {prefix} {quoted_part(line)}" for prefix, line in own or general]
     return ". ".join(quoted[:MAX_PLANNER_LINES]) or "The planner repairs the group if this lasts"
 
 

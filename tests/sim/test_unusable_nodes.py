@@ -66,8 +66,8 @@ async def decommission(world, node):
 
 
 async def removal(world, node):
-    nodes = lambda: world.table.nodes.values()  # noqa: E731
-    await world.until(lambda: any(n.address == node.address and n.state == pb.Node.REMOVED for n in nodes()))
+    removed = node.address, pb.Node.REMOVED
+    await world.until(lambda: any((each.address, each.state) == removed for each in world.table.nodes.values()))
 
 
 # ---- Closed ports
