@@ -10,7 +10,10 @@ from __future__ import annotations
 import ast
 import json
 import re
+import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +21,9 @@ import grpc
 import pytest
 from google.protobuf import json_format, message_factory
 
-from shardkv import ShardClerk, shardkv_pb2, shardkv_pb2_grpc
+from shardkv import ClerkClosed, ShardClerk, shardkv_pb2, shardkv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
+from tests.node.test_loopback import until
 from tests.redis_proxy import redis_proxy
 
 pytestmark = pytest.mark.versions
@@ -30,12 +34,14 @@ GRPCURL = re.compile(
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EVENT = re.compile(r"[A-Z]\w+\(.*\)")  # A comment such as `Reset(start=…)` shows a repr.
-# tests/test_tutorial.py runs the tutorial, and tests/cli/test_tour.py the README. Generated pages show
-# signatures.
+# tests/test_tutorial.py runs the tutorial, tests/cli/test_tour.py the README, and tests/node/test_guide.py the
+# gRPC client. Generated pages show signatures.
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))
-    if page.name != "tutorial.md" and BLOCK.search(text := page.read_text()) and "<!-- Generated" not in text
+    if page.name not in ("tutorial.md", "grpc.md")
+    and BLOCK.search(text := page.read_text())
+    and "<!-- Generated" not in text
 ]
 
 
@@ -66,6 +72,35 @@ def run(page: Path, text: str, names: dict[str, Any]) -> None:
         exec(compile(ast.fix_missing_locations(tree), str(page), "exec"), names)
 
 
+def check_durable_watch(follow, writer, path):
+    """The copy of docs/watches.md resumes without a listing, and a listing removes the keys that are gone."""
+
+    def catch_up():
+        """Run `follow` until the copy is current, and return its number of resets."""
+        statements, expected = [], dict(writer.scan(prefix="doc/"))
+        with closing(sqlite3.connect(path, check_same_thread=False)) as db, ThreadPoolExecutor() as pool:
+            db.set_trace_callback(statements.append)
+            with ShardClerk.from_env() as clerk:
+                following = pool.submit(follow, clerk, db)
+                until(lambda: following.done() or ("COMMIT" in statements and copy() == expected))
+            with pytest.raises(ClerkClosed):
+                following.result()
+        assert copy() == expected
+        return sum("key >=" in each for each in statements)
+
+    def copy():
+        return dict(reader.execute("SELECT * FROM docs"))
+
+    with closing(sqlite3.connect(path, isolation_level=None)) as reader:
+        writer.atomic().put("doc/a", "1").put("doc/b", "2").commit()
+        assert catch_up() > 0
+        writer.atomic().delete("doc/a").put(b"doc/\xff", "").commit()
+        assert catch_up() == 0
+        writer.delete("doc/b")
+        reader.execute("DELETE FROM position")
+        assert catch_up() > 0
+
+
 @pytest.fixture
 def names() -> Iterator[dict[str, Any]]:
     """The global names of a page's blocks."""
@@ -79,7 +114,11 @@ def names() -> Iterator[dict[str, Any]]:
 @pytest.mark.processes
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_python_blocks_run_as_printed(
-    page: Path, names: dict[str, Any], shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk
+    page: Path,
+    names: dict[str, Any],
+    shardkv_cluster: ThrowawayCluster,
+    shardkv_clerk: ShardClerk,
+    tmp_path: Path,
 ) -> None:
     (controller,) = shardkv_cluster.controllers
     text = page.read_text().replace("127.0.0.1:7400", controller)
@@ -94,6 +133,8 @@ def test_the_python_blocks_run_as_printed(
         pages = [names["application"]({}, lambda status, headers: None) for _ in range(2)]
         assert pages == [[b"visitor 11\n"], [b"visitor 12\n"]]
         names["test_ada"](shardkv_clerk)
+    if page.name == "watches.md":
+        check_durable_watch(names["follow"], shardkv_clerk, tmp_path / "copy.db")
 
 
 @pytest.mark.parametrize("comment", ["2", "None: the key is absent", "Reset(start=b'a')"])

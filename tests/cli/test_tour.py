@@ -1,4 +1,4 @@
-"""Runs the README's tour as printed, in a shell, beside the command of `make up`."""
+"""Runs the README's program and its tour as printed, beside the command of `make up`."""
 
 from __future__ import annotations
 
@@ -25,6 +25,14 @@ def block(language: str) -> str:
     return str(text)
 
 
+def run_program(port: int) -> None:
+    """Run the Python block. It must print what the comments behind its `print` calls show."""
+    program = block("python").replace(":7400", f":{port}")
+    run = subprocess.run([sys.executable, "-"], input=program, capture_output=True, text=True, timeout=60)
+    assert (run.returncode, run.stderr) == (0, "")
+    assert run.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", program) != []
+
+
 @pytest.mark.timeout(400)
 def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
     # The tour activates the checkout's virtual environment. This one has the commands of the running tests.
@@ -36,6 +44,7 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as up:
         try:
             assert up.stdout is not None and any("Ctrl-C stops" in line for line in up.stdout)
+            run_program(port)
             lines = block("bash").splitlines()
             script = "\necho =====\n".join(lines)
             tour = subprocess.run(
@@ -47,7 +56,7 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
                 check=False,
             )
             assert tour.returncode == 0, tour.stdout + tour.stderr
-            exec(block("python").replace(":7400", f":{port}"), {})
+            run_program(port)
         finally:
             up.send_signal(signal.SIGINT)
             up.wait()
@@ -56,11 +65,12 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
     def output(words: str) -> str:
         return next(out for line, out in zip(lines, tour.stdout.split("=====\n"), strict=True) if words in line)
 
-    assert "shard 3 (keys from 'g') moves from group 2 to group 3" in output("--groups 3")
-    assert re.search(r"^3 +g +- +3 *$", output("admin query"), re.MULTILINE)
+    (start,) = re.findall(r"shard 3 \(keys from '(.+)'\) moves from group 2 to group 3", output("--groups 3"))
+    assert start <= "greeting"
+    assert re.search(rf"^3 +{start} +- +3 *$", output("admin query"), re.MULTILINE)
     assert "where shard 4 begins" in output("admin split")
     assert "from group 1 to group 3" in output("admin move")
     assert re.findall(r"^(\d) +[1-9][\d,]* *$", output("bench"), re.MULTILINE) == ["1", "2", "3"]
-    assert "(keys from 'g') moves from group 3" in output("admin leave")
+    assert f"(keys from '{start}') moves from group 3" in output("admin leave")
     assert "group 3 has left and is no longer needed" in output("status")
     assert output("get greeting").strip() == "hello"

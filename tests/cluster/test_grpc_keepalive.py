@@ -13,8 +13,8 @@ from tests.cluster.test_grpc_streams import KV_WATCH, listening
 from tests.wire.streams import eventually, run_scenario
 
 ROOT = Path(__file__).parents[2]
-ROWS = re.findall(r"^\| `(grpc\.[\w.]+)` \| (\d+) \|(.*)", (ROOT / "docs" / "grpc.md").read_text(), re.M)
-SETTINGS = {name: int(value) for name, value, _ in ROWS}
+ROWS = re.findall(r'^ +\("(grpc\.[\w.]+)", (\d+)\),$', (ROOT / "docs" / "grpc.md").read_text(), re.M)
+SETTINGS = {name: int(value) for name, value in ROWS}
 
 
 @asynccontextmanager
@@ -30,7 +30,7 @@ async def connected():
 
 def test_the_node_example_has_the_settings_of_the_guide():
     example = (ROOT / "examples" / "grpc_node" / "client.js").read_text()
-    for_all_languages = {name: value for name, value, remark in ROWS if "Python" not in remark}
+    for_all_languages = {name: value for name, value in ROWS if not name.startswith("grpc.http2.")}
     assert dict(re.findall(r'"(grpc\.[\w.]+)": (\d+)', example)) == for_all_languages != {}
 
 
