@@ -16,14 +16,19 @@ from tests.check.sources import ROOT
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
+GUIDE = "tests/node/test_guide.py runs it in network namespaces."
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
     ("docs/tutorial.md", "", "tests/test_tutorial.py runs it, together with its Python blocks."),
-    ("docs/by-hand.md", r"^\d\. ", THREE_MACHINES),
+    ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
     ("docs/containers.md", "", "The tests in tests/containers/ run it in namespaces."),
-    ("docs/deploy.md", "^(?!One machine)", "tests/node/test_guide.py runs it in network namespaces."),
-    ("docs/failures.md", "^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
+    ("docs/deploy.md", "^(?!One machine)", GUIDE),
+    ("docs/backups.md", "^Schedule backups|^Restore drill|^Restore\n", GUIDE),
+    ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),
+    ("docs/failures.md", "^A disk is lost|^A majority is lost", "tests/node/test_failures.py runs it."),
+    ("docs/security.md", "^Renew", GUIDE),
+    ("docs/upgrading.md", "^How to upgrade", GUIDE),
     ("CONTRIBUTING.md|docs/install.md", "", "It installs packages or a Git hook."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),
@@ -33,11 +38,12 @@ NOT_RUN = [
 SITUATIONS = {
     ("docs/failures.md", "A group lost all of its disks"): """
         shardkv put A stale && shardkv put orders/1 deleted && shardkv put orders/2 kept
-        shardkv backup create ./backups
-        shardkv put A lost && shardkv backup archive ./backups --once
+        shardkv backup key backup.key && shardkv backup create ./backups --key-file backup.key
+        shardkv put A lost && shardkv backup archive ./backups --key-file backup.key --once
         kill -9 $(jq '.processes[] | select(.gid == 1) | .pid' data/cluster.json)
     """,
     ("docs/failures.md", "Keys were deleted by mistake"): "shardkv delete orders/1",
+    ("docs/security.md", "Users"): "shardkv admin user add root --role admin && shardkv admin access enable",
 }
 # What must hold after all blocks of a page.
 OUTCOMES = {"docs/failures.md": '[ "$(shardkv get A) $(shardkv get orders/1)" = "lost deleted" ]'}
@@ -69,7 +75,7 @@ def test_the_blocks_of_a_page_run_as_printed(page: str, tmp_path: Path) -> None:
         for block in blocks:
             if block.heading in situations:
                 shell.type(situations.pop(block.heading))
-            shell.run(block)
+            shell.run(Block(block.heading, block.text.replace("/var/lib/shardkv-backups", "./backups")))
         assert not situations, "these headings have no block"
         shell.type(OUTCOMES.get(page, "true"))
 

@@ -1,4 +1,4 @@
-"""Follows docs/by-hand.md on four hosts in network namespaces, and then the recoveries of docs/failures.md."""
+"""Follows docs/by-hand.md on four hosts in network namespaces, including its recoveries."""
 
 import re
 import shlex
@@ -106,10 +106,10 @@ def blocks(page, heading):
 @pytest.mark.processes
 def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_three_recoveries(tmp_path):
     certificates, processes, users = blocks("docs/by-hand.md", r"\d\. ")
-    (backups,) = blocks("docs/backups.md", "Encrypt backups")
-    empty_disk, accept_disk = blocks("docs/failures.md", "A disk is lost")
-    (recover,) = blocks("docs/failures.md", "A majority is lost")
-    (rebuild_map,) = blocks("docs/failures.md", "All controllers lost")
+    (backups,) = blocks("docs/backups.md", "Schedule backups")
+    empty_disk, accept_disk = blocks("docs/by-hand.md", "A disk is lost")
+    (recover,) = blocks("docs/by-hand.md", "A majority is lost")
+    (rebuild_map,) = blocks("docs/by-hand.md", "All controllers lost")
     exports = "".join(line + "\n" for line in users.splitlines() if line.startswith("export"))
     with Hosts(4, "10.0.0") as hosts:
         machines = Machines(hosts, tmp_path)
@@ -127,7 +127,7 @@ def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_thre
                 machines.type(host, processes.replace("N=1", f"N={host + 1}"))
             status = machines.type(ADMIN, users)
             assert status.count("follower") == 4 and status.count("leader") == 2 and "\n!" not in status, status
-            assert "of 1 group" in admin(backups)
+            assert "of 1 group" in admin(f"shardkv backup key backup.key\n{backups}")
             admin("! shardkv get app/greeting --tls-cert pki/group-1-1.pem --tls-key pki/group-1-1.key")
 
             machines.type(2, empty_disk)

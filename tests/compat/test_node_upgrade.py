@@ -61,7 +61,7 @@ class Nodes:
         self._running[n] = self._spawn([*SHARDKV, "node", *options.split(), *NODE_FILES], version)
 
     def restart(self, n, version, commands):
-        """Follow "Restart and upgrade" of docs/deploy.md, with the commands of the version `commands`."""
+        """Follow "How to upgrade" of docs/upgrading.md, with the commands of the version `commands`."""
         can_stop = "admin", "node", "can-stop", self.addresses[n]
         until(lambda: not self.run(commands, *can_stop, check=False).returncode)
         self._running[n].terminate()

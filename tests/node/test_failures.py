@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from tests.check.shell_blocks import shell_blocks
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, Drill, until
 
@@ -69,6 +70,11 @@ class Operator:
         return [self.drill.host_of(address) for address in re.findall(rf"(?m)^{name} +(\S+:\d+)", self.shown)]
 
 
+def block(heading):
+    (text,) = [each.text for each in shell_blocks("docs/failures.md") if each.heading == heading]
+    return text
+
+
 # ---- Causes
 
 
@@ -87,7 +93,7 @@ def decommission_and_switch_off(operator):
 
 def return_empty(operator):
     operator.drill.wipe(1)
-    operator.drill.start(1)
+    operator.drill.run(1, block("A disk is lost"))
 
 
 # ---- Remedies
@@ -105,6 +111,9 @@ def replace_machine(operator):
 def recover(operator):
     operator.follow()
     assert len(operator.outputs("shardkv recover")) == 1, "the node stops once for both of its replicas"
+    (ran,) = [command for command, _ in operator.history if "shardkv recover" in command]
+    shown = " && ".join(block("A majority is lost").splitlines())
+    assert re.sub(r"\d+", "N", ran) == re.sub(r"\d+", "N", shown)
 
 
 def rebuild_map(operator):

@@ -1,4 +1,4 @@
-"""Follows docs/deploy.md in network namespaces, with TLS, access control and a checked workload."""
+"""Follows the operator's pages in network namespaces, with TLS, access control and a checked workload."""
 
 import json
 import os
@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from shardkv import __version__
 from shardkv.testing import SHARDKV
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
@@ -28,21 +29,25 @@ from tests.node.workload import KEYS
 pytestmark = [pytest.mark.timeout(400), needs_namespaces[-1]]
 
 ADMIN = 5
-# These are the steps of docs/failures.md after all controllers have lost their disks.
-RECOVER = """
-login=(--tls-cert pki/10.0.0.1/node.pem --tls-key pki/10.0.0.1/node.key)
-shardkv init --recover "${login[@]}"
-until shardkv admin rebuild-map --yes "${login[@]}"; do sleep 1; done
-shardkv admin node resume
-"""
+WHEEL, OLD_WHEEL = (f"shardkv-{version}-py3-none-any.whl" for version in (__version__, "0.7.1"))
+MOUNTS = "mount --bind etc /etc; mount --bind lib /var/lib\n"
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
     "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
-    "pipx": "",
-    "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to%:}"',
+    "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
+    "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
+    "ssh": f"""
+        cd "$HOME/../${{1#*@}}"; unset "${{!SHARDKV_@}}"
+        HOME=$PWD exec ip netns exec "$(<namespace)" unshare --mount bash -c "{MOUNTS}${{*:2}}"
+    """,
     "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "systemctl": """
-        [ "$1" = restart ] || exit 0
+        cd; is_active() { [ -f node.pid ] && [ -e "/proc/$(<node.pid)" ]; }
+        case $1 in
+            start) ! is_active || exit 0 ;;
+            restart) ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done ;;
+            *) exit 0 ;;
+        esac
         setsid $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2.service") >> node.log 2>&1 < /dev/null &
         echo $! > node.pid
     """,
@@ -59,13 +64,15 @@ class Machines:
         for name, script in PROGRAMS.items():
             (self._bin / name).write_text(f"#!/bin/bash\n{script}\n")
             (self._bin / name).chmod(0o700)
-        for home in self.homes:
+        for home, namespace in zip(self.homes, hosts.names, strict=True):
             (home / "etc/systemd/system").mkdir(parents=True)
             (home / "lib").mkdir()
+            (home / "namespace").write_text(namespace)
+            (home / OLD_WHEEL).touch()
             (home / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
             with suppress(FileNotFoundError):
                 shutil.copy("/etc/ld.so.cache", home / "etc")
-        (self.homes[ADMIN] / "shardkv-0.whl").touch()
+        (self.homes[ADMIN] / WHEEL).touch()
         (self.homes[ADMIN] / "etc/host.conf").write_text("multi on\n")
         # The archiver's user must reach Python, which may be in a directory that only root can enter.
         (self.homes[ADMIN] / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
@@ -78,8 +85,7 @@ class Machines:
 
     def start(self, host, text, **options):
         home = self.homes[host]
-        script = "mount --bind etc /etc; mount --bind lib /var/lib\n"
-        script += re.sub("/var/lib/shardkv(?!-)", str(home / "data"), text)
+        script = MOUNTS + re.sub("/var/lib/shardkv(?!-)", str(home / "data"), text)
         variables = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
         variables |= {"PATH": f"{self._bin}:{os.environ['PATH']}", "HOME": str(home)}
         command = self._hosts.on(host, "unshare", "--mount", "bash", "-ec", script)
@@ -101,6 +107,10 @@ class Machines:
             (self.homes[host] / "node.pid").unlink()
             os.kill(pid, signal.SIGKILL)
 
+    def services(self):
+        """The process ids of the running services, in the order of their hosts."""
+        return [int(file.read_text()) for home in self.homes for file in home.glob("node.pid")]
+
     def directories(self, host, pattern="*"):
         return sorted(path for path in (self.homes[host] / "data").glob(pattern) if path.is_dir())
 
@@ -111,8 +121,8 @@ class Machines:
                 print(home.name, (home / "node.log").read_text(), sep="\n")
 
 
-def blocks(heading):
-    return [block.text for block in shell_blocks("docs/deploy.md") if re.match(heading, block.heading)]
+def blocks(heading, page="deploy"):
+    return [block.text for block in shell_blocks(f"docs/{page}.md") if re.match(heading, block.heading)]
 
 
 def is_settled(status, hosts, groups):
@@ -130,7 +140,7 @@ def is_settled(status, hosts, groups):
 @pytest.mark.processes
 def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_path):
     certificates, install, init, _ = blocks(r"\d\. ")
-    (decommission,) = blocks("Add and retire")
+    add_machine, retire = blocks("Add and retire")
     exports = init[: init.index("shardkv init")]
     with Hosts(6, "10.0.0") as hosts, ExitStack() as stack:
         machines, addresses = Machines(hosts, tmp_path), hosts.addresses
@@ -184,15 +194,14 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
         workload = background(f"{variables} exec {program}", stdin=subprocess.PIPE)
         wait_for_writes()
 
-        more = certificates.replace("shardkv certs pki --client --name root\n", "")
-        machines.type(ADMIN, re.sub(r"10.0.0.1(.)10.0.0.2.10.0.0.3", r"10.0.0.4\g<1>10.0.0.5", more))
+        admin(add_machine + add_machine.replace("10.0.0.4", "10.0.0.5"))
         add_node(3, slots=2)
         add_node(4)
         status = wait_until_settled(0, 1, 2, 3, 4)
         assert [node["used_slots"] for node in status["nodes"]] == [1, 1, 1, 2, 1]
 
-        shown = admin(decommission)
-        assert "is decommissioned" in shown and "revoke" in shown and shown.count(" active ") == 4, shown
+        shown = admin(f"{retire}shardkv admin node list")
+        assert "is decommissioned" in shown and "revoked 1" in shown and shown.count(" active ") == 4, shown
         wait_until_settled(1, 2, 3, 4)
         machines.kill(0)
         wait_for_writes()
@@ -216,7 +225,7 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
         wait_for_writes()
         machines.type(3, "systemctl restart shardkv-node")
         machines.publish(2, 3, 4)
-        admin(RECOVER)
+        admin("".join(blocks("All controllers lost|Rebuild the map", "failures")).replace(".0.1/", ".0.3/"))
         wait_until_settled(2, 3, 4)
         assert [machines.directories(host, "group-*") for host in (2, 3, 4)] == groups
 
@@ -290,7 +299,26 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         stack.callback(client.kill)
         wait_for_calls()
 
-        admin("shardkv admin node groups 1")
+        # The client keeps its calls going through a renewal, which restarts no node, and an upgrade.
+        started = machines.services()
+        shutil.copytree(machines.homes[ADMIN] / "pki", machines.homes[ADMIN] / "old")
+        admin(*blocks("Renew", "security"))
+        assert machines.services()[:3] == started[:3]
+        for host, name, copy in [(0, "10.0.0.1/node.pem", "node"), (ADMIN, "root.pem", "archive")]:
+            old, new = ((machines.homes[ADMIN] / each / name).read_text() for each in ("old", "pki"))
+            assert (machines.homes[host] / "etc/shardkv" / copy / "node.pem").read_text() == new != old
+        # The old certificate is still valid.
+        admin("shardkv admin node groups 1 --tls-cert old/root.pem --tls-key old/root.key")
+
+        started = machines.services()
+        for host in (*first, ADMIN):
+            (machines.homes[host] / "installed").unlink()
+        admin("".join(blocks("How to upgrade", "upgrading")))
+        assert not set(started) & set(machines.services())
+        for host in (*first, ADMIN):
+            assert (machines.homes[host] / "installed").read_text() == f"./{WHEEL}\n"
+        wait_for_calls()
+
         more = certificates.replace("shardkv certs pki --client --name root\n", "")
         machines.type(ADMIN, on_later_machines(more))
         add_nodes(later, install)
@@ -305,29 +333,33 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         client.wait()
 
         revoke = re.search("`(shardkv admin revoke .*?)`", shown)[1]
-        assert f"`{revoke}`" in (ROOT / "docs/deploy.md").read_text()
-        assert "revoked 1 certificate" in admin(f"{revoke}\nshardkv backup create {store}")
+        assert revoke in blocks("Add and retire")[1].splitlines()
+        shown = admin(f"{revoke}\n{blocks('Schedule backups', 'backups')[0]}")
+        assert "revoked 2 certificates" in shown and "is complete" in shown, shown
         assert_cannot_rejoin()
 
         # The archiver has followed the cluster, and finds it again after a restart.
         wait_for_archive()
         machines.kill(ADMIN)
         admin("systemctl restart shardkv-archive")
-        visits = admin("shardkv incr visits")
-        moment = datetime.now(UTC).isoformat()
-        admin("shardkv put visits 0")
+        visits = admin("shardkv incr visits").strip()  # Only the archive has this write.
         wait_for_archive()
+
+        shown = admin(*blocks("Restore drill", "backups"))
+        assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
+        assert not (machines.homes[ADMIN] / "drill").exists()
 
         machines.kill(ADMIN)
         for host in later:
             lose(host)
         add_nodes(later, on_later_machines(install))
         machines.type(ADMIN, on_later_machines(init))
-        shown = admin(f"shardkv restore {store} --at {moment} --merge-users")
-        assert "added 1 user" in shown and "restored 1 revocation" in shown, shown
-        assert admin(f"{as_app} shardkv get visits") == visits.strip()
+        shown = admin(*blocks("Restore$", "backups"))
+        assert "added 1 user" in shown and "restored 2 revocations" in shown, shown
+        assert admin(f"{as_app} shardkv get visits") == visits
         assert "only an admin" in admin(f"! {as_app} shardkv admin user add other --role admin")
         assert_cannot_rejoin()
+        until(lambda: any((machines.homes[ADMIN] / "lib/shardkv-backups-2").glob("backups/*")))
 
 
 def test_three_secured_machines_with_scheduled_backups_need_at_most_16_commands():
