@@ -231,7 +231,11 @@ class TransactionClosed(ShardKVError):
 
 
 class TransactionTooLarge(ShardKVError):
-    """The transaction has too many keys, shards or bytes. It had no effect."""
+    """The transaction has too many keys, shards or bytes. It had no effect.
+
+    A transaction that is large or spans groups is sent in at most 64 parts. Each part has up to 256 keys of one
+    group. A new part also begins when its keys and values exceed half of the servers' limit for one value.
+    """
 
 
 class SnapshotExpired(ShardKVError):

@@ -445,7 +445,8 @@ def describe_proto(file: Any) -> Iterator[str]:
     (service,) = file.service
     yield f"## Service `{service.name}`"
     yield f"[{file.name}](../proto/{file.name}) defines `{file.package}.{service.name}`."
-    yield textwrap.fill(comments[6, 0], WIDTH)
+    (introduction,) = (each.leading_comments for each in file.source_code_info.location if each.path == [6, 0])
+    yield from (textwrap.fill(inline(" ".join(each.split())), WIDTH) for each in introduction.split("\n\n"))
     calls = [
         (
             f"`{method.name}`",

@@ -72,7 +72,12 @@ class AsyncDriver(ClerkBase):
         await self._bindings.close()
 
     async def limits(self, *, timeout: float | None = None) -> Limits:
-        """Return the size limits of keys and values: those given to the constructor, or else the servers'."""
+        """Return the size limits of keys and values: those given to the constructor, or else the servers'.
+
+        A clerk fetches the servers' limits by itself when a key or value exceeds the defaults. Only an
+        AsyncShardClerk cannot do so while you add a write to a batch or a transaction. If the limits were
+        raised, call this method once before that. `transact` and `transactional` do not need it.
+        """
         self._check_caller()
         if not isinstance(self._limits, LearnedLimits):
             return self._limits

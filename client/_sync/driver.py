@@ -169,7 +169,12 @@ class Driver(ClerkBase):
         return closing
 
     def limits(self, *, timeout: float | None = None) -> Limits:
-        """Return the size limits of keys and values: those given to the constructor, or else the servers'."""
+        """Return the size limits of keys and values: those given to the constructor, or else the servers'.
+
+        A clerk fetches the servers' limits by itself when a key or value exceeds the defaults. Only an
+        AsyncShardClerk cannot do so while you add a write to a batch or a transaction. If the limits were
+        raised, call this method once before that. `transact` and `transactional` do not need it.
+        """
         if not isinstance(self._limits, LearnedLimits):
             return self._limits
         return self._on_loop(partial(self._core.limits.learn, self._remaining(self._deadline(timeout))))

@@ -131,7 +131,8 @@ def load(
 
     It also reads gzip, the output of `etcdctl get -w json` and `consul kv export`, and the replies of those
     stores' HTTP APIs. With --key-column or --value-column, other columns are ignored and named in a note,
-    except `ttl`, and `encoding` in CSV. All records of a file must have the same format.
+    except `ttl`, and `encoding` in CSV. All records of a file must have the same format. If any entry of an
+    array, or the first line of JSON Lines, comes from etcd or Consul, all records are decoded from base64.
 
     Each FILE is checked before anything is loaded; a pipe is not. Existing keys get the new value. `ttl` is in
     seconds, and optional.

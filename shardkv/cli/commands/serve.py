@@ -318,6 +318,13 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
     the next key is in another group. Reads other than GET, such as TTL, need one when the next key is in
     another shard.
 
+    In a transaction, each key counts as at most one read and one write. So a transaction can set 16,000 keys
+    across two groups, or increment 8,192 keys in one group.
+
+    DEL can have any size, and so can a transaction without WATCH that only deletes. They are atomic up to 8,192
+    keys, or fewer if the keys are very long. If the keys are very many or change very often, the proxy counts
+    them before it deletes them, so the count in the reply can be out of date.
+
     \b
     Example, beside an application:
       shardkv serve redis --port 6379 --controllers c1:7400,c2:7400,c3:7400
