@@ -26,9 +26,26 @@ if _version_not_supported:
 
 
 class KVStub(object):
-    """Any replica serves every call, unless the caller logs in with only a certificate. A failed call has its
-    reason in the trailer `shardkv-error`.
-    A range includes its `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+    """Reads and writes keys. A failed call has its reason in the trailer `shardkv-error`. A range includes its
+    `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+
+    Any replica accepts every call, and forwards it to the right leader with the caller's token or name. Both
+    replicas check the caller's permissions and charge its quota. The connection between them counts toward the
+    caller's connection quota until it has been idle for 5 seconds. A replica acts for up to 64 users at a time,
+    or for its open-file limit divided by 64 if that is more. At most half of these users can have open watches.
+    Further users get `busy`.
+
+    A replica that was started by hand, with a certificate for only one group, cannot forward the calls of a user
+    who sends no token. Such a call must stay within one group, and a write must go to its leader. The trailer
+    `shardkv-address`, or the `error` of an operation in a batch, then names the replica to call.
+
+    A replica that has no leader gives up after half of the call's deadline (at least 3 and at most 10 seconds),
+    so that the caller has time for another replica. On SIGTERM, a replica sends GOAWAY, retries its open calls
+    for up to 3 seconds, and ends its watches with `not-reachable`.
+
+    Servers accept keepalive pings at any rate. They ping a connection with open calls every 30 seconds, and
+    close it after 2 minutes without a reply. A server keeps up to 1,024 health watches of callers without a
+    login.
     """
 
     def __init__(self, channel):
@@ -175,9 +192,26 @@ class KVStub(object):
 
 
 class KVServicer(object):
-    """Any replica serves every call, unless the caller logs in with only a certificate. A failed call has its
-    reason in the trailer `shardkv-error`.
-    A range includes its `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+    """Reads and writes keys. A failed call has its reason in the trailer `shardkv-error`. A range includes its
+    `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+
+    Any replica accepts every call, and forwards it to the right leader with the caller's token or name. Both
+    replicas check the caller's permissions and charge its quota. The connection between them counts toward the
+    caller's connection quota until it has been idle for 5 seconds. A replica acts for up to 64 users at a time,
+    or for its open-file limit divided by 64 if that is more. At most half of these users can have open watches.
+    Further users get `busy`.
+
+    A replica that was started by hand, with a certificate for only one group, cannot forward the calls of a user
+    who sends no token. Such a call must stay within one group, and a write must go to its leader. The trailer
+    `shardkv-address`, or the `error` of an operation in a batch, then names the replica to call.
+
+    A replica that has no leader gives up after half of the call's deadline (at least 3 and at most 10 seconds),
+    so that the caller has time for another replica. On SIGTERM, a replica sends GOAWAY, retries its open calls
+    for up to 3 seconds, and ends its watches with `not-reachable`.
+
+    Servers accept keepalive pings at any rate. They ping a connection with open calls every 30 seconds, and
+    close it after 2 minutes without a reply. A server keeps up to 1,024 health watches of callers without a
+    login.
     """
 
     def Get(self, request, context):
@@ -516,9 +550,26 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV(object):
-    """Any replica serves every call, unless the caller logs in with only a certificate. A failed call has its
-    reason in the trailer `shardkv-error`.
-    A range includes its `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+    """Reads and writes keys. A failed call has its reason in the trailer `shardkv-error`. A range includes its
+    `start` and excludes its `end`. An empty bound is unbounded, unless noted otherwise.
+
+    Any replica accepts every call, and forwards it to the right leader with the caller's token or name. Both
+    replicas check the caller's permissions and charge its quota. The connection between them counts toward the
+    caller's connection quota until it has been idle for 5 seconds. A replica acts for up to 64 users at a time,
+    or for its open-file limit divided by 64 if that is more. At most half of these users can have open watches.
+    Further users get `busy`.
+
+    A replica that was started by hand, with a certificate for only one group, cannot forward the calls of a user
+    who sends no token. Such a call must stay within one group, and a write must go to its leader. The trailer
+    `shardkv-address`, or the `error` of an operation in a batch, then names the replica to call.
+
+    A replica that has no leader gives up after half of the call's deadline (at least 3 and at most 10 seconds),
+    so that the caller has time for another replica. On SIGTERM, a replica sends GOAWAY, retries its open calls
+    for up to 3 seconds, and ends its watches with `not-reachable`.
+
+    Servers accept keepalive pings at any rate. They ping a connection with open calls every 30 seconds, and
+    close it after 2 minutes without a reply. A server keeps up to 1,024 health watches of callers without a
+    login.
     """
 
     @staticmethod

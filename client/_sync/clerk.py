@@ -40,6 +40,10 @@ class ShardClerk(Keys):
 
     A failed operation raises a ShardKVError. A write whose outcome is still not known at the timeout raises
     OutcomeUnknown.
+
+    Concurrent calls share network messages, so one clerk per process gives the most throughput. A blocking
+    clerk with a single caller opens a second connection to a leader, unless its user has a connection quota.
+    It closes that connection within 10 seconds of its last use.
     """
 
     @overload

@@ -219,6 +219,16 @@ class Keys(Transactions):
         LockLost. With asyncio, the block is also cancelled. A process that was paused notices the loss too
         late. So pass the fencing token `lock.fence` to the resource that the lock protects, or write in a
         transaction with `tx.require(lock)`.
+
+        A waiter that times out, is cancelled or exits leaves the queue. Others can overtake it in three cases:
+
+        - Its process is paused. It is skipped after at most 1 second, and regains its place when it resumes.
+          Several paused waiters delay the queue by at most 4 seconds in total.
+        - The group's leader changes, or the lock's shard moves. The first waiter that reconnects stops the
+          queue for 1 second, so that the others can regain their places. A newcomer can take a free lock before
+          that, and a waiter that needs longer can be overtaken.
+        - gRPC callers do not queue. So that they do not starve, the leader sometimes leaves a released lock
+          free for a moment.
         """
         return Lock(
             lambda: self._core.keep_alive,
@@ -549,6 +559,10 @@ class Keys(Transactions):
         With `synced`, a `Synced` event follows each complete listing of the current pairs. With `max_age`,
         waiting for an event raises Stale if the cluster has not confirmed the watch for that many seconds.
         The clerk's timeout covers only the servers' first reply.
+
+        `max_age` must be at least 0.1 seconds, and makes the clerk request three confirmations in that time.
+        Time in which this machine sleeps counts too. A replica that has lost its leader stops confirming after
+        about one election timeout. A clerk is not garbage-collected while it has an open watch or mirror.
         """
         span = watch_range(prefix, start, end)
         request = replace(self._watch_request(span, self.timeout, max_age), mode=WatchMode(previous, reset))

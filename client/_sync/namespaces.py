@@ -45,6 +45,12 @@ class Namespace(Generic[KeyT, ValueT]):
     Its methods work like those of the clerk, but take and return keys without the prefix, and values that are
     not encoded. Keys are returned as str if the prefix is a str, and as bytes otherwise. A stored value that
     the codec cannot read raises DecodeError.
+
+    - For type checkers, annotate a variable with the types of its keys and values: `Namespace[str, User]`.
+    - None stands for an absent key in `cas` and `multi_get`. To tell a JSON `null` from an absent key, pass a
+      default to `get`, or use `get_entry`. In a watch, check `change.is_deleted`.
+    - A key that equals the prefix is not in the namespace.
+    - With a str prefix, the bytes of a key that are not UTF-8 appear as surrogate escapes.
     """
 
     def __init__(

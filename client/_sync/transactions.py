@@ -124,6 +124,17 @@ class Transactions(Snapshots):
 
         A conflict causes a retry. The function may therefore run several times, so it must have no side effects
         outside the transaction.
+
+        If the function raises an exception, the clerk checks whether its reads were consistent. If they were
+        not, it discards the exception and runs the function again. These exceptions always reach the caller:
+
+        - Busy, DeadlineExceeded, Unavailable, LockLost, ForkedClerk and TransactionTooLarge.
+        - Those that are no subclass of `Exception`, such as KeyboardInterrupt.
+        - An interruption, such as a task queue's time limit, that arrives while the clerk waits for a server.
+          If it arrives while the function's own code runs, the clerk takes it for the function's exception.
+
+        After an interruption, the thread or task can begin its next transaction. If it opens transactions
+        without a `with` statement, as in an `ExitStack`, the next one may raise TransactionMisused once.
         """
         return self.transactional()(function)(*args, **kwargs)
 
@@ -135,6 +146,24 @@ class Transactions(Snapshots):
         The function gets the transaction as its first argument, and must have no side effects outside it. After
         `attempts` conflicts, the call raises TransactionConflict. `timeout` applies to each call in the
         transaction separately.
+
+        After a conflict, the transaction queues for its keys at their leaders. At the front of the queue, the
+        keys are reserved for its next attempt.
+
+        - A reservation lasts at most 0.5 s. After an attempt that took longer, the next one does not queue.
+        - Plain reads and writes do not queue, and wait for a few commits at most. But once a plain write has
+          made a transaction fail, the leader holds back such writes during that transaction's next reservation.
+          The plain writes of the transaction's own clerk must stay in order, so they can use up its `attempts`.
+        - With more than 64 keys or ranges, a reservation lasts up to 0.9 s, and always holds back other writes.
+          With more than 192 reads and writes in one group, or very long keys, the transaction reserves ranges
+          that cover its keys. Writes to the keys in between then wait too.
+        - A slow or dead clerk delays a transaction of another clerk by less than a second, however many callers
+          it has, or by twice that if its transactions have more than 64 keys. If commits have been slow, a dead
+          clerk's keys can stay locked for 5 s, and longer if its large writes crossed a slow link.
+        - Read-only users cannot reserve keys, and retry with backoff instead. So do gRPC callers whose calls a
+          replica cannot forward.
+        - A transaction that only reads locks its keys only if they span groups and keep changing. For a
+          read-only user, the clerk takes a snapshot instead.
         """
 
         def decorate(
