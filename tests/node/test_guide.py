@@ -125,6 +125,14 @@ def blocks(heading, page="deploy"):
     return [block.text for block in shell_blocks(f"docs/{page}.md") if re.match(heading, block.heading)]
 
 
+def python_client():
+    """A script that generates the stub and runs the client of docs/grpc.md, beside the certificates."""
+    page = (ROOT / "docs/grpc.md").read_text()
+    stub, program = re.findall(r"^```(?:text|python)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    python = f'python() {{ {shlex.quote(sys.executable)} "$@"; }}'
+    return f"{python}\ncd pki\n{stub}python -c {shlex.quote(program)}"
+
+
 def is_settled(status, hosts, groups):
     """Whether the groups and the controllers have three running voters each, all of them on these hosts."""
     replicas = [status["controllers"], *status["groups"].values()]
@@ -293,6 +301,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         add_nodes(first, install)
         machines.type(ADMIN, init + schedule.replace("--install", "--install --interval 1"))
         admin(*blocks("Connect an application"))
+        assert machines.type(ADMIN, python_client()).split() == ["1", "2", "3"]
         counts.touch()
         program = f"{as_app} exec {shlex.join(command)} kv.example.com:7400 1e9 > {counts}"
         client = stack.enter_context(machines.start(ADMIN, exports + program))
