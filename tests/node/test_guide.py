@@ -34,6 +34,8 @@ MOUNTS = "mount --bind etc /etc; mount --bind lib /var/lib\n"
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
     "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
+    # On Debian, the link to awk leads through the /etc that the test replaces.
+    "awk": f'exec {os.path.realpath(shutil.which("awk") or "/usr/bin/awk")} "$@"',
     "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
     "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
     "ssh": f"""

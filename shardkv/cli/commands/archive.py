@@ -97,6 +97,14 @@ def archive(
     it deletes an older one, and replaces a corrupt one. It never deletes another cluster's backups. It reports
     failures of the cluster or the store on stderr, and retries them. Two copies may run at once.
 
+    Until it restarts, each replica keeps the log entries that the archiver has not copied yet. It keeps up to
+    1 GiB or twice its data, whichever is more, but uses at most half of its free disk space above the reserve.
+    At half of that limit, migrations pause and restores slow down. If the archiver stops, migrations continue
+    after 15 seconds, and the entries are kept for 2 minutes. If entries are lost, the archiver reports a gap.
+
+    A group that has left must keep running until the archiver has read its log, if the archiver ran within the
+    last day. If `admin leave --wait` says that the archiver has stopped, start it again.
+
     --install creates the user shardkv, gives it the directory at URL, copies the login and the key to
     /etc/shardkv/archive/, and writes the options to /etc/shardkv/archive.toml. The S3 settings go to
     /etc/shardkv/archive-s3.env, which only root can read. Repeat it to change options or to renew credentials.

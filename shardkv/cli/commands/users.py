@@ -267,6 +267,14 @@ def renew_secret(controllers: str | None, timeout: float, output: str) -> None:
     versions from 0.4 on accept the quotes. A line that is neither a secret nor a comment, such as a note
     without # or an unexpanded `${VARIABLE}`, is an error.
 
+    Read-only secret files, as in containers, need three steps. First generate a secret with `head -c 32
+    /dev/urandom | base64`, and add it to every file on a line after the old one. Then wait until `shardkv
+    status -o json` shows two identifiers under `secrets` for every process. Finally move the new line to the
+    top of every file, and only then remove the old line everywhere. With such files, `admin access enable
+    --force` turns access control on, but exits with 1 because the old secret still works.
+
+    Use at least 16 random bytes. `shardkv status` warns about a secret that can be guessed.
+
     \b
     Example:
       shardkv admin access renew-secret
