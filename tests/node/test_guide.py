@@ -34,8 +34,6 @@ MOUNTS = "mount --bind etc /etc; mount --bind lib /var/lib\n"
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
     "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
-    # On Debian, the link to awk leads through the /etc that the test replaces.
-    "awk": f'exec {os.path.realpath(shutil.which("awk") or "/usr/bin/awk")} "$@"',
     "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
     "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
     "ssh": f"""
@@ -356,15 +354,16 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         visits = admin("shardkv incr visits").strip()  # Only the archive has this write.
         wait_for_archive()
 
-        shown = admin(*blocks("Restore drill", "backups"))
-        assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
-        assert not (machines.homes[ADMIN] / "drill").exists()
-
         machines.kill(ADMIN)
         for host in later:
             lose(host)
-        add_nodes(later, on_later_machines(install))
-        machines.type(ADMIN, on_later_machines(init))
+        with ThreadPoolExecutor() as pool:  # The drill needs no cluster, and must leave the new one empty.
+            drill = pool.submit(admin, *blocks("Restore drill", "backups"))
+            add_nodes(later, on_later_machines(install))
+            machines.type(ADMIN, on_later_machines(init))
+        shown = drill.result()
+        assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
+        assert not (machines.homes[ADMIN] / "drill").exists()
         shown = admin(*blocks("Restore$", "backups"))
         assert "added 1 user" in shown and "restored 2 revocations" in shown, shown
         assert admin(f"{as_app} shardkv get visits") == visits
