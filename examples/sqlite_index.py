@@ -6,7 +6,8 @@
     sqlite3 index.db "SELECT key FROM docs WHERE text LIKE '%consensus%'"
 
 Each event is committed together with its token, so a restart neither skips nor repeats a change. With the
-retention rule, the index can be off for a day. If the changes are gone, a `Reset` makes it list the keys again.
+retention rule, that token is valid for a day. If the changes are gone, a `Reset` makes the index list the keys
+again. docs/watches.md shows how to renew the token while no key changes.
 """
 
 import sqlite3
