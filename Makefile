@@ -126,8 +126,8 @@ bench-pairs: venv
 	$(BIN)/python -m bench.pairs $(BEFORE)
 
 # Fails if the CPU per operation of the servers or the clerk has grown by more than 15% since the last release.
-# Without a release tag, it compares with the commit of 0.2.0.
-LAST_RELEASE ?= $(shell git describe --tags --abbrev=0 --match 'v*' 2>/dev/null || echo 0bab198)
+# Only the recipe expands LAST_RELEASE, so the environment exists by then.
+LAST_RELEASE ?= $(shell $(BIN)/python -m tests.compat.releases)
 bench-guard: venv
 	$(BIN)/python -m bench.pairs $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.clerks $(LAST_RELEASE) --guard 15

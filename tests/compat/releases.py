@@ -1,4 +1,7 @@
-"""The code of earlier releases, taken from the history of this repository."""
+"""The code of earlier releases, taken from the history of this repository.
+
+Run as a program, it prints the commit of the last release, with which `make bench-guard` compares.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ import pytest
 from tests import nursery
 from tests.check.sources import ROOT
 
+# The releases, oldest first.
 COMMITS = {
     "0.2": "0bab198",
     "0.3": "16576f20",
@@ -47,3 +51,7 @@ def run_with(code: Path, command: list[str]) -> subprocess.CompletedProcess[str]
     """Run a `python -P` command line with that version of shardkv."""
     environment = os.environ | {"PYTHONPATH": str(code)}
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100)
+
+
+if __name__ == "__main__":
+    print([*COMMITS.values()][-1])
