@@ -11,6 +11,7 @@ When a test worker ends, even by SIGKILL, its nursery kills every process that i
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -226,6 +227,8 @@ def _import_everything() -> None:
         importlib.import_module(found.name)
     for name in ("shardkv.process.run", "rocksdict", "uvloop", "obstore", "obstore.store"):
         importlib.import_module(name)
+    for name in ("x509", "hazmat.primitives.ciphers.aead", "hazmat.primitives.kdf.hkdf"):
+        importlib.import_module(f"cryptography.{name}")  # Every server imports these when it first needs them.
     assert len(os.listdir("/proc/self/task")) == 1, "only one thread survives a fork"
 
 
@@ -319,13 +322,34 @@ def _set_process_title(arguments: list[str]) -> None:
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
 
 
+def _exit_without_teardown(statuses: list[int]) -> None:
+    """As the last `atexit` handler, skip the interpreter's teardown of all modules, as `multiprocessing` does.
+
+    The teardown writes to every inherited page, which costs more CPU than most commands. After an uncaught
+    exception or a failed flush, the interpreter exits as usual, so that it reports them.
+    """
+    with suppress(OSError, ValueError):
+        if statuses:
+            gc.collect()
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(statuses[0])
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "relay":
         sys.exit(_relay(*sys.argv[2:]))
+    exit_statuses: list[int] = []
+    atexit.register(_exit_without_teardown, exit_statuses)  # The first handler runs last.
     _import_everything()
     subprocess.Popen = FromNursery  # type: ignore[misc]
     with socket.socket(fileno=int(sys.argv[1])) as entrance:
         _addresses[OWN_PATH] = entrance.getsockname()
         gc.freeze()  # A garbage collection would write to every object, and so copy all pages.
         _serve(entrance, int(sys.argv[2]), sys.argv[3])
-    sys.modules[MODULE].main()
+    try:
+        sys.modules[MODULE].main()
+    except SystemExit as ending:
+        if isinstance(ending.code, int):
+            exit_statuses.append(ending.code)
+        raise
