@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import nursery
+from tests import nursery, ordering
 
 nursery.install()
 
@@ -99,6 +99,12 @@ def _fail_unexpected_skip(report):
         if not reason.startswith("not applicable"):
             report.outcome, report.longrepr = "failed", f"CI must not skip this test: {reason}"
     return report
+
+
+@pytest.hookimpl(trylast=True)  # The marks have selected the tests by then.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if worker := getattr(config, "workerinput", None):
+        items[:] = ordering.start_long_tests_first(items, worker["workercount"])
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,0 +1,34 @@
+"""Longest-first scheduling for pytest-xdist's work stealing.
+
+Each worker begins with an equal, consecutive share of the tests, and an idle one steals from the end of the
+longest queue. That counts tests, not seconds. So a few long tests in one queue would be left until the end, and
+would then run while the other workers have nothing to do.
+"""
+
+import pytest
+
+# The tests that run real nodes take minutes, in which they mostly wait for timers. They share no fixtures.
+LONG = ("tests/node/", "tests/containers/", "tests/compat/test_node_upgrade.py")
+
+
+def start_long_tests_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
+    """Deal the long tests to the beginnings of the shares, and keep the order of the others.
+
+    The last worker gets none, so that its tests use the CPU while the long ones wait.
+    """
+    long, others = [], []
+    for item in items:
+        is_long = item.nodeid.startswith(LONG) and item.get_closest_marker("processes")
+        (long if is_long else others).append(item)
+    long.sort(key=_timeout, reverse=True)
+    takers, start = max(1, workers - 1), 0
+    for worker in range(takers):
+        others[start:start] = long[worker::takers]
+        start += (len(items) - start) // (workers - worker)
+    return others
+
+
+def _timeout(item: pytest.Item) -> float:
+    """The test's own timeout, as an estimate of its length."""
+    mark = item.get_closest_marker("timeout")
+    return mark.args[0] if mark else 0
