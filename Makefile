@@ -8,7 +8,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 SEEDS ?= 200
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants chaos acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions wine clean
+.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants chaos acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -35,9 +35,13 @@ $(VENV)/.run: pyproject.toml
 	touch $@
 
 # We use only parts of most of these packages, so Python compiles their modules on first import instead.
-# Collecting the tests compiles them once, which each worker would otherwise do.
 $(VENV)/.done: $(VENV)/.run
 	$(PIP) --no-compile -e '.[dev]'
+	touch $@
+
+# Collecting the tests compiles them once, which each worker would otherwise do. It uses only one core, so
+# `make test` runs the linters meanwhile.
+$(VENV)/.compiled: $(VENV)/.done
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@
 
@@ -49,7 +53,7 @@ test: venv
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
 # It also runs long simulations, further cases of costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
-test-slow: venv
+test-slow: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"
 
 # Earlier versions had this name for the fast tests.
@@ -62,7 +66,7 @@ lint: venv
 	$(BIN)/python docs/generate.py --check
 	$(BIN)/mypy
 
-unit: venv
+unit: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak)"
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files.
@@ -144,6 +148,11 @@ bench-scale-out: venv
 versions:
 	.ci/versions lowest build/lowest $(PYTHON)
 	.ci/versions newest build/newest
+
+# Does the downloading and compiling for `make versions` in advance. It may run beside any other target.
+prepare-versions:
+	.ci/versions --prepare lowest build/lowest $(PYTHON)
+	.ci/versions --prepare newest build/newest
 
 # Runs the client and the data commands for Windows under wine. `.ci/wine` lists what it needs.
 wine: run
