@@ -269,7 +269,8 @@ class Backup:
         """Wait until a backup can begin, and return the latest configuration. Raises BackupError.
 
         Every shard must be served, and every group must accept entries, because a view begins with an entry in
-        the log.
+        the log. Every group must also have the latest configuration, even if it has no shard, because all views
+        must be of that configuration.
         """
         loop = asyncio.get_running_loop()
         deadline, has_notified = loop.time() + READY_TIMEOUT_SECONDS, False
@@ -280,6 +281,11 @@ class Backup:
             serving, total = overview.served_counts()
             reasons = [f"{total - serving} of {total} shards do not serve"] if serving < total else []
             reasons += unwritable_groups(overview).values()
+            reasons += [
+                f"group {gid} has not learned configuration {overview.config.num}"
+                for gid in sorted(overview.config.groups)
+                if (leader := overview.leader(gid)) and leader.config_num < overview.config.num
+            ]
             if not reasons:
                 # This call fetches the cluster's id.
                 await self._controller.changes(overview.config.num, 0.0, QUERY_TIMEOUT_SECONDS)
