@@ -160,6 +160,7 @@ class ControllerClient:
         self._leader = LeaderTracker(rng.choice(self._addresses), rng)
         self._session = rng.randbytes(16)
         self._seq = 0
+        self._unfinished: set[int] = set()  # The sequence numbers of the admin requests in progress.
         self._clock = EstimatedClock(lambda: asyncio.get_running_loop().time())
         self.cluster = ""
         self.max_move_rate = 0  # The limit for migrations as of the last `changes`, in bytes per second.
@@ -207,14 +208,28 @@ class ControllerClient:
     async def _admin(
         self, request: pb.AdminRequest, timeout: float, attempt: float = ATTEMPT_SECONDS
     ) -> pb.AdminReply:
-        began = asyncio.get_running_loop().time()
         self._seq += 1
-        request.session, request.seq, request.acked_below = self._session, self._seq, self._seq
+        seq = self._seq
+        self._unfinished.add(seq)
+        # The controllers reject a request below `acked_below`, so that mark must not pass a concurrent request.
+        request.session, request.seq, request.acked_below = self._session, seq, min(self._unfinished)
+        try:
+            reply = await self._issue(request, timeout, attempt)
+        finally:
+            self._unfinished.remove(seq)
+        if reply.refusal:
+            raise AdminRefused(reply.refusal, reply.message, reply.num)
+        return reply
+
+    async def _issue(self, request: pb.AdminRequest, timeout: float, attempt: float) -> pb.AdminReply:
+        """Send a numbered request, and reissue it if it has expired. Returns the last reply."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        backoff = 0.0  # A new client's first request always expires, so the first retry is immediate.
         while True:
             request.issued_ms = self.clock_ms
-            spent = asyncio.get_running_loop().time() - began
             body, is_outcome_unknown = await self._call_with_retries(
-                "ctl.admin", request, timeout, attempt, spent, is_change=True
+                "ctl.admin", request, timeout, attempt, loop.time() - began, is_change=True
             )
             reply = pb.AdminReply.FromString(body)
             self._clock.observe(reply.clock_ms)
@@ -223,10 +238,13 @@ class ControllerClient:
             # time, nothing was done. With one, an earlier unanswered attempt may have been done, and then a
             # retry is unsafe.
             if reply.refusal != RejectionCode.SESSION_EXPIRED or (is_outcome_unknown and request.issued_ms):
-                break
-        if reply.refusal:
-            raise AdminRefused(reply.refusal, reply.message, reply.num)
-        return reply
+                return reply
+            if backoff:
+                delay = with_jitter(backoff, self._rng)
+                if loop.time() + delay >= began + timeout:
+                    return reply
+                await asyncio.sleep(delay)
+            backoff = next_delay(backoff, BACKOFF_SECONDS) or BACKOFF_SECONDS[0]
 
     async def claim(self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float) -> int:
         """Claim a join for an incarnation of a group (`machine.py::Claims`).
