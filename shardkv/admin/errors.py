@@ -41,8 +41,11 @@ def convert_errors(
         raise target(f"{prefix}{error}") from None
 
 
-def explain_error(error: Exception) -> tuple[str, int] | None:
-    """Return the message and the exit status for an expected error, or None for any other, such as a bug."""
+def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] | None:
+    """Return the message and the exit status for an expected error, or None for any other, such as a bug.
+
+    `is_local` means that the cluster is on this machine. Only then can `shardkv up` start it.
+    """
     # These imports are deferred, so that commands that succeed do not pay for them.
     from shardkv.backup.manifest import BackupError
     from shardkv.client.errors import (
@@ -66,17 +69,15 @@ def explain_error(error: Exception) -> tuple[str, int] | None:
         case ControllerUnavailable() if SUSPECT_CERTIFICATE in str(error):
             return str(error), UNREACHABLE
         case ControllerUnavailable():
-            return (
-                f"{error}. Start the controllers (`shardkv up` on this machine), or correct --controllers",
-                UNREACHABLE,
-            )
+            how = "(`shardkv up` on this machine)" if is_local else "or their nodes"
+            return f"{error}. Start the controllers {how}, or correct --controllers", UNREACHABLE
         case PartlyDeleted():
             return f"{error}. Repeat the command to delete the rest", UNREACHABLE
         case Busy():
             return f"Busy: {error}", REJECTED
         case LockTimeout():
             return str(error), REJECTED
-        case Unavailable() | DeadlineExceeded() if SUSPECT_CERTIFICATE in str(error):
+        case Unavailable() | DeadlineExceeded() if not is_local or SUSPECT_CERTIFICATE in str(error):
             return f"{error}. `shardkv status` shows which processes reply", UNREACHABLE
         case Unavailable() | DeadlineExceeded():
             return (

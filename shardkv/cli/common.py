@@ -18,6 +18,7 @@ import click
 
 from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, Failed, convert_errors, explain_error
 from shardkv.cli.output import escaped, print_json, printed_json
+from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.util.address import without_credentials
 
 T = TypeVar("T")
@@ -67,7 +68,7 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
         try:
             return command(*arguments, **options)
         except Exception as error:
-            explained = explain_error(error)
+            explained = explain_error(error, _is_on_this_machine(options.get("controllers")))
             if explained is None:
                 raise
             text, status = explained
@@ -75,6 +76,13 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
             raise Failed(text, status, kind) from error
 
     return run
+
+
+def _is_on_this_machine(controllers: object) -> bool:
+    """Whether the value of --controllers has only loopback addresses. Without it, commands use ./data."""
+    if not isinstance(controllers, str):
+        return True
+    return all(is_loopback(address.rpartition(":")[0]) for address in controllers.replace(",", " ").split())
 
 
 def parsed_with(parse: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], object]:
@@ -179,6 +187,13 @@ class Duration(FiniteRange):
             seconds = parse_seconds(value) if isinstance(value, str) else value
         except ValueError as error:
             self.fail(str(error), param, ctx)
+        if isinstance(value, str) and not value.endswith(tuple(UNITS)) and 0 < seconds < (self.min or 0):
+            self.fail(
+                f"{value} has no unit, so it counts as seconds, and the minimum is {self.min:g}s. Add one of "
+                f"the units m, h and d, as in {value}m",
+                param,
+                ctx,
+            )
         return super().convert(seconds, param, ctx)
 
 

@@ -44,6 +44,6 @@ def test_a_new_retention_rule_names_the_prefixes_that_it_drops(monkeypatch, pref
 
 @pytest.mark.parametrize("kind", [Unavailable, ControllerUnavailable])
 def test_a_suspect_certificate_is_no_reason_to_start_a_cluster(kind) -> None:
-    message, status = explain_error(kind(f"no controller replied ({SUSPECT_CERTIFICATE})"))
+    message, status = explain_error(kind(f"no controller replied ({SUSPECT_CERTIFICATE})"), is_local=True)
     assert status == UNREACHABLE and "shardkv up" not in message
-    assert "shardkv up" in explain_error(kind("no controller replied"))[0]
+    assert "shardkv up" in explain_error(kind("no controller replied"), is_local=True)[0]

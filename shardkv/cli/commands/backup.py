@@ -69,6 +69,10 @@ NICENESS = 10  # A backup lowers its CPU priority by this much, because its mach
 CONTROLLER_TIMEOUT_SECONDS = 10.0
 PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.
 PROGRESS_SECONDS = 10.0  # The interval between two progress lines if there is no progress bar.
+LATER_REVOCATIONS = (
+    "revocations made after the backup were not restored: check `shardkv admin revoke --list`, and repeat "
+    "those that are missing"
+)
 
 url_argument = click.argument("url", metavar="URL")
 rate_option = click.option(
@@ -645,7 +649,9 @@ async def _restore_users(
         if isinstance(error, AdminRefused) and error.kind == RejectionCode.USER_EXISTS:
             by_hand += ". Or restore into an empty cluster again, with --merge-users"
         done, left = "", f"users, quotas and access control were not restored: {error}. By hand, {by_hand}"
-    return "; ".join(filter(None, (done, revoked))), "; ".join(filter(None, (left, unrevoked)))
+    # A merge has its own warning, and a cluster without TLS has no certificates to revoke.
+    later = LATER_REVOCATIONS if not is_merging and find_tls() is not None else ""
+    return "; ".join(filter(None, (done, revoked))), "; ".join(filter(None, (left, unrevoked, later)))
 
 
 @click.command()
