@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any
 
 import click
+from error_kinds import error_kinds
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
 from grpc_tools import protoc
 
@@ -325,7 +326,12 @@ COMMANDS_INTRODUCTION = """\
 # Command reference
 
 This page has the same text as `shardkv COMMAND --help`. [Commands](commands.md) explains the conventions that
-all commands share."""
+all commands share. The last section lists the [error kinds](#error-kinds) of the JSON output."""
+ERRORS_INTRODUCTION = """\
+With `-o json`, a command that fails prints `{"ok": false, "error": {"kind": …, "message": …, "status": …}}`,
+unless it has already printed a result. `status` is its exit status. Programs should read `kind`, because the
+wording of `message` can change. A later release may add kinds, which newer controllers also send to older
+commands, so handle an unknown kind by its exit status."""
 
 
 def walk_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
@@ -398,6 +404,9 @@ def commands_page() -> Iterator[str]:
         yield table(["option", "description"], [row for row in rows if not (connects and row in shared)])
         if connects:
             yield "It also takes the [connection options](#connection-options)."
+    yield from ("## Error kinds", ERRORS_INTRODUCTION)
+    kinds = [(f"`{kind}`", ", ".join(map(str, exits)), inline(text)) for kind, exits, text in error_kinds()]
+    yield table(["kind", "exit status", "meaning"], kinds)
 
 
 # ---- The gRPC services
