@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/site
+SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/error_kinds.py docs/site
 PROTOS := $(wildcard proto/*/*.proto)
 
 SEEDS ?= 200

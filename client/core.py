@@ -18,7 +18,6 @@ number is acknowledged (`acked_below`).
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from math import inf
@@ -84,10 +83,11 @@ from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
 from shardkv.wire.kv.transactions import PREPARES
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.dialer import TcpDialer, rtt_lookup_of, start_call_of, withdraw_unsent_of
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.client.clerk_core")
 
 BATCHER_OPTIONS = BatcherOptions()
 # The interval at which deadlines are checked.

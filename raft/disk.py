@@ -11,7 +11,6 @@ the loop blocks only until the write begins. A failed call is never retried: its
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import platform
 import threading
@@ -29,9 +28,10 @@ from typing import Generic, NamedTuple, TypeVar
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.files import sync_directory, write_all
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "raft.disk")
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes this long is logged.
 TEMPORARY_SUFFIX = ".tmp"

@@ -11,7 +11,6 @@ The driver is fail-stop. If this replica's disk or state machine fails, the repl
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -49,9 +48,10 @@ from shardkv.raft.snapshot import (
 )
 from shardkv.raft.wal import Wal
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.raft.refusals", "raft.node")
 
 T = TypeVar("T")
 

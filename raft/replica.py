@@ -55,11 +55,12 @@ from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
 from shardkv.raft.stall import StallDetector
 from shardkv.raft.wal import RecoveredLog, open_wal
 from shardkv.wire.status import CatchUp, Damage, LogCut, Members, ReplicaStatus, VolumeStatus
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import boot_time
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.raft.space_watch", "raft.room", "raft.rsm")
 
 
 @dataclass(frozen=True, slots=True)

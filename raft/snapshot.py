@@ -20,7 +20,6 @@ have different bytes. The receiver accepts one stream at a time, the newest:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -37,8 +36,9 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
     Term,
 )
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "raft.snapshot", "raft.node")
 
 
 class SnapshotSource(Protocol):

@@ -8,7 +8,6 @@ joins. The replica then replies on the same stream. An address in a message is n
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from functools import lru_cache, partial
@@ -30,9 +29,10 @@ from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Caller, NodeLogin
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.security.tls import Tls, TlsFiles, client_context_factory
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.text import plural
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "raft.transport")
 
 # The method name of the one-way RPC that carries a batch.
 RAFT_METHOD = "raft"

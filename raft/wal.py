@@ -24,7 +24,6 @@ Limitation: corruption of the very last batch is indistinguishable from a torn w
 from __future__ import annotations
 
 import asyncio
-import logging
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -37,8 +36,9 @@ from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import CorruptEntry, CorruptLog, WrongDirectory
 from shardkv.raft.interfaces import Directory, File
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, Term
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "raft.wal")
 
 FORMAT_VERSION = 3
 SEGMENT_MAGIC = b"SKVWAL\0\0"

@@ -61,10 +61,11 @@ from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.security.secrets import VERIFIER_BYTES, Secrets
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardctrler.server")
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,6 @@ serves polls only while it follows its leader, so a watch that is cut off from t
 from __future__ import annotations
 
 import asyncio
-import logging
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -51,8 +50,9 @@ from shardkv.wire.kv.watches import (
 )
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util import backoff, platform
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.client.watching")
 
 LONG_POLL_SECONDS = 10.0  # A replica holds a long poll for up to this long.
 

@@ -10,7 +10,6 @@ hour to spread its load. In the mode `dry-run`, operations are reported but not 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 
 from shardkv.raft.errors import RaftError
@@ -28,9 +27,10 @@ from shardkv.shardctrler.shard_map import Config, Gid, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.shardctrler.balancer")
 
 MAX_OPERATIONS_IN_STATUS = 20  # The status shows this many of the latest operations.
 HEAT_ROWS = 32  # The approximate maximum number of key ranges in the heat map.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -24,8 +23,9 @@ from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.rpc.server_stream import OVER_QUOTA_SECONDS
 from shardkv.wire.security.auth import AssertedLogin, Caller
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.grpc_interceptor")
 
 NO_SUCH_METHOD = "this process has no such method: groups serve `KV`, and controllers serve `Controller`"
 

@@ -10,7 +10,6 @@ The servers start lazily with the first connections, because gRPC's threads wake
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property
@@ -21,8 +20,9 @@ import grpc.aio
 
 from shardkv.gateway.open_calls import LIMITS, OpenCalls
 from shardkv.wire.rpc.listener import GrpcConnections, PrivateSocket
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.process.grpc_server")
 
 # The size of the pool. More servers gain little: 8 and 32 cost the same CPU per call with 32 connections.
 MAX_SERVERS = 8

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
 from shardkv.wire.calls import Dialer, Unreachable
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.observe.backed_up")
 
 KINDS = ("backup", "archive")
 MAX_TIME_MS = 253_402_300_799_999  # The largest valid time is the end of the year 9999.

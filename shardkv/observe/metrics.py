@@ -14,7 +14,6 @@ state, so it gathers the values, and a thread renders them.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections import Counter as Tally
 from collections import defaultdict
@@ -52,6 +51,7 @@ from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import Connections
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 
 # A scrape fails if the event loop does not gather the values within this time.
@@ -506,7 +506,7 @@ def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:
 # ---- The HTTP server
 
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.observe.scrapes")
 
 
 class MetricsServer:

@@ -6,7 +6,6 @@ Each listener has its own share of the process's file descriptors. All write to 
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection
@@ -58,8 +57,9 @@ from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import host_of, split_address
 from shardkv.wire.util.extras import install_advice
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.process.callers", "shardkv.process")
 
 USERS_POLL_SECONDS = 0.5  # The interval of polling whether the users are known yet.
 OVERVIEW_SECONDS = 2.0  # The timeout for getting the configuration that the web page shows.

@@ -8,7 +8,6 @@ cluster.
 from __future__ import annotations
 
 import asyncio
-import logging
 import resource
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,9 +28,10 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import FoundingId
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.pool import ClerkPool
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.resp.door")
 
 MAX_IDLE_CLERKS = 16  # This many clerks are kept for logins that have no connection.
 # The idle timeout is long, because clients keep unused connections, and treat it as an error if one is closed.

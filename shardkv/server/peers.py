@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from random import Random
 
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.util.address import LeaderTracker
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.neighbours", "shardkv.migration")
 
 # The timeout of one call to another group or to the controllers.
 CALL_SECONDS = 2.0

@@ -15,7 +15,6 @@ could be opened.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -29,9 +28,10 @@ from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.time_slice import TimeSlice
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.views", "shardkv.server.checking")
 
 
 @dataclass(frozen=True)

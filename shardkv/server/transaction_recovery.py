@@ -16,7 +16,6 @@ A participant may span several shards of this group. One task then handles all o
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -45,9 +44,10 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.status import Undecided
 from shardkv.wire.util.backoff import next_delay, with_jitter
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.abandoned_transactions", "shardkv.server.resolving")
 
 
 @dataclass(frozen=True)

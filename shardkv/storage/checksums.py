@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import re
 import threading
@@ -35,9 +34,10 @@ from shardkv.storage.tables import Interrupted, Throttle, no_throttle
 from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import drop_cached_pages, sync_file
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.storage.sums", "shardkv.storage.scrub")
 
 SUMS = "SUMS"
 MAGIC = b"SKVSUMS1"

@@ -11,7 +11,6 @@ So these functions check the iterator's status after each iteration. RocksDB's e
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import re
 import struct
@@ -30,8 +29,9 @@ from shardkv.raft.errors import CorruptState, NewerFormat, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.database import TABLE_FORMAT_VERSION, RocksOptions, open_database, rocks_options
 from shardkv.storage.engine import ViewGone
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.storage.faults")
 
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")

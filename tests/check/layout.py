@@ -299,10 +299,14 @@ def _is_set(node: ast.expr) -> bool:
 
 def calls_are_in_the_table(source: Source) -> Iterator[str]:
     """`wire/calls.py` lists every RPC with the permission that it needs. No code may send or serve another."""
+    logger_names: list[ast.expr] = []  # Some of them look like the names of RPCs.
     for node in source.nodes:
         match node:
+            case ast.Call(func=ast.Name(id="logger_with_aliases"), args=names):
+                logger_names += names
+                continue
             case ast.Constant(value=str(name)) if re.fullmatch(r"(kv|ctl|shard|raft)\.[a-z_]+", name):
-                unknown = name not in METHODS
+                unknown = name not in METHODS and node not in logger_names
             case ast.Call(func=ast.Attribute(attr="call"), args=[_, ast.Constant(value=str(name)), *_]):
                 unknown = name not in METHODS
             case ast.Compare(left=ast.Name(id="method"), comparators=[ast.Constant(value=str(name))]):

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import logging
 import socket
 import ssl
 import time
@@ -36,9 +35,10 @@ from shardkv.wire.security.auth import Audit, AuthState, NoAudit, certificate_id
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.wire.acceptor", "shardkv.wire.listening", "raft.frontdoor")
 
 
 # ---- One connection

@@ -8,7 +8,6 @@ kinds need only one address. `is_grpc` tells them apart before a TLS handshake, 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import secrets
 import shutil
@@ -38,9 +37,10 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
 from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import name_unix_socket, unix_peer_name
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.wire.listener", "raft.frontdoor")
 
 # The bytes that a gRPC connection may send before its first authorized call.
 MAX_UNAUTHENTICATED_BYTES = 64 << 10

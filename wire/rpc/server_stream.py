@@ -9,7 +9,6 @@ TCP flow control slows the client down.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
 from functools import partial
@@ -44,9 +43,10 @@ from shardkv.wire.security.auth import (
     NoAudit,
     recheck_permissions,
 )
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.wire.server_stream", "raft.rpc")
 
 # The limit for replies that an unauthenticated client has not read yet.
 MAX_UNAUTHENTICATED_QUEUED_BYTES = 64 << 10

@@ -18,7 +18,6 @@ recorded the rotation and later learns the old secret cannot decrypt the new one
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets as random_bytes
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
@@ -28,11 +27,12 @@ from typing import TYPE_CHECKING
 from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets
+from shardkv.wire.util.loggers import logger_with_aliases
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.wire.secret_renewal")
 
 METHOD = "node.secret"  # An empty request to this method returns the process's public key.
 # The length of an X25519 public key.

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import ssl
 import time
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
@@ -30,6 +29,7 @@ from weakref import WeakKeyDictionary
 
 from shardkv.wire.security.auth import Audit, NoAudit, certificate_id
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.text_files import read_text
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from shardkv.wire.status import Certificates
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.wire.tls", "shardkv.wire.tls_files")
 
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not export.
 _HOST_MISMATCHES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH.

@@ -7,7 +7,6 @@ can still check logins. A replica that has never had a copy accepts only process
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Collection
 
 from google.protobuf.message import DecodeError
@@ -21,8 +20,9 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.access", "shardkv.server.accounts_copy", "shardkv.access")
 
 # The duration of one long poll for changed users.
 POLL_SECONDS = 20.0

@@ -26,7 +26,6 @@ disk may hang. If a line cannot be written, the replica continues, and the next 
 from __future__ import annotations
 
 import json
-import logging
 import os
 import queue
 import sys
@@ -44,8 +43,9 @@ from shardkv.server.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.audit")
 
 AUDIT_FILE = "audit.log"
 MAX_FILE_BYTES = 8 << 20

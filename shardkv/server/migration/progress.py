@@ -7,7 +7,6 @@ code for programs in `reason`. `StallReason` lists the codes.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from enum import StrEnum
@@ -20,8 +19,15 @@ from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(
+    __name__,
+    "shardkv.server.hand_over",
+    "shardkv.server.errands",
+    "shardkv.server.move_log",
+    "shardkv.migration",
+)
 
 
 class StallReason(StrEnum):

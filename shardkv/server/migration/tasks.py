@@ -9,7 +9,6 @@ durable state of its own, so a new leader simply starts it again.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import takewhile
@@ -43,8 +42,9 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.hand_over", "shardkv.server.errands", "shardkv.migration")
 
 # A task restarts after these errors.
 RETRIABLE_ERRORS = (RaftError, ControllerUnavailable, AccessDenied, BadQuery, DecodeError, MalformedFrame)

@@ -10,7 +10,6 @@ retried, since the next one follows soon.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -33,10 +32,11 @@ from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.state.values import value_in
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
+from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.load_reports", "shardkv.server.reports")
 
 
 @dataclass(frozen=True)

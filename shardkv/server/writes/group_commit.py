@@ -25,7 +25,6 @@ also exclude late retries, whose times are over a minute old, and all frames whi
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from math import inf
@@ -36,8 +35,9 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.write_context import FRAME_BYTES
 from shardkv.wire.kv.frames import FIRST_VERSION, MAX_SECTIONS, TTL_VERSION, WRITE, FrameHeader, Limits
 from shardkv.wire.kv.small_frames import merge_writes, parse_small_write, split_reply
+from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logging.getLogger(__name__)
+log = logger_with_aliases(__name__, "shardkv.server.group_commit")
 
 OnResult = Callable[[bytes | RaftError], None]
 """Called exactly once, in a later loop iteration, with the reply to a frame or the error that ended it."""
