@@ -10,51 +10,65 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
-from shardkv.raft.replica import SPACE_POLL_SECONDS, Replica
+from shardkv.raft.replica import MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS, SPACE_POLL_SECONDS, Replica
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine, Range
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
 from shardkv.wire.rpc.status import request_status
+from shardkv.wire.status import ReplicaStatus
 
 log = logging.getLogger(__name__)
 
 TIMEOUT_SECONDS = 1.0  # The timeout of a status request to another replica of the group.
 CHANGES_AND_DATA = layout.change_key(0), layout.data_range(b"", b"")[1]
-TRIM_SECONDS = 4 * SPACE_POLL_SECONDS  # The next trim waits this long, until the freed space is visible.
+TRIM_SECONDS = 4 * SPACE_POLL_SECONDS  # The shortest interval between two polls, and between two trims.
+# A disk is short of space when less than this multiple of its reserve is free. The compaction after a trim
+# needs the margin, because it writes its output before it deletes its input.
+TRIM_RESERVES = 2
 
 
 class ChangeLogTrimmer:
     """Gives up the oldest retained changes at the leader, so that they do not make the group reject writes.
 
-    Free space differs between replicas, so the leader decides, and logs each trim. It begins when less than one
-    and a half times the reserve is free on its own disk, or when a quorum is LOW.
+    Free space differs between replicas, so the leader decides, and logs each trim. It halves the log while the
+    voters that are not short of space are no quorum. One full disk thus costs no changes. Raft's replies report
+    a disk only once it is LOW, which is too late, so the leader polls the statuses. It does so while the group
+    is idle too, because other groups may share its disks.
     """
 
-    def __init__(self, replica: Replica, machine: ShardMachine) -> None:
-        self._replica, self._machine = replica, machine
+    def __init__(self, replica: Replica, machine: ShardMachine, dialer: Dialer) -> None:
+        self._replica, self._machine, self._dialer = replica, machine, dialer
         self._is_running = False
 
     def on_state_change(self) -> None:  # Hot path: runs several times per frame, if the log has rows.
-        if not self._is_running and self._is_due():
+        if not self._is_running and self._replica.is_leader:
             self._is_running = True
             self._replica.node.spawn(self._run())
 
-    def _is_due(self) -> bool:
-        replica, spare = self._replica, self._replica.node.spare_bytes
-        is_near = spare is not None and 2 * spare < replica.node.free_bytes - spare
-        return replica.is_leader and (is_near or not replica.has_space)
-
     async def _run(self) -> None:
+        replica, machine = self._replica, self._machine
         try:
-            while (size := self._machine.change_log.size_bytes) and self._is_due():
+            while replica.is_leader and machine.change_log.size_bytes:
+                statuses = await _poll_followers(replica, self._dialer)
+                statuses[str(replica.id)] = replica.space_status
+                margins = {int(node): _margin_bytes(status) for node, status in statuses.items()}
+                has_margin = {node: margin >= 0 for node, margin in margins.items()}
+                if replica.has_space and has_quorum(replica.core.membership, has_margin):
+                    seconds = min(min(margins.values()) / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
+                    await asyncio.sleep(max(seconds, TRIM_SECONDS))
+                    continue
+                size = machine.change_log.size_bytes
                 log.warning("disk space is short: trimming the oldest of %d bytes of retained changes", size)
                 with suppress(RaftError):
-                    await self._replica.propose(commands.trim_changes(size // 2))
-                await asyncio.sleep(TRIM_SECONDS)
+                    await replica.propose(commands.trim_changes(size // 2))
+                # The compaction takes a while. Trim again sooner only if writes are being rejected.
+                await asyncio.sleep(MAX_SPACE_POLL_SECONDS if replica.has_space else TRIM_SECONDS)
         finally:
             self._is_running = False
 
@@ -122,12 +136,8 @@ class FullQuorumDetector:
         replica = self._replica
         try:
             while replica.has_low_follower:
-                members, own = replica.members, str(replica.id)
-                others = members.voters | members.outgoing
-                others.pop(own, None)
-                spaces = dict(
-                    zip(others, await asyncio.gather(*map(self._space, others.values())), strict=True)
-                )
+                members, statuses = replica.members, await _poll_followers(replica, self._dialer)
+                spaces = {node: None if status is None else status.space for node, status in statuses.items()}
                 is_blocked = any(_is_blocked(voters, spaces) for voters in (members.voters, members.outgoing))
                 if is_blocked and not self.blocks_commits:
                     # Fail the pending writes. A client sends nothing more while its frames await replies, so it
@@ -138,15 +148,28 @@ class FullQuorumDetector:
         finally:
             self._is_polling = self.blocks_commits = False
 
-    async def _space(self, address: str) -> str | None:
-        """The replica's space level: ENOUGH, LOW or FULL. None if the replica is unreachable."""
+
+async def _poll_followers(replica: Replica, dialer: Dialer) -> dict[str, ReplicaStatus | None]:
+    """The status of each other voter, by its number. It is None if the voter is unreachable."""
+
+    async def request(address: str) -> ReplicaStatus | None:
         try:
-            status = await request_status(self._dialer, address, "kv.status", TIMEOUT_SECONDS, WITHOUT_SIZES)
+            return await request_status(dialer, address, "kv.status", TIMEOUT_SECONDS, WITHOUT_SIZES)
         except Unreachable:
             return None
         except ValueError:
-            return "ENOUGH"  # It runs, and so may accept entries.
-        return status.space
+            return ReplicaStatus()  # It runs, and so may accept entries.
+
+    others = replica.members.voters | replica.members.outgoing
+    others.pop(str(replica.id), None)
+    return dict(zip(others, await asyncio.gather(*map(request, others.values())), strict=True))
+
+
+def _margin_bytes(status: ReplicaStatus | None) -> float:
+    """How much more a replica's disk can take before it is short of space. It is infinite if unknown."""
+    if status is None or status.volume is None:
+        return inf
+    return status.free_bytes - TRIM_RESERVES * status.volume.reserve_bytes
 
 
 def _is_blocked(voters: Mapping[str, str], spaces: Mapping[str, str | None]) -> bool:

@@ -146,6 +146,9 @@ class Engine(Protocol):
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Free the disk space of a deleted range, in the background."""
 
+    def reclaim_at_once(self, start: bytes, end: bytes) -> None:
+        """Like `reclaim`, but without a delay, and only if the compaction's output fits on the disk."""
+
     def count_deleted(self, key: bytes, keys: int, size_bytes: int) -> None:
         """Report a small range around `key` that is being deleted. Its space is freed when that pays off."""
 

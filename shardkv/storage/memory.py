@@ -86,6 +86,8 @@ class MemoryEngine(InMemoryMachine):
     def reclaim(self, start: bytes, end: bytes) -> None:
         """Does nothing: the memory is already free."""
 
+    reclaim_at_once = reclaim
+
     def count_deleted(self, key: bytes, keys: int, size_bytes: int) -> None:
         self.on_deleted(key, keys, size_bytes)
 
