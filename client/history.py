@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from math import isfinite
-from typing import Generic
+from typing import Any, Generic, TypeVar
 
 from shardkv.client.errors import BadRequest, ChangesLost, PermissionDenied, Unavailable
 from shardkv.client.generics import KeyT, ValueT
@@ -23,6 +24,10 @@ from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, Lo
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from shardkv.wire.util.backoff import delay_after, with_jitter
+
+LAST_ENTRY = (1 << 64) - 1  # The page after this entry is empty.
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,16 +84,8 @@ class HistoryPager:
         """Return the next changes, which may be none. Raises ShardKVError."""
         deadline = calls.now() + timeout
         if self._logs is None:
-            self._logs = await self._find_logs(controller, calls, timeout)
-        reads = [calls.spawn(self._read(calls, log, deadline)) for log in self._logs if not log.changes]
-        try:
-            await asyncio.gather(*reads)
-        except asyncio.CancelledError:
-            calls.check_open()
-            raise
-        finally:
-            for read in reads:
-                read.cancel()
+            self._logs = await self._find_logs(controller, calls, deadline)
+        await _gather(calls, [self._read(calls, log, deadline) for log in self._logs if not log.changes])
         found = list[PastChange]()
         while True:
             self._logs = [log for log in self._logs if log.changes or log.request is not None]
@@ -100,11 +97,11 @@ class HistoryPager:
             found.append(PastChange(key, _time(wall_ms), version, value, unpack_previous(previous), is_known))
 
     async def _find_logs(
-        self, controller: ControllerClient, calls: GroupCalls, timeout: float
+        self, controller: ControllerClient, calls: GroupCalls, deadline: float
     ) -> list[_GroupLog]:
         """The logs of all groups, by the latest shard map. The clerk's cached map may lack a group."""
         try:
-            config = await controller.query(None, timeout)
+            config = await controller.query(None, deadline - calls.now())
         except AccessDenied as error:
             raise PermissionDenied(str(error)) from None
         except (BadQuery, ControllerUnavailable) as error:
@@ -114,9 +111,13 @@ class HistoryPager:
         for group in config.groups.values():
             calls.router.learn_addresses(group.gid, group.addresses)
         joins = [(group.gid, group.joined) for group in config.groups.values()]
-        return [
-            _GroupLog(gid, HistoryRequest(self._span, self._since_ms, config.num, joins)) for gid, _ in joins
-        ]
+        request = HistoryRequest(self._span, self._since_ms, config.num, joins)
+        # A group keeps its log when it joins again, as all do in `rebuild-map`. Any page has its first join.
+        empty = request._replace(after=LAST_ENTRY, through=LAST_ENTRY).pack()
+        pages = await _gather(calls, [_call(calls, gid, empty, deadline) for gid in config.groups])
+        firsts = zip(config.groups, [HistoryPage.unpack(page).first_join for page in pages], strict=True)
+        request = request._replace(joins=joins + [(gid, first) for gid, first in firsts if first])
+        return [_GroupLog(gid, request) for gid in config.groups]
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
         """Read the next page of a group's log."""
@@ -129,6 +130,19 @@ class HistoryPager:
         log.changes.extend(page.changes)
         is_last = page.upto >= page.through
         log.request = None if is_last else request._replace(after=page.upto, through=page.through)
+
+
+async def _gather(calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run the coroutines concurrently. The first failure cancels the others."""
+    tasks = [calls.spawn(each) for each in work]
+    try:
+        return await asyncio.gather(*tasks)
+    except asyncio.CancelledError:
+        calls.check_open()
+        raise
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 async def _call(calls: GroupCalls, gid: Gid, payload: bytes, deadline: float) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.state.change_log import values_of
@@ -36,17 +38,22 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes) 
         )
         if inside(key, *request.span)
     ]
-    covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
-    return ok_reply(HistoryPage(changes, upto, through, covered_from_ms, is_trimmed).pack())
+    covered_from_ms, first_join = (
+        _covered_from_ms(machine, request, replica.wall_ms()),
+        machine.ownership.joins[0],
+    )
+    return ok_reply(HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join).pack())
 
 
 def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int) -> int:
     """The time from which this group's log has no gap. Keys also have one if they came from a group whose log
     the caller does not read, because it has left the cluster, or if they came from a restore.
     """
-    times, joins = [machine.change_log.covered_from_ms(request.span)], set(request.joins)
+    times = [machine.change_log.covered_from_ms(request.span)]
+    first_joins = dict(sorted(request.joins, reverse=True))  # An earlier join of that id was another group's.
     for arrival in machine.change_log.state.arrivals:
-        if (arrival.source, arrival.joined) not in joins and overlap(arrival.start, arrival.end, *request.span):
+        is_unread = arrival.joined < first_joins.get(arrival.source, inf)
+        if is_unread and overlap(arrival.start, arrival.end, *request.span):
             times.append(arrival.wall_ms)
     for descriptor in machine.ownership.descriptors.values():
         incoming = [
@@ -55,7 +62,11 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
         if descriptor.state is State.PULLING:
             incoming.append((descriptor.peer, descriptor.start, descriptor.end))
         for source, start, end in incoming:
-            if source and (source.gid, source.joined) not in joins and overlap(start, end, *request.span):
+            if (
+                source
+                and source.joined < first_joins.get(source.gid, inf)
+                and overlap(start, end, *request.span)
+            ):
                 times.append(now_ms)
     return max(times)
 

@@ -14,7 +14,9 @@ class HistoryRequest(NamedTuple):
     span: Span
     since_ms: int
     config_num: int  # The group waits until it has learned this configuration, and so its retention rule.
-    joins: Sequence[tuple[int, int]]  # The id and the join of each group that the caller reads.
+    joins: Sequence[
+        tuple[int, int]
+    ]  # The id of each group that the caller reads, with its first and last join.
     after: int = 0  # The page has the entries after this one. It is 0 for the first page.
     through: int = 0  # The last entry to read, as reported by the first page.
 
@@ -49,6 +51,7 @@ class HistoryPage(NamedTuple):
     through: int  # The last entry that the last page will cover.
     covered_from_ms: int  # The log has all changes of the requested keys from this wall time on.
     is_trimmed: bool = False  # Whether entries were trimmed between the previous page and this one.
+    first_join: int = 0  # The configuration in which the group first joined. It is 0 if the server omits it.
 
     def pack(self) -> bytes:
         packer = Packer()
@@ -56,6 +59,7 @@ class HistoryPage(NamedTuple):
         for version, wall_ms, key, value, previous in self.changes:
             packer.numbers += (version, wall_ms, value is None)
             packer.strings += (key, value or b"", previous)
+        packer.numbers.append(self.first_join)
         return packer.packed()
 
     @classmethod
@@ -66,4 +70,5 @@ class HistoryPage(NamedTuple):
         for _ in range(count):
             (version, wall_ms, is_deleted), (key, value, previous) = unpacker.numbers(3), unpacker.strings(3)
             changes.append(LoggedChange(version, wall_ms, key, None if is_deleted else value, previous))
-        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed))
+        first_join = 0 if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join)
