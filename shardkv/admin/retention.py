@@ -63,9 +63,13 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
     overview = await session.overview(timeout, with_sizes=False)
     expired_ms = (time.time() - 60 * rule.minutes) * 1000
     logs = {gid: change_log_of(overview, gid) for gid in leaving if gid in overview.config.groups}
+    deleter = "the planner deletes its data (`shardkv admin node pause` prevents that)"
+    until = deleter if overview.has_nodes else "you delete its data"
     return [
-        f"group {gid} takes its retained changes with it: `shardkv history` will lack them, and watches that "
-        "need them may be reset. A group loses none if it leaves a full retention time after its last shard"
+        f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack them, and "
+        f"watches that need them may be reset. Until {until}, "
+        f"`shardkv admin join {gid} {','.join(overview.config.groups[gid].addresses)}` brings them back. "
+        "A group loses none if it leaves a full retention time after its last shard"
         for gid, log in logs.items()
         # An idle group trims nothing, so its log may have only expired changes.
         if log is None or (log.size_bytes and log.newest_ms > expired_ms)

@@ -149,10 +149,9 @@ def _change_map(
         if operation in (None, "rebalance"):  # These may not create a new configuration.
             before = num = (await session.controller.query(None, timeout)).num
         if request is not None:
-            discarded = await warnings_for_leave(session, leaving, timeout)
-            num, warning = await session.controller.change(request, timeout)
-            for line in discarded:
+            for line in await warnings_for_leave(session, leaving, timeout):
                 print_line(f"shardkv: {line}", err=True)
+            num, warning = await session.controller.change(request, timeout)
             before = before or num - 1
             if warning:
                 print_line(f"shardkv: {warning}", err=True)

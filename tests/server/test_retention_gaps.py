@@ -1,0 +1,108 @@
+"""Retained changes are given up only when they must be: for the disks of a quorum, or with a group."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import click
+import pytest
+
+from shardkv import ChangesLost
+from shardkv.admin.session import Session
+from shardkv.cli.commands import admin
+from shardkv.raft.protocol.space import Space
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.state import commands
+from shardkv.state.machine import ShardMachine
+from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.kv.history import HistoryPage
+from shardkv.wire.kv.watches import Packer
+from tests.server.test_retained_changes import listed, machines, passed_time, retain
+from tests.sim.world import FREE_BYTES, World, in_world
+from tests.state.test_change_log import BEGINNING, entries
+from tests.state.test_change_log_limits import PUT_ONE
+
+
+def fill_nearly(process):
+    """Leave a little more than the reserve free."""
+    used = process.raft.machine.size_bytes + process.raft.backlog.size_bytes
+    process.disk_bytes = used + FREE_BYTES[Space.LOW] * 14 // 10
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_an_idle_log_is_trimmed_before_the_disks_of_a_quorum_are_low(world: World) -> None:
+    await retain(world, b"a/", max_bytes=1_000_000)
+    clerk = world.clerk()
+    for _ in range(8):
+        await clerk.put("a/1", bytes(10_000))
+    await asyncio.sleep(1)
+    leader, whole = await world.leader(1), machines(world)[0].change_log.size_bytes
+    fill_nearly(leader)
+    await clerk.get("a/1")
+    await asyncio.sleep(15)
+    assert [machine.change_log.size_bytes for machine in machines(world)] == [whole] * 3
+    for process in world.of(1):
+        fill_nearly(process)
+    leader.disk_bytes = 0
+    await asyncio.sleep(15)
+    assert all(machine.change_log.size_bytes <= whole // 2 for machine in machines(world))
+    assert all(process.raft.node.space is Space.ENOUGH for process in world.of(1))
+
+
+def test_a_trim_for_space_is_compacted_at_once(tmp_path) -> None:
+    async def scenario(engine):
+        machine = ShardMachine(1, engine)
+        machine.apply(entries(enumerate([*BEGINNING, PUT_ONE, commands.trim_changes(0)], 1)))
+        await machine.flush()
+
+    engine = RocksEngine(tmp_path)
+    with mock.patch.object(engine, "_compact_if_it_fits") as compact:
+        asyncio.run(scenario(engine))
+    engine.close()
+    compact.assert_called_once()
+
+
+@in_world(groups=(1, 2), controllers=1, shards=1)
+async def test_leave_warns_first_and_a_group_that_joins_again_closes_the_gap(world: World) -> None:
+    await retain(world, b"a/")
+    clerk, since, gid = world.clerk(), await passed_time(world), (await world.config()).lookup(b"a/").gid
+    await clerk.put("a/1", "1")
+    await asyncio.sleep(5)
+    session, request = Session(tuple(world.controllers), world._dialer), ctl.AdminRequest(leave={"gids": [gid]})
+    session.controller = world.controller
+    with (
+        click.Context(admin.leave),
+        mock.patch.object(admin, "with_session") as with_session,
+        mock.patch.object(admin, "print_line") as print_line,
+        mock.patch("time.time", return_value=since),
+        mock.patch.object(world.controller, "change", side_effect=ControllerUnavailable("no reply")),
+    ):
+        admin._change_map(request, None, 10, "table", False, 10, leaving=[gid])
+        with pytest.raises(ControllerUnavailable):
+            await with_session.call_args.args[1](session)
+    addresses = ",".join(process.address for process in world.of(gid))
+    assert f"`shardkv admin join {gid} {addresses}` brings them back" in print_line.call_args.args[0]
+
+    await world.leave(gid)
+    await world.settle()
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(clerk, "a/", since)
+    await world.join(gid)
+    await world.settle()
+    assert await listed(clerk, "a/", since) == [(b"a/1", None, b"1")]
+
+    await world.leave(gid)  # Another group with the same number has none of these changes.
+    await world.settle()
+    await world.lose_group(gid)
+    await world.join(gid)
+    await world.settle()
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(clerk, "a/", since)
+
+
+def test_a_page_of_history_without_the_first_join_is_read() -> None:
+    packer = Packer()
+    packer.numbers += (7, 9, 1000, False, 0)
+    assert HistoryPage.unpack(packer.packed()) == HistoryPage([], 7, 9, 1000, first_join=0)
