@@ -18,10 +18,13 @@ NO_VERSIONS_REASON = (
 _FROM_OLDER_SERVER = re.compile(
     r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first|may not know keys that expire"
 )
+# A controller says this about an operation that it does not know. Our own clients always send a session.
+_NO_OPERATION = "the request needs an operation and a random session of 16 bytes"
 
 
 def with_upgrade_hint(text: str) -> str:
     """Add the remedy to an error text that comes from a server which is too old for the request."""
+    text = text.replace(_NO_OPERATION, "the controllers do not know this request: upgrade them first")
     if UPGRADE_FIRST in text or not _FROM_OLDER_SERVER.search(text):
         return text
     return f"{text.replace(': upgrade them first', '')}: {UPGRADE_FIRST}"

@@ -19,6 +19,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.history import HistoryPage
 from shardkv.wire.kv.watches import Packer
+from shardkv.wire.upgrades import with_upgrade_hint
 from tests.server.test_retained_changes import listed, machines, passed_time, retain
 from tests.sim.world import FREE_BYTES, World, in_world
 from tests.state.test_change_log import BEGINNING, entries
@@ -106,3 +107,8 @@ def test_a_page_of_history_without_the_first_join_is_read() -> None:
     packer = Packer()
     packer.numbers += (7, 9, 1000, False, 0)
     assert HistoryPage.unpack(packer.packed()) == HistoryPage([], 7, 9, 1000, first_join=0)
+
+
+def test_the_rejection_of_a_rule_by_a_released_controller_names_the_remedy() -> None:
+    text = with_upgrade_hint("the request needs an operation and a random session of 16 bytes")
+    assert text == "the controllers do not know this request: upgrade all servers first"
