@@ -56,7 +56,7 @@ MEANINGS = {
     "Memory": "The replica has stopped, because it ran out of memory.",
     "PermissionDenied": "The login was rejected, or its role does not permit the operation.",
     "Python": "A server was started under `python -O`, which it does not allow.",
-    "Refused": "The command failed for a reason without a kind of its own, such as an absent key. `lock` exits "
+    "Refused": "The command failed for a reason that has no kind of its own. `lock` exits "
     "with 126 if it cannot run its program, and with 127 if it cannot find it.",
     "Undecided": "The transaction cannot be resolved yet, so its keys stay locked.",
     "Unreachable": "A process or a majority of a group did not reply, or a wait did not end in time.",

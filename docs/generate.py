@@ -329,9 +329,9 @@ This page has the same text as `shardkv COMMAND --help`. [Commands](commands.md)
 all commands share. The last section lists the [error kinds](#error-kinds) of the JSON output."""
 ERRORS_INTRODUCTION = """\
 With `-o json`, a command that fails prints `{"ok": false, "error": {"kind": …, "message": …, "status": …}}`,
-unless it has already printed a result. `status` is its exit status. Programs should read `kind`, because the
-wording of `message` can change. A later release may add kinds, which newer controllers also send to older
-commands, so handle an unknown kind by its exit status."""
+unless it has already printed a result, as `get` does for an absent key. `status` is its exit status.
+Programs should read `kind`, because the wording of `message` can change. A later release may add kinds,
+which newer controllers also send to older commands, so handle an unknown kind by its exit status."""
 
 
 def walk_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
