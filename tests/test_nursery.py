@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.live import SHARDKV
+from bench.live import SHARDKV, free_port_base
 from tests.check.sources import ROOT
 from tests.nursery import FromNursery
 
@@ -37,7 +37,8 @@ def test_a_command_has_its_own_streams_variables_directory_and_status(tmp_path: 
 
 
 def test_a_server_is_identified_by_its_arguments_and_can_be_awaited(tmp_path: Path) -> None:
-    command = [*SHARDKV, "serve", "controller", "--id", "1", "--peers", "127.0.0.1:0", "--data", str(tmp_path)]
+    address = f"127.0.0.1:{free_port_base(1)}"
+    command = [*SHARDKV, "serve", "controller", "--id", "1", "--peers", address, "--data", str(tmp_path)]
     with open(tmp_path / "log", "wb") as log:
         server = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
     assert isinstance(server, FromNursery)
@@ -69,7 +70,7 @@ WORKER = """
 import subprocess, sys
 from tests import nursery
 nursery.install()
-ours = [sys.executable, "-m", nursery.MODULE, "serve", "controller", "--id", "1", "--peers", "127.0.0.1:0"]
+ours = [sys.executable, "-m", nursery.MODULE, "serve", "controller", "--id", "1", "--peers", sys.argv[2]]
 for command in ([*ours, "--data", sys.argv[1]], ["sleep", "1000"]):
     print(subprocess.Popen(command, start_new_session=True).pid, flush=True)
 input()
@@ -77,7 +78,7 @@ input()
 
 
 def test_the_processes_of_a_killed_worker_do_not_outlive_it(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", WORKER, str(tmp_path)]
+    command = [sys.executable, "-c", WORKER, str(tmp_path), f"127.0.0.1:{free_port_base(1)}"]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         processes = [os.pidfd_open(int(worker.stdout.readline())) for _ in range(2)]
         assert select.select(processes, [], [], 0)[0] == []
