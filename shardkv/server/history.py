@@ -38,10 +38,8 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes) 
         )
         if inside(key, *request.span)
     ]
-    covered_from_ms, first_join = (
-        _covered_from_ms(machine, request, replica.wall_ms()),
-        machine.ownership.joins[0],
-    )
+    covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
+    first_join = machine.ownership.joins[0]
     return ok_reply(HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join).pack())
 
 

@@ -143,12 +143,6 @@ class Scenario:
                     await asyncio.sleep(0.2)
 
     async def back_up(self) -> None:
-        # A backup fails, rather than waits, while a group without shards has an older map.
-        config = await self.world.config()
-        async with asyncio.timeout(SETTLE_SECONDS):
-            for gid in config.groups:
-                while (await self.world.leader(gid)).group.machine.ownership.config_num < config.num:
-                    await asyncio.sleep(0.05)
         self.manifest = await Backup(self.world.controller, self.world._dialer, self.store, self.rng).create()
 
     async def recover(self) -> None:

@@ -14,9 +14,8 @@ class HistoryRequest(NamedTuple):
     span: Span
     since_ms: int
     config_num: int  # The group waits until it has learned this configuration, and so its retention rule.
-    joins: Sequence[
-        tuple[int, int]
-    ]  # The id of each group that the caller reads, with its first and last join.
+    # The id of each group that the caller reads, once with its first join and once with its last.
+    joins: Sequence[tuple[int, int]]
     after: int = 0  # The page has the entries after this one. It is 0 for the first page.
     through: int = 0  # The last entry to read, as reported by the first page.
 
