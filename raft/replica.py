@@ -117,7 +117,7 @@ class Replica:
         rng: Random,
     ) -> None:
         self.core = core
-        self._bootstrap, self._started_empty = bootstrap, core.log.last_index == 0
+        self._bootstrap = bootstrap
         self.machine = machine
         self.node: Node  # `open_replica` sets this, because node and replica refer to each other.
         self.backlog: Backlog  # `open_replica` sets this too.
@@ -165,11 +165,6 @@ class Replica:
     def is_voter(self) -> bool:
         """Whether this replica is a voter of the newest membership in its log, and not only an outgoing one."""
         return self.core.id in self.core.membership.voters
-
-    @property
-    def is_founder(self) -> bool:
-        """Whether this replica is one of the group's first voters, and has not restarted since it began."""
-        return self._started_empty and self.core.memberships.was_always_voter(self.core.id)
 
     @property
     def term(self) -> Term:

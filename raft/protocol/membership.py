@@ -237,10 +237,6 @@ class MembershipHistory:
                 return False
         return False
 
-    def was_always_voter(self, node: NodeId) -> bool:
-        """Whether the history goes back to the group's beginning, and `node` is a voter throughout."""
-        return self._history[0][0] == 0 and all(membership.is_voter(node) for _, membership in self._history)
-
     def extend(self, entries: Iterable[Entry]) -> bool:
         """Record entries that were appended to the log. Returns whether they changed the membership."""
         before = self.index

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from shardkv.server.group import GroupServer
+from shardkv.server.migration import tasks
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
 from shardkv.wire.status import ReplicaStatus
@@ -34,8 +35,10 @@ async def settled_levels(world: World) -> set[int]:
 
 async def join_as_old_group(world: World, level: int) -> None:
     """Create group 1 at this level, and restart its replicas as in an upgrade."""
-    with supporting(level):
+    with supporting(level), mock.patch.object(tasks, "new_incarnation", return_value=1 << 63):
         await world.join(1)
+        if level:  # That release would have raised its new group.
+            await request_level(await world.leader(1), level)
         assert await settled_levels(world) == {level}
         for process in world.of(1):
             await world.restart(process)
@@ -51,6 +54,16 @@ async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fa
         await asyncio.sleep(5)
     await world.start(first)
     assert await world.leader(1) is not first
+    assert await settled_levels(world) == {LEVEL}
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_new_group_reaches_the_newest_level_although_all_replicas_restart_first(world: World) -> None:
+    with supporting(0):  # No poll succeeds, as while one replica is unreachable.
+        await world.join(1)
+        await world.settle()
+        await world.crash_all()
+    await world.start_all()
     assert await settled_levels(world) == {LEVEL}
 
 

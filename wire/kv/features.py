@@ -8,6 +8,7 @@ Levels are stored in the log, so a released row never changes. The controllers h
 from __future__ import annotations
 
 from enum import Enum
+from random import Random
 
 from shardkv.wire.kv.frames import BASE_VERSION, KEY_VERSIONS_VERSION, SHORT_TTL_VERSION, TTL_VERSION
 
@@ -37,3 +38,18 @@ FRAME_VERSIONS = tuple(
     max((feature.frame_version for feature in Feature if feature.level <= level), default=BASE_VERSION)
     for level in range(LEVEL + 1)
 )
+
+# A group stays at level 0 until all of its replicas have replied to a poll, and any of them may restart before
+# that. So its log must tell it from a group of an old release, which is also at level 0. Old replicas would
+# not store a new field, but the incarnation is opaque to them. A new group's ends with these arbitrary bits.
+_NEW_GROUP_BITS, _NEW_GROUP_MASK = 0x5D1E37, 0xFFFFFF
+
+
+def new_incarnation(rng: Random) -> int:
+    """A random incarnation for a new group."""
+    return rng.getrandbits(64) & ~_NEW_GROUP_MASK | _NEW_GROUP_BITS
+
+
+def begins_at_newest_level(incarnation: int) -> bool:
+    """Whether an incarnation is from `new_incarnation`. One in 16 million older ones also looks like that."""
+    return incarnation & _NEW_GROUP_MASK == _NEW_GROUP_BITS

@@ -39,6 +39,7 @@ from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.features import new_incarnation
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
@@ -120,7 +121,7 @@ class LeaderTasks:
         while True:
             ownership = self._machine.ownership
             if not self._machine.incarnation:
-                await self._replica.propose(commands.begin(self._rng.getrandbits(64) or 1))
+                await self._replica.propose(commands.begin(new_incarnation(self._rng)))
             elif not ownership.joins[0]:
                 await self._claim(0)
             else:
