@@ -31,15 +31,16 @@ TRIM_SECONDS = 4 * SPACE_POLL_SECONDS  # The shortest interval between two polls
 # A disk is short of space when less than this multiple of its reserve is free. The compaction after a trim
 # needs the margin, because it writes its output before it deletes its input.
 TRIM_RESERVES = 2
+DOWN_SECONDS = 60.0  # A voter that is unreachable for longer is not just restarting.
 
 
 class ChangeLogTrimmer:
     """Gives up the oldest retained changes at the leader, so that they do not make the group reject writes.
 
-    Free space differs between replicas, so the leader decides, and logs each trim. It halves the log while the
-    voters that are not short of space are no quorum. One full disk thus costs no changes. Raft's replies report
-    a disk only once it is LOW, which is too late, so the leader polls the statuses. It does so while the group
-    is idle too, because other groups may share its disks.
+    Free space differs between replicas, so the leader decides, and logs each trim. It halves the log while
+    every quorum needs a voter that is short of space. One full disk thus costs no changes, unless another voter
+    stays down. Raft's replies report a disk only once it is LOW, which is too late, so the leader polls the
+    statuses. It does so while the group is idle too, because other groups may share its disks.
     """
 
     def __init__(self, replica: Replica, machine: ShardMachine, dialer: Dialer) -> None:
@@ -52,15 +53,22 @@ class ChangeLogTrimmer:
             self._replica.node.spawn(self._run())
 
     async def _run(self) -> None:
-        replica, machine = self._replica, self._machine
+        replica, machine, clock = self._replica, self._machine, asyncio.get_running_loop().time
+        down_since: dict[int, float] = {}
         try:
             while replica.is_leader and machine.change_log.size_bytes:
                 statuses = await _poll_followers(replica, self._dialer)
                 statuses[str(replica.id)] = replica.space_status
                 margins = {int(node): _margin_bytes(status) for node, status in statuses.items()}
-                has_margin = {node: margin >= 0 for node, margin in margins.items()}
-                if replica.has_space and has_quorum(replica.core.membership, has_margin):
-                    seconds = min(min(margins.values()) / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
+                now, least = clock(), min(margins.values())
+                silent = [int(node) for node, status in statuses.items() if status is None]
+                down_since = {node: down_since.get(node, now) for node in silent}
+                can_write = {
+                    node: margin >= 0 and now - down_since.get(node, now) < DOWN_SECONDS
+                    for node, margin in margins.items()
+                }
+                if replica.has_space and (least >= 0 or has_quorum(replica.core.membership, can_write)):
+                    seconds = min(least / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
                     await asyncio.sleep(max(seconds, TRIM_SECONDS))
                     continue
                 size = machine.change_log.size_bytes

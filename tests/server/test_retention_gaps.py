@@ -52,6 +52,23 @@ async def test_an_idle_log_is_trimmed_before_the_disks_of_a_quorum_are_low(world
     assert all(process.raft.node.space is Space.ENOUGH for process in world.of(1))
 
 
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_one_short_disk_costs_changes_only_if_another_voter_stays_down(world: World) -> None:
+    await retain(world, b"a/", max_bytes=1_000_000)
+    clerk = world.clerk()
+    for _ in range(8):
+        await clerk.put("a/1", bytes(10_000))
+    leader = await world.leader(1)
+    log, follower = leader.server.machine.change_log, next(each for each in world.of(1) if each is not leader)
+    whole = log.size_bytes
+    fill_nearly(leader)
+    await world.crash(follower)
+    await asyncio.sleep(30)
+    assert log.size_bytes == whole
+    await asyncio.sleep(60)
+    assert log.size_bytes <= whole // 2
+
+
 def test_a_trim_for_space_is_compacted_at_once(tmp_path) -> None:
     async def scenario(engine):
         machine = ShardMachine(1, engine)
