@@ -45,7 +45,7 @@ from shardkv.raft.node import Node, NodeOptions
 from shardkv.raft.protocol.clock import ReplicatedClock
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log
-from shardkv.raft.protocol.membership import Membership, MembershipHistory
+from shardkv.raft.protocol.membership import Membership, MembershipHistory, has_quorum
 from shardkv.raft.protocol.messages import NO_NODE, Entry, Index, NodeId, SnapshotMeta, Term
 from shardkv.raft.protocol.progress import Mode, Progress
 from shardkv.raft.protocol.ready import Options
@@ -165,6 +165,10 @@ class Replica:
     def is_voter(self) -> bool:
         """Whether this replica is a voter of the newest membership in its log, and not only an outgoing one."""
         return self.core.id in self.core.membership.voters
+
+    def is_quorum(self, counts: dict[int, bool]) -> bool:
+        """Whether the voters that count are a quorum of the newest membership."""
+        return has_quorum(self.core.membership, counts)
 
     @property
     def term(self) -> Term:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from math import inf
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
-from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
 from shardkv.raft.replica import MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS, SPACE_POLL_SECONDS, Replica
 from shardkv.state import commands, layout
@@ -67,7 +66,7 @@ class ChangeLogTrimmer:
                     node: margin >= 0 and now - down_since.get(node, now) < DOWN_SECONDS
                     for node, margin in margins.items()
                 }
-                if replica.has_space and (least >= 0 or has_quorum(replica.core.membership, can_write)):
+                if replica.has_space and (least >= 0 or replica.is_quorum(can_write)):
                     seconds = min(least / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
                     await asyncio.sleep(max(seconds, TRIM_SECONDS))
                     continue
