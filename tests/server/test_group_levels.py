@@ -42,6 +42,7 @@ async def join_as_old_group(world: World, level: int) -> None:
         assert await settled_levels(world) == {level}
         for process in world.of(1):
             await world.restart(process)
+        await world.converge(30)  # Until it has replayed its log, a replica does not know its level.
 
 
 @in_world(groups=(), controllers=1, shards=1)
