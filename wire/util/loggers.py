@@ -5,8 +5,8 @@ A logger is named after its module, so moving code renames it. Such a module lis
     log = logger_with_aliases(__name__, "shardkv.server.audit")
 
 A record has the present name, and is handled as if all the names belonged to one logger. It passes the filters
-of each name, and goes once to each handler of those loggers and their ancestors. As usual, the most specific
-level applies, and a logger that does not propagate hides its ancestors.
+of each name, and goes once to each handler of those loggers and their ancestors. The most specific level
+applies, and a logger that does not propagate hides its ancestors.
 
 The former loggers are looked up for each record, and never created. So the configuration may come before or
 after the import, and a former logger exists only if the program has asked for it.
