@@ -271,7 +271,7 @@ def pure_files_are_pure(source: Source) -> Iterator[str]:
         if found.top in PACKAGES:
             if not found.file.startswith("raft/protocol/") and found.file not in PURE:
                 yield f"{found.file} is not pure"
-        elif found.top not in PURE_MODULES:
+        elif found.top not in PURE_MODULES and (found.top, found.name) != ("io", "BytesIO"):
             yield f"{found.module} is not pure"
         elif found.top == "random" and found.name != "Random":
             yield "take a `Random` as a parameter"

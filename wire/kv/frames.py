@@ -11,8 +11,8 @@
              count, statuses u8 | value lengths u32 | blob
 
 A leader validates only the columns of lengths (`check_frame`), and does not decode the operations. It appends
-the bytes to the Raft log unchanged, unless it must reject some operation. C code unpacks the columns, so Python
-code only takes two slices per operation.
+the bytes to the Raft log unchanged, unless it must reject some operation. With columns, unpacking a section
+needs no Python loop over its operations.
 
 Operations are rejected individually, by a status. Only a malformed frame is rejected as a whole
 (`MalformedFrame`). A frame has at most `MAX_OPERATIONS` operations in `MAX_SECTIONS` sections.
@@ -40,6 +40,7 @@ from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Flag, IntEnum, auto
+from io import BytesIO
 from itertools import accumulate, chain, repeat
 from math import ceil, log2
 
@@ -405,26 +406,16 @@ def section_spans(frame: bytes) -> Iterator[tuple[int, int]]:
 
 def unpack_sections(frame: bytes) -> Iterator[Section]:  # Hot path: runs per operation.
     """The sections of a frame. `check_frame` must have accepted the frame."""
-    _, _, kind, sections, *_ = FRAME.unpack_from(frame)
-    offset = FRAME.size
+    read = BytesIO(frame).read  # This shares the frame's memory, and takes half the time of slicing in a loop.
+    _, _, kind, sections, *_ = FRAME.unpack(read(FRAME.size))
     for _ in range(sections):
-        shard, session, acked_below, count, size = SECTION.unpack_from(frame, offset)
-        offset += SECTION.size
-        kinds = frame[offset : offset + count]
-        offset += count
-        seqs = array("Q")
-        if kind == WRITE:
-            seqs.frombytes(frame[offset : offset + SEQ_BYTES * count])
-            offset += SEQ_BYTES * count
-        lengths = array("I", frame[offset : offset + LENGTHS_BYTES * count])
-        offset += LENGTHS_BYTES * count
-        keys, values = [], []
-        for key_length, value_length in zip(lengths[:count], lengths[count:], strict=True):
-            middle = offset + key_length
-            keys.append(frame[offset:middle])
-            offset = middle + value_length
-            values.append(frame[middle:offset])
-        yield Section(shard, session, acked_below, kinds, seqs, keys, values, size)
+        shard, session, acked_below, count, size = SECTION.unpack(read(SECTION.size))
+        kinds = read(count)
+        seqs = array("Q", read(SEQ_BYTES * count if kind == WRITE else 0))
+        lengths = array("I", read(LENGTHS_BYTES * count))
+        lengths[::2], lengths[1::2] = lengths[:count], lengths[count:]  # Keys and values alternate in the blob.
+        strings = list(map(read, lengths))
+        yield Section(shard, session, acked_below, kinds, seqs, strings[::2], strings[1::2], size)
 
 
 def has_kind(frame: bytes, kinds: re.Pattern[bytes]) -> bool:
@@ -561,7 +552,7 @@ def after_prefix(prefix: bytes) -> bytes:
 
 
 def pack_reply(clock_ms: int, sections: Sequence[bytes]) -> bytes:
-    return REPLY.pack(clock_ms, len(sections)) + b"".join(sections)
+    return b"".join([REPLY.pack(clock_ms, len(sections)), *sections])
 
 
 def pack_results(statuses: bytes, values: Sequence[bytes] | None) -> bytes:
