@@ -10,6 +10,7 @@ from shardkv.state.change_log import values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, State
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.status import ChangeLogStatus
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
@@ -72,5 +73,11 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
 def change_log_status(machine: ShardMachine) -> ChangeLogStatus:
     """The size of the log, and the time from which it has all retained changes. The log must be on."""
     log = machine.change_log
-    since_ms = max(log.state.base_wall_ms, *(each.wall_ms for each in log.state.coverage))
+    spans = [(prefix, after_prefix(prefix)) for prefix in log.rule.prefixes]
+    losses = [  # A restore, a recovery or a lost shard is an arrival without a source.
+        each.wall_ms
+        for each in log.state.arrivals
+        if not each.source and any(overlap(each.start, each.end, *span) for span in spans)
+    ]
+    since_ms = max(log.state.base_wall_ms, *(each.wall_ms for each in log.state.coverage), *losses)
     return ChangeLogStatus(size_bytes=log.size_bytes, since_ms=since_ms, newest_ms=log.newest_ms)

@@ -12,6 +12,7 @@ from shardkv import ChangesLost
 from shardkv.admin.session import Session
 from shardkv.cli.commands import admin
 from shardkv.raft.protocol.space import Space
+from shardkv.server.history import change_log_status
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.state import commands
@@ -118,6 +119,24 @@ async def test_leave_warns_first_and_a_group_that_joins_again_closes_the_gap(wor
     await world.settle()
     with pytest.raises(ChangesLost, match="only from"):
         await listed(clerk, "a/", since)
+
+
+@in_world(groups=(1, 2), controllers=1, shards=1)
+async def test_the_status_and_the_history_agree_on_the_gap_of_a_recovery(world: World) -> None:
+    await retain(world, b"a/")
+    clerk, before, shard = world.clerk(), await passed_time(world), (await world.config()).lookup(b"a/")
+    await clerk.put("a/1", "lost from the history")
+    await world.move(shard.id, gid := 3 - shard.gid)
+    await world.settle()
+    survivor = await world.leader(gid)
+    assert change_log_status(survivor.server.machine).since_ms < before * 1000  # A move leaves no gap.
+
+    await world.recover(survivor, survivor.server.replica.wall_ms())
+    await clerk.put("b", "1")
+    since_ms = change_log_status(survivor.server.machine).since_ms
+    await listed(clerk, "a/", (since_ms + 0.5) / 1000)
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(clerk, "a/", (since_ms - 0.5) / 1000)
 
 
 def test_a_page_of_history_without_the_first_join_is_read() -> None:

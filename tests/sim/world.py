@@ -368,8 +368,11 @@ class World(Inspection):
             await asyncio.sleep(0.1)
         raise TimeoutError(f"{process.address} did not get its place")
 
-    async def recover(self, survivor: Process) -> None:
-        """The other disks of its group are lost for good, and an operator lets this replica continue alone."""
+    async def recover(self, survivor: Process, wall_ms: int = 0) -> None:
+        """The other disks of its group are lost for good, and an operator lets this replica continue alone.
+
+        By default, the operator's clock is as wrong as it can be.
+        """
         for process in self.of(survivor.gid):
             self.kill(process, power=False)
         for process in self.of(survivor.gid):
@@ -391,7 +394,7 @@ class World(Inspection):
         disk, applied = identity.incarnation, machine.applied
 
         def command(entries: Sequence[Entry]) -> bytes:
-            return recovery_command(machine, entries) if isinstance(machine, ShardMachine) else doubt
+            return recovery_command(machine, entries, wall_ms) if isinstance(machine, ShardMachine) else doubt
 
         index, _ = await force_single_voter(
             directory, self.rng, survivor.replica, disk, "", applied, known, command
