@@ -459,11 +459,11 @@ class ControllerClient:
             if exported.enabled
             else ""
         )
-        return (
-            f"restored {plural(len(exported.users), 'user')} with tokens, and "
-            f"{plural(len(exported.quotas), 'quota')}",
-            left,
-        )
+        tokens = sum(bool(user.verifier) for user in exported.users)
+        users = f"{plural(tokens, 'user')} with tokens"
+        if others := len(exported.users) - tokens:
+            users += f", {plural(others, 'certificate-only user')}"
+        return f"restored {users}, and {plural(len(exported.quotas), 'quota')}", left
 
     async def renew_secret(self, timeout: float) -> None:
         """Renew the cluster secret in all processes. Raises BadQuery, AccessDenied, ControllerUnavailable."""
