@@ -100,7 +100,7 @@ def run(code: Path, *arguments: str) -> str:
 
 
 @contextmanager
-def side_of(code: Path) -> Iterator[subprocess.Popen[str]]:
+def side_of(code: Path, retained: str | None = None) -> Iterator[subprocess.Popen[str]]:
     """A fresh cluster with one group of three, and the process that loads it (`pair_load.py`)."""
     with tempfile.TemporaryDirectory(prefix="shardkv-pairs-") as directory:
         data = Path(directory) / "data"
@@ -111,6 +111,9 @@ def side_of(code: Path) -> Iterator[subprocess.Popen[str]]:
             run(code, *SHARDKV, "up", "--data", str(data), "--detach", *options)
             manifest = json.loads((data / "cluster.json").read_text())
             replicas = [each["pid"] for each in manifest["processes"] if each["role"] == "group"]
+            if retained is not None:
+                controllers = ",".join(manifest["controllers"])
+                run(code, *SHARDKV, "admin", "retain", "--for=24h", "--controllers", controllers, retained)
             load = subprocess.Popen(
                 [sys.executable, *LOAD, json.dumps([manifest["controllers"], replicas])],
                 cwd=code,
@@ -187,12 +190,13 @@ def main() -> None:
     )
     parser.add_argument("--seconds", type=float, default=120.0, help="begin no round after so long")
     parser.add_argument("--guard", type=float, metavar="PERCENT", help="fail when CPU has grown by more")
+    parser.add_argument("--retain", metavar="PREFIX", help="AFTER retains this prefix; '' covers the load")
     options = parser.parse()
     loads = [load for load in LOADS if load.name in options.loads]
     pairs: dict[Load, Rounds] = {load: [] for load in loads}
     with ExitStack() as both:
         codes = [both.enter_context(code_of(revision)) for revision in (options.before, options.after)]
-        sides = [both.enter_context(side_of(code)) for code in codes]
+        sides = [both.enter_context(side_of(codes[0])), both.enter_context(side_of(codes[1], options.retain))]
         until = time.monotonic() + options.seconds
         for number in range(options.rounds):
             if number and time.monotonic() > until:
