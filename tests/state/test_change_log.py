@@ -21,6 +21,7 @@ from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.sim.disk import SimDisk
 from tests.state.one_machine import CREATED, learn, member
+from tests.state.versioned_groups import Groups
 
 RULE = Retention((b"a/",), minutes=3, max_bytes=1_000_000)
 BEGINNING = [commands.raise_level(Feature.VERSIONS.level), learn(replace(CREATED, retention=RULE))]
@@ -110,3 +111,17 @@ def test_a_rebuilt_map_has_the_rule_of_the_groups():
 def test_retained_puts_are_sampled_for_slow_reads():
     puts = frame(*[(PUT, b"a/%d" % n, b"") for n in range(200)])
     assert not list(WriteSampler().items(puts, False)) and list(WriteSampler().items(puts, False, 0, (b"a/",)))
+
+
+def test_an_arrival_is_kept_while_the_log_has_every_later_entry():
+    groups = Groups(6, 6)
+    groups._change(retention=RULE)
+    groups.split(b"a/m")
+    groups.move(b"a/z", 2)
+    groups.write(PUT, b"a/z", bytes(1000))
+    groups.move(b"a/1", 2)
+    groups.now_ms += change_log.MINUTE_MS  # The next entry ends the slice at the arrival.
+    groups.write(PUT, b"a/1", b"1")
+    groups.log(2, commands.trim_changes(500))
+    log = groups.machine(2).change_log
+    assert log.arrival_index(1, groups.num) == log.state.base

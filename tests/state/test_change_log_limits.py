@@ -8,14 +8,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
-from shardkv.server.history import read_history
+from shardkv.server.history import change_log_status, read_history
 from shardkv.server.watching import WatchService
-from shardkv.shardctrler.shard_map import Change, Move, Shard
+from shardkv.shardctrler.shard_map import Change, Group, Move, Shard
 from shardkv.state import commands
 from shardkv.state import writes as write_limits
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import parse_reply
-from shardkv.wire.kv.frames import DELETE, PUT
+from shardkv.wire.kv.frames import APPEND, DELETE, PUT
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchCursor, WatchSegment, pack_poll, unpack_updates
 from tests.state.one_machine import CREATED, LOST, ONE, TWO, learn
@@ -45,8 +45,8 @@ def resume(machine, index, term=1):
     return unpack_updates(parse_reply(asyncio.run(WatchService(REPLICA, machine).poll(poll)))[1])[0]
 
 
-def history(machine, span=RETAINED, **position):
-    request = HistoryRequest(span, 0, 0, [(1, 1), (2, 1)], **position).pack()
+def history(machine, span=RETAINED, since_ms=0, **position):
+    request = HistoryRequest(span, since_ms, 0, [(1, 1), (2, 1)], **position).pack()
     return HistoryPage.unpack(parse_reply(asyncio.run(read_history(REPLICA, machine, request)))[1])
 
 
@@ -103,3 +103,39 @@ def test_the_history_of_a_shard_that_a_rebuilt_map_has_lost_begins_at_the_rebuil
     rebuilt = Change(2, moves=(Move(2, b"a/m", b"", None, ONE),), initial=shards, retention=RULE)
     machine = restarted_after(BEGINNING[0], learn(first), learn(rebuilt))
     assert [history(machine, span).covered_from_ms for span in [(b"a/", b"a/m"), (b"a/m", b"a0")]] == [0, 3000]
+
+
+def test_a_deletion_after_other_writes_of_its_entry_is_logged_for_its_own_key():
+    machine = restarted_after(*BEGINNING, writes((APPEND, b"a/1", b"1"), (DELETE, b"a/1", b"")))
+    assert resume(machine, 2).changes == [(3, b"a/1", b"1"), (3, b"a/1", None)]
+
+
+def test_a_page_of_the_log_comes_as_a_new_segment_even_if_it_is_empty():
+    update = resume(restarted_after(*BEGINNING, writes((PUT, b"b", b""))), 2)
+    assert not update.changes and [each.cursor.entry for each in update.segments] == [3]
+
+
+def test_a_prefix_stays_covered_when_the_rule_is_widened():
+    wider = Change(2, retention=replace(RULE, prefixes=(b"a",)))
+    machine = restarted_after(*BEGINNING, PUT_ONE, learn(wider))
+    assert resume(machine, 2).changes == [(3, b"a/1", b"1")]
+    assert [history(machine, span).covered_from_ms for span in [RETAINED, (b"a", b"b")]] == [0, 4000]
+
+
+def test_the_millisecond_in_which_a_slice_ends_is_listed_or_reported_as_a_gap():
+    steps = [*BEGINNING, writes((PUT, b"a/1", bytes(RULE.max_bytes // 2)))]  # This row ends its slice.
+    assert [each.wall_ms for each in history(restarted_after(*steps), since_ms=3000).changes] == [3000]
+    assert history(restarted_after(*steps, commands.trim_changes(0))).covered_from_ms == 3001
+
+
+def test_the_history_has_a_gap_while_a_shard_migrates_from_a_group_that_has_left():
+    for source, covered_from_ms in (TWO, 0), (Group(3, ("c:1",), 1), REPLICA.wall_ms()):
+        gained = Change(1, moves=(Move(1, b"", b"", source, ONE),), retention=RULE)
+        assert history(restarted_after(BEGINNING[0], learn(gained))).covered_from_ms == covered_from_ms
+
+
+def test_the_status_ignores_the_loss_of_a_shard_without_retained_keys():
+    for start, since_ms in (b"a/m", 3000), (b"b", 0):
+        gained = Change(1, moves=(Move(1, start, b"", TWO, ONE),), retention=RULE)
+        machine = restarted_after(BEGINNING[0], learn(gained), commands.empty(1, 1))
+        assert change_log_status(machine).since_ms == since_ms

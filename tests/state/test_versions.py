@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from shardkv.state import commands, layout
+from shardkv.state.floors import join_floors, split_floors
 from shardkv.state.locks import MIN_SKIP_WITH_VERSIONS
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import HEADER, MARKER
@@ -260,3 +261,9 @@ def test_versions_only_rise_through_moves_splits_merges_mixed_levels_and_disaste
     for gid, replica in walk.groups.replicas.items():
         in_one_batch = Replica(gid, replica.entries).machine
         assert in_one_batch.engine.dump() == replica.machine.engine.dump(), "batching must not change the state"
+
+
+def test_a_merge_restores_the_floors_that_a_split_has_divided() -> None:
+    floors = (b"", 5), (b"g", 9), (b"p", 7)
+    for at in b"c", b"g", b"k", b"p", b"z":
+        assert join_floors(*split_floors(floors, at), at) == floors
