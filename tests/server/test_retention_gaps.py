@@ -70,6 +70,36 @@ async def test_one_short_disk_costs_changes_only_if_another_voter_stays_down(wor
     assert log.size_bytes <= whole // 2
 
 
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_voter_that_has_restarted_no_longer_counts_as_down(world: World) -> None:
+    await retain(world, b"a/")
+    await world.clerk().put("a/1", "1")
+    leader = await world.leader(1)
+    fill_nearly(leader)
+    await world.crash(follower := next(each for each in world.of(1) if each is not leader))
+    await asyncio.sleep(30)
+    await world.start(follower)
+    await asyncio.sleep(60)
+    assert leader.server.machine.change_log.size_bytes
+
+
+@in_world(groups=(1,), controllers=1, shards=1, replicas=1)
+async def test_each_shortage_of_space_first_costs_only_half_of_the_log(world: World) -> None:
+    await retain(world, b"a/", max_bytes=1_000_000)
+    clerk, leader = world.clerk(), await world.leader(1)
+    log = leader.server.machine.change_log
+    for _ in range(2):
+        for _ in range(8):
+            await clerk.put("a/1", bytes(10_000))
+        whole = log.size_bytes
+        with mock.patch.object(commands, "trim_changes", wraps=commands.trim_changes) as trim:
+            world.set_space(leader, Space.LOW)
+            await asyncio.sleep(30)
+        assert trim.call_args_list[:1] == [mock.call(whole // 2)] and not log.size_bytes
+        world.set_space(leader, Space.ENOUGH)
+        await asyncio.sleep(15)
+
+
 def test_a_trim_for_space_is_compacted_at_once(tmp_path) -> None:
     async def scenario(engine):
         machine = ShardMachine(1, engine)
