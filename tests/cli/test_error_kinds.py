@@ -61,3 +61,11 @@ def test_new_origins_of_kinds_are_found():
     with pytest.raises(ValueError, match=r"new\.py: list the values of name"):
         list(error_kinds.literal_kinds("new.py", "Failed('text', kind=name)"))
     assert error_kinds.statuses_of(type("New", (BackupError,), {})) == [1]
+
+
+@pytest.mark.parametrize(("found", "meanings"), [([("Odd", 1, "")], {}), ([], {"Odd": "It was removed."})])
+def test_every_kind_needs_a_meaning_and_every_meaning_a_kind(monkeypatch, found, meanings):
+    monkeypatch.setattr(error_kinds, "find_kinds", lambda: found)
+    monkeypatch.setattr(error_kinds, "MEANINGS", meanings)
+    with pytest.raises(ValueError, match="Odd"):
+        error_kinds.error_kinds()

@@ -174,3 +174,17 @@ def test_a_record_names_its_call_site_and_obeys_the_global_switch(root):
     logging.disable(logging.WARNING)
     log.warning("unwanted")
     assert sites == [__file__]
+
+
+def test_the_filters_of_an_ancestor_do_not_apply(root):
+    log, former = dialer_log(), recorder_at(FORMER)
+    logging.getLogger("shardkv").addFilter(lambda record: False)
+    log.warning("wanted")
+    assert former.seen == root.seen == [(PRESENT, "WARNING")]
+
+
+def test_a_name_that_only_begins_like_another_is_not_its_descendant(root):
+    log, former = logger_with_aliases(f"{FORMER}_pool", FORMER), recorder_at(FORMER, logging.INFO)
+    logging.getLogger(log.name).setLevel(logging.ERROR)
+    log.info("wanted")
+    assert former.seen == [(log.name, "INFO")]
