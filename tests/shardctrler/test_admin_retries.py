@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import AdminRefused, ControllerClient
+from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Unreachable, ok_reply
 from tests.dialling import Scripted
 from tests.sim.loop import run
@@ -57,3 +57,21 @@ def test_a_request_that_keeps_expiring_backs_off_and_reports_the_rejection():
     with pytest.raises(AdminRefused):
         run(send())
     assert 2 < len(dialer.asked) < 20
+
+
+def test_a_request_that_has_timed_out_is_acknowledged_by_the_next():
+    marks = {}
+
+    def unreachable(address, method, payload):
+        request = pb.AdminRequest.FromString(payload)
+        marks[request.seq] = request.acked_below
+        raise Unreachable("connection refused", was_sent=False)
+
+    async def send():
+        client = ControllerClient(["c:1"], Scripted(unreachable), Random(1))
+        for _ in range(2):
+            with pytest.raises(ControllerUnavailable):
+                await client.admin(pb.AdminRequest(rebalance=pb.Rebalance()), 2)
+
+    run(send())
+    assert marks == {1: 1, 2: 2}
