@@ -71,7 +71,7 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
         f"`shardkv admin join {gid} {','.join(overview.config.groups[gid].addresses)}` brings them back. "
         "A group loses none if it leaves a full retention time after its last shard"
         for gid, log in logs.items()
-        # An idle group trims nothing, so its log may have only expired changes.
+        # An outage does not age a log, so it may have only expired changes.
         if log is None or (log.size_bytes and log.newest_ms > expired_ms)
     ]
 

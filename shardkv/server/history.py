@@ -26,9 +26,9 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes) 
         return reject(Code.BAD_REQUEST, NO_VERSIONS_REASON)
     log, after, through = machine.change_log, request.after, request.through or machine.applied.index
     is_trimmed = bool(request.through) and after < log.state.base
-    if not request.through:
-        after = max((each.last for each in log.state.slices if each.wall_ms < request.since_ms), default=0)
     with replica.guard_read():
+        if not request.through:
+            after = log.index_before(request.since_ms)
         rows, upto = log.rows_after(min(after, machine.applied.index))
     changes = [
         LoggedChange(version, row.wall_ms, key, value, previous)
@@ -79,5 +79,5 @@ def change_log_status(machine: ShardMachine) -> ChangeLogStatus:
         for each in log.state.arrivals
         if not each.source and any(overlap(each.start, each.end, *span) for span in spans)
     ]
-    since_ms = max(log.state.base_wall_ms, *(each.wall_ms for each in log.state.coverage), *losses)
+    since_ms = max([*map(log.complete_from_ms, log.state.coverage), *losses])
     return ChangeLogStatus(size_bytes=log.size_bytes, since_ms=since_ms, newest_ms=log.newest_ms)

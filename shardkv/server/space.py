@@ -16,6 +16,7 @@ from shardkv.raft.errors import OutcomeUnknown, RaftError
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
 from shardkv.raft.replica import MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS, SPACE_POLL_SECONDS, Replica
 from shardkv.state import commands, layout
+from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine, Range
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
@@ -40,6 +41,8 @@ class ChangeLogTrimmer:
     every quorum needs a voter that is short of space. One full disk thus costs no changes, unless another voter
     stays down. Raft's replies report a disk only once it is LOW, which is too late, so the leader polls the
     statuses. It does so while the group is idle too, because other groups may share its disks.
+
+    The log ages only when an entry is applied, so the leader of an idle group also logs a no-op each minute.
     """
 
     def __init__(self, replica: Replica, machine: ShardMachine, dialer: Dialer) -> None:
@@ -67,6 +70,9 @@ class ChangeLogTrimmer:
                     for node, margin in margins.items()
                 }
                 if replica.has_space and (least >= 0 or replica.is_quorum(can_write)):
+                    if replica.now_ms() >= machine.change_log.state.minute_ms + MINUTE_MS:
+                        with suppress(RaftError):
+                            await replica.propose(commands.learn([]))
                     seconds = min(least / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
                     await asyncio.sleep(max(seconds, TRIM_SECONDS))
                     continue

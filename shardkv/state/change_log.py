@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.machine import STAMP
@@ -254,11 +255,33 @@ class ChangeLog:
 
     def covered_from_ms(self, span: Span) -> int:
         """The wall time from which the log has all changes that this group has made to these keys."""
-        coverage = sorted(self.state.coverage, key=lambda each: each.wall_ms)
+        coverage = sorted(self.state.coverage, key=self.complete_from_ms)
         for count, each in enumerate(coverage, 1):
             if _keys_of(coverage[:count]).covers(*span):
-                return max(each.wall_ms, self.state.base_wall_ms)
+                return self.complete_from_ms(each)
         return NOT_COVERED
+
+    def complete_from_ms(self, coverage: pb.ChangeLogState.Coverage) -> int:
+        """The wall time from which one prefix is both retained and untrimmed."""
+        state, trimmed_ms = self.state, self.state.base_wall_ms
+        if state.slices and all(each.wall_ms + 1 < trimmed_ms for each in state.slices):
+            trimmed_ms = state.slices[0].wall_ms + 1  # A trimmed slice was dated by a clock that ran ahead.
+        return trimmed_ms if coverage.index < state.base else max(coverage.wall_ms, trimmed_ms)
+
+    def index_before(self, wall_ms: int) -> Index:
+        """An entry after which to search for the rows from this time on.
+
+        The wall clock may have stepped back before a slice was dated. So a slice is skipped only if the next
+        one is too old as well, and the dates from the oldest row up to there are in order.
+        """
+        if not (rows := self.rows_after(0)[0]):
+            return 0
+        index, (first, oldest) = 0, rows[0]
+        for each, following in pairwise(each for each in self.state.slices if each.last >= first):
+            if not oldest.wall_ms <= each.wall_ms <= following.wall_ms < wall_ms:
+                break
+            index = each.last
+        return index
 
     def rows_after(self, after: Index) -> tuple[list[tuple[Index, pb.ChangeRow]], Index]:
         """A page of the rows after an entry, and the last entry that it covers."""

@@ -178,3 +178,16 @@ def test_a_page_of_history_without_the_first_join_is_read() -> None:
 def test_the_rejection_of_a_rule_by_a_released_controller_names_the_remedy() -> None:
     text = with_upgrade_hint("the request needs an operation and a random session of 16 bytes")
     assert text == "the controllers do not know this request: upgrade all servers first"
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_an_idle_group_trims_its_log_by_age_and_then_rests(world: World) -> None:
+    await retain(world, b"a/", minutes=3)
+    await world.clerk().put("a/1", "1")
+    await asyncio.sleep(170)
+    assert all(each.change_log.size_bytes for each in machines(world, 1))
+    await asyncio.sleep(90)
+    assert not any(each.change_log.size_bytes for each in machines(world, 1))
+    applied = machines(world, 1)[0].applied
+    await asyncio.sleep(130)
+    assert machines(world, 1)[0].applied == applied

@@ -8,11 +8,16 @@ from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
+
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.server.history import change_log_status, read_history
 from shardkv.server.watching import WatchService
 from shardkv.shardctrler.shard_map import Change, Group, Move, Shard
 from shardkv.state import commands
 from shardkv.state import writes as write_limits
+from shardkv.state.change_log import PAGE_BYTES
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT
@@ -139,3 +144,34 @@ def test_the_status_ignores_the_loss_of_a_shard_without_retained_keys():
         gained = Change(1, moves=(Move(1, start, b"", TWO, ONE),), retention=RULE)
         machine = restarted_after(BEGINNING[0], learn(gained), commands.empty(1, 1))
         assert change_log_status(machine).since_ms == since_ms
+
+
+def with_wall_times(*steps):
+    """A machine after these steps: (seconds on the group's clock, seconds on the wall clock, command)."""
+    machine = new_machine()
+    for index, (now, wall, command) in enumerate([(1, 1, each) for each in BEGINNING] + list(steps), 1):
+        machine.apply([Entry(index, 1, EntryKind.COMMAND, STAMP.pack(now * 1000, wall * 1000) + command)])
+    return machine
+
+
+@pytest.mark.parametrize("step_back", [5, 50, 100, 120])
+def test_the_history_finds_a_change_from_just_before_the_wall_clock_stepped_back(step_back):
+    later = [(now, now - step_back, commands.learn([])) for now in (121, 181, 241)]
+    machine = with_wall_times((61, 61, PUT_ONE), (118, 118, PUT_ONE), *later)
+    assert [each.wall_ms for each in history(machine, since_ms=117_000).changes] == [118_000]
+
+
+def test_the_history_does_not_read_old_slices():
+    large = writes((PUT, b"a/1", bytes(PAGE_BYTES)))
+    minutes = [(now, now, commands.learn([])) for now in (61, 121)]
+    machine = with_wall_times((2, 2, large), *minutes, (130, 130, writes((PUT, b"a/2", b""))))
+    assert [each.key for each in history(machine, since_ms=125_000).changes] == [b"a/2"]
+
+
+def test_a_wall_time_in_the_future_leaves_no_lasting_gap():
+    other_rule = learn(Change(2, retention=replace(RULE, prefixes=(b"a/", b"b/"))))
+    machine = with_wall_times((61, 10**8, other_rule), *((now, now, PUT_ONE) for now in range(121, 700, 60)))
+    oldest_ms = rows(machine)[0].wall_ms
+    assert oldest_ms < history(machine).covered_from_ms <= oldest_ms + 60_001
+    assert history(machine, (b"b/", b"b0")).covered_from_ms == history(machine).covered_from_ms
+    assert change_log_status(machine).since_ms == history(machine).covered_from_ms
