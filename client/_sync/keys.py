@@ -580,8 +580,9 @@ class Keys(Transactions):
     ) -> Iterator[PastChange]:
         """Iterate over the retained changes of the keys that begin with `prefix`, or with start <= key < end.
 
-        `since` is a datetime, or a Unix time in seconds. The changes of one key are in order, and those of
-        different keys are roughly in the order of time. `timeout` applies to each page.
+        `since` is a Unix time in seconds, or a datetime, which is local time unless it has a time zone. The
+        changes of one key are in order, and those of different keys are roughly in the order of time. `timeout`
+        applies to each page.
 
         If the change log (`shardkv admin retain`) does not cover all these keys since that time, this raises
         ChangesLost before the first change. With `allow_gaps`, it lists what the log has instead.

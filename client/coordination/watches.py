@@ -670,7 +670,8 @@ class WatchManager:
                         self._list_again(subscription, NO_GROUP)
                     else:
                         subscription.watch.end_as_lost(
-                            f"group {gid} no longer has them (`shardkv admin retain` keeps changes longer)"
+                            f"group {gid} no longer has them (`shardkv admin retain` keeps changes longer), "
+                            "or a restore or a recovery has undone some"
                         )
                 elif update.segments or update.cursor is not None:
                     self._apply_update(subscription, update, stamp)

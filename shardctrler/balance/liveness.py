@@ -68,7 +68,7 @@ class ExcludedGroups:
             return []
         whose = "its" if count == 1 else "their"
         consequence = (
-            "the cluster changes nothing by itself, because that is half of its groups or more"
+            "balancing waits, because this affects at least half of the groups"
             if are_too_many_excluded(count, len(gids))
             else f"{whose} shards stay as they are, and the cluster balances the other groups"
         )

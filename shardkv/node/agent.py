@@ -306,7 +306,8 @@ class NodeAgent:
             self._has_controllers = False
             if isinstance(error, AccessDenied | BadQuery) and not self._stored.founding.id:
                 raise CannotStart(f"the controllers reject this node: {error}") from None
-            return f"the node gets no orders: {error}"
+            hint = "" if self._stored.founding.id else " (a new cluster needs `shardkv init`)"
+            return f"the node gets no orders{hint}: {error}"
         try:
             async with self._lock:
                 self._machine.check_path()

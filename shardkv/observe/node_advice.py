@@ -223,7 +223,7 @@ def _recover_step(overview: Overview, node: str, groups: Collection[tuple[Gid, l
     names = _names(name_of(gid) for gid, _ in groups)
     return Problem(
         ProblemKind.NO_MAJORITY,
-        f"only if the other replicas of {names} are gone for good, go on with the newest log that is left: "
+        f"only if the other replicas of {names} are gone for good, recover from the surviving replicas: "
         f"{step}. This loses the writes that only the other replicas had, and their old disks must never "
         "start again. Then `shardkv status` names the next step",
     )
@@ -253,8 +253,8 @@ def rebuild_problems(overview: Overview) -> list[Problem]:
         return []
     step = _run_as_node(overview, "shardkv admin rebuild-map --yes")
     text = (
-        "the controllers were recovered, and lack the map or its last changes. The groups have them, and serve "
-        f"meanwhile. Once every group has a leader, {step}. Repeat that while it waits for the groups"
+        "the controllers were recovered, and may lack the current map. The groups have that map, and keep "
+        f"serving. Once every group has a leader, {step}. Repeat that while it waits for the groups"
     )
     return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
 

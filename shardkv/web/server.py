@@ -498,8 +498,8 @@ def check_origin(method: str, headers: Mapping[str, str], host_names: Collection
     if not _is_our_host(host, host_names):
         return Rejection(
             421,
-            f"this page is not served for the host {host[:100]!r}: use its address, or start the controller "
-            "with --web-host",
+            f"this page is not served for the host {host[:100]!r}: use its address, or start the node or "
+            "controller with --web-host",
         )
     origin = headers.get("Origin")
     if origin is not None and origin.partition("://")[2].lower() != host.lower():

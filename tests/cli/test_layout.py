@@ -8,9 +8,11 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from shardkv.cli import output
+from shardkv.cli.commands.admin import _size_cell
 from shardkv.cli.commands.top import Screen
 from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.observe.load import LoadTracker
+from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.sim.world import in_world
 
 ADDRESSES = [
@@ -70,3 +72,11 @@ async def test_top_shows_the_shards_and_the_whole_address_of_a_dead_group(world)
     assert owned[2] and ["2", str(owned[2]), *"-------"] in rows
     assert all([address] in rows for address in ADDRESSES)
     assert LoadTracker().update(overview, 1.0)[0].shards == len(overview.config.by_id)
+
+
+@pytest.mark.parametrize(
+    ("size", "partial", "cell"), [(0, True, "unknown"), (0, False, "0 bytes"), (5, True, "at least 5 bytes")]
+)
+def test_a_size_that_is_still_being_measured_does_not_look_like_lost_data(size, partial, cell):
+    shards = {"1": ShardStatus(state="SERVING", bytes=size, partial=partial)}
+    assert _size_cell(ReplicaStatus(role="leader", shards=shards)) == cell

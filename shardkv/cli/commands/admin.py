@@ -704,7 +704,7 @@ def _size_cell(replica_status: ReplicaStatus | None) -> str:
     shards = replica_status.shards.values()
     known = [shard.bytes for shard in shards if shard.has_size]
     is_partial = any(shard.is_size_partial for shard in shards)
-    if not known:
+    if not known or (is_partial and not any(known)):
         return "unknown" if is_partial else ""
     prefix = "at least " if is_partial else ""
     return prefix + ("about " if any(shard.estimated for shard in shards) else "") + decimal(sum(known))

@@ -30,7 +30,10 @@ MAX_SECONDS = 3650 * 24 * 3600
 @click.command()
 @click.argument("prefixes", nargs=-1, metavar="[PREFIX…]")
 @click.option(
-    "--for", "seconds", type=Duration(60, MAX_SECONDS), help="How long to keep changes. Default: 24h."
+    "--for",
+    "seconds",
+    type=Duration(60, MAX_SECONDS),
+    help="How long to keep changes, in seconds or with a unit. Default: 24h.",
 )
 @click.option("--max-mb", type=click.IntRange(1, 10**9), help="The limit of each group's log. Default: 1024.")
 @click.option("--clear", is_flag=True, help="Retain nothing, and delete all retained changes.")
@@ -54,7 +57,7 @@ def retain(
     resume from it, and `shardkv history` lists it. The cluster has one rule, which this command replaces: name
     all prefixes each time. The oldest changes are deleted when they exceed the time or the size, or when disk
     space is short. All groups must be at feature level 6 (`admin raise-level`). After the first rule, the
-    controllers cannot be rolled back.
+    controllers cannot be downgraded to a version without this command.
 
     \b
     Examples:

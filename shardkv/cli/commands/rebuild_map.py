@@ -79,7 +79,7 @@ def rebuild_map(
     num = preview_or_rebuild(controllers, yes, timeout, output, group_addresses, data_is_lost, login=_login)
     if num is not None:
         print_line(
-            f"configuration {num} has this map. The groups follow it within some seconds: `shardkv status`"
+            f"the map is rebuilt as configuration {num}. The groups adopt it within seconds: `shardkv status`"
         )
 
 
