@@ -131,8 +131,8 @@ async def recover_replica(data: Path, address: str, force: bool) -> str:
     if is_of_node:
         return (
             f"replica {identity.replica} of {name_of(identity.gid)} is the only voter from entry {index} on. "
-            "Never start the other replicas' old disks again. Recover the node's other replicas if necessary, "
-            "and start the node. Then `shardkv status` names the next step"
+            "Never start the other replicas' old disks again. Run any remaining `recover` commands for this "
+            "node, and start the node. Then `shardkv status` names the next step"
         )
     never = f"replica {lost[0]} again on its" if len(lost) == 1 else f"{others} again on their"
     return (

@@ -223,7 +223,7 @@ def _recover_step(overview: Overview, node: str, groups: Collection[tuple[Gid, l
     names = _names(name_of(gid) for gid, _ in groups)
     return Problem(
         ProblemKind.NO_MAJORITY,
-        f"only if the other replicas of {names} are gone for good, recover from the surviving replicas: "
+        f"only if the other replicas of {names} are gone for good, recover the most up-to-date survivor: "
         f"{step}. This loses the writes that only the other replicas had, and their old disks must never "
         "start again. Then `shardkv status` names the next step",
     )
