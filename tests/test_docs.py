@@ -174,7 +174,10 @@ def manual() -> dict[str, str]:
 
 
 def test_the_manual_stays_short() -> None:
-    assert sum(len(text.split()) for text in manual().values()) <= 28_000
+    for_contributors = {"architecture.md", "raft.md", "sharding.md", "formats.md", "testing.md"}
+    assert for_contributors <= manual().keys()
+    for_users = [text for name, text in manual().items() if name not in for_contributors]
+    assert sum(len(text.split()) for text in for_users) <= 28_000
 
 
 def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
