@@ -24,6 +24,7 @@ COMMITS = {
     "0.6": "c269794b",
     "0.7": "cb076a02",
     "0.7.1": "5e1dc1a2",
+    "0.8": "cf24db20",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

@@ -28,7 +28,7 @@ from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 
-GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4, "0.6": 4, "0.7": 5, "0.7.1": 5}
+GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4, "0.6": 4, "0.7": 5, "0.7.1": 5, "0.8": 6}
 
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
