@@ -242,6 +242,8 @@ class Caller:
     wrong_login: bool = False  # True if a gRPC or HTTP request had a name and a token that do not match.
     # If another process has asserted the user's name, this is the id of the user's certificate.
     asserted_certificate: bytes | None = None
+    # True if a gRPC call had a login that is not understood. Access control rejects it, whatever `user` is.
+    unreadable_login: bool = False
 
     @property
     def name(self) -> str:

@@ -30,7 +30,13 @@ from shardkv.server.access.payloads import (
     snapshot_request,
 )
 from shardkv.server.access.quotas import QuotaEnforcer
-from shardkv.server.access.unary import STREAM_METHODS, UNCHARGED_REQUESTS, operations_of, permission_for
+from shardkv.server.access.unary import (
+    STREAM_METHODS,
+    UNCHARGED_REQUESTS,
+    UNREADABLE_LOGIN,
+    operations_of,
+    permission_for,
+)
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
@@ -287,6 +293,8 @@ class AccessControl:
     @staticmethod
     def _user(accounts: Accounts, caller: Caller) -> User | None:
         """The user as whom the caller has authenticated, if those credentials are still valid."""
+        if caller.unreadable_login:
+            return None
         user = accounts.users.get(caller.user) if caller.user else None
         if user is None or (caller.verifier is not None and caller.verifier != user.verifier):
             return None
@@ -519,6 +527,9 @@ class AccessControl:
 
     def grpc_caller(self, login: Login | None, address: str, certified: str = "") -> Caller:
         """Identify the caller by the login in its metadata, or else by its certificate."""
+        if login is UNREADABLE_LOGIN:
+            # The certificate still names the caller in the audit log, and while access control is off.
+            return Caller(address, user=certified, unreadable_login=True)
         if login is None and certified:
             return Caller(address, user=certified)
         return self._authenticate_token(self._accounts(), address, login)
@@ -579,10 +590,13 @@ LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit lo
     "grpc": "send the metadata `authorization: Bearer NAME:TOKEN`",
     "page": "enter a user name and its token",
 }
+LOGIN_NOT_UNDERSTOOD = f"this cluster needs a login: {LOGIN_HINTS['grpc']}, once and in exactly this form"
 
 
 def login_advice(caller: Caller, permission: Permission, listener: str) -> str:
     """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
+    if caller.unreadable_login:
+        return LOGIN_NOT_UNDERSTOOD
     if caller.wrong_login or caller.verifier is not None:
         return WRONG_LOGIN
     if caller.user:

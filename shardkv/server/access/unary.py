@@ -24,6 +24,8 @@ BATCH_READS = frozenset(
     for name in pb.BatchRequest.Operation.DESCRIPTOR.fields_by_name
     if GRPC_PERMISSIONS[f"/shardkv.shardkv.KV/{name.title().replace('_', '')}"] is Permission.READ
 )
+# This stands for metadata `authorization` that does not contain exactly one login.
+UNREADABLE_LOGIN = UnvalidatedLogin("", "")
 
 
 def is_condition(write: pb.TxnRequest.Write) -> bool:
@@ -32,12 +34,24 @@ def is_condition(write: pb.TxnRequest.Write) -> bool:
 
 
 def login_in(metadata: Any) -> Login | None:
-    """The login in the metadata of a gRPC call. It is not verified yet."""
-    for key, value in metadata or ():
-        if key == "authorization" and isinstance(value, str) and value.startswith("Bearer "):
-            name, colon, token = value.removeprefix("Bearer ").partition(":")
-            return UnvalidatedLogin(name, token) if colon else None
-    return None
+    """The login in the metadata of a gRPC call, which is not verified yet.
+
+    The result is None only if the call has no `authorization`, because it then runs as the user of its
+    certificate. A caller that meant to log in as somebody else must never get those permissions.
+    """
+    logins = [_parse_authorization(value) for key, value in metadata or () if key == "authorization"]
+    if not logins:
+        return None
+    is_unambiguous = all(login == logins[0] for login in logins)
+    return logins[0] if is_unambiguous else UNREADABLE_LOGIN
+
+
+def _parse_authorization(value: str) -> Login:
+    scheme, _, credentials = value.partition(" ")
+    name, _, token = credentials.lstrip(" ").partition(":")
+    if scheme.lower() != "bearer" or not name or not token:  # Schemes are case-insensitive (RFC 9110, 11.1).
+        return UNREADABLE_LOGIN
+    return UnvalidatedLogin(name, token)
 
 
 def has_identity(request: Any) -> bool:
