@@ -18,6 +18,7 @@ from typing import Any
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.server.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
+from shardkv.server.access.login_advice import login_advice
 from shardkv.server.access.nodes import node_denial
 from shardkv.server.access.payloads import (
     forbids,
@@ -47,7 +48,6 @@ from shardkv.wire.calls import (
     NOT_CONFIRMED,
     USERS_NOT_LOADED,
     WITHOUT_SIZES,
-    WRONG_LOGIN,
     Code,
     Permission,
     reject,
@@ -583,27 +583,3 @@ def _admit_within(prefixes: tuple[bytes, ...], session_owner: str, frame: bytes)
     if prefixes and not only_touches(frame, prefixes):
         return None
     return with_user_sessions(frame, session_owner)
-
-
-LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit log.
-    "main": "use `--user` and `--token-file`, or `login=` in a program",
-    "grpc": "send the metadata `authorization: Bearer NAME:TOKEN`",
-    "page": "enter a user name and its token",
-}
-LOGIN_NOT_UNDERSTOOD = f"this cluster needs a login: {LOGIN_HINTS['grpc']}, once and in exactly this form"
-
-
-def login_advice(caller: Caller, permission: Permission, listener: str) -> str:
-    """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
-    if caller.unreadable_login:
-        return LOGIN_NOT_UNDERSTOOD
-    if caller.wrong_login or caller.verifier is not None:
-        return WRONG_LOGIN
-    if caller.user:
-        return (
-            f"this cluster has no user {caller.user!r}, which is the name in the certificate: log in with a "
-            "token, or ask an admin to add the user (`shardkv admin user add`)"
-        )
-    if permission is Permission.OPERATOR:
-        return "use the cluster's secret (`--secret-file`), or log in as an admin (`--user` and `--token-file`)"
-    return f"this cluster needs a login: {LOGIN_HINTS[listener]}"

@@ -1,0 +1,29 @@
+"""Explains to a caller that is not logged in what its login lacks."""
+
+from __future__ import annotations
+
+from shardkv.wire.calls import WRONG_LOGIN, Permission
+from shardkv.wire.security.auth import Caller
+
+LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit log.
+    "main": "use `--user` and `--token-file`, or `login=` in a program",
+    "grpc": "send the metadata `authorization: Bearer NAME:TOKEN`",
+    "page": "enter a user name and its token",
+}
+LOGIN_NOT_UNDERSTOOD = f"this cluster needs a login: {LOGIN_HINTS['grpc']}, once and in exactly this form"
+
+
+def login_advice(caller: Caller, permission: Permission, listener: str) -> str:
+    """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
+    if caller.unreadable_login:
+        return LOGIN_NOT_UNDERSTOOD
+    if caller.wrong_login or caller.verifier is not None:
+        return WRONG_LOGIN
+    if caller.user:
+        return (
+            f"this cluster has no user {caller.user!r}, which is the name in the certificate: log in with a "
+            "token, or ask an admin to add the user (`shardkv admin user add`)"
+        )
+    if permission is Permission.OPERATOR:
+        return "use the cluster's secret (`--secret-file`), or log in as an admin (`--user` and `--token-file`)"
+    return f"this cluster needs a login: {LOGIN_HINTS[listener]}"
