@@ -8,7 +8,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 SEEDS ?= 200
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants chaos acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -102,6 +102,17 @@ sim-soak: venv
 # within its bound of seeds. It takes about five minutes.
 mutants: venv
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants/test_mutants.py
+
+# Plants a sample of small bugs in the lines that have changed since the commit BASE, and prints those that no
+# quick test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.
+# MUTANTS and SEED choose the sample. TESTS names the test files or folders to use, instead of all.
+mutate: venv
+	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
+	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))
+
+# Lists the quick tests that run the source file FILE, the nearest ones first.
+tests-for: venv
+	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
 
 # Kills, pauses and partitions real processes and migrates shards under load for CHAOS_SECONDS. It then checks
 # the history for linearizability and strict serializability.

@@ -46,10 +46,14 @@ WORDS = (
 )
 
 
-def made_from(source: str) -> str:
-    text = (ROOT / source).read_text()
+def as_blocking(text: str) -> str:
     for word, other in WORDS:
         text = re.sub(word, other, text)
+    return text
+
+
+def made_from(source: str) -> str:
+    text = as_blocking((ROOT / source).read_text())
     notice = f"\nMade from `{source}` by `scripts/unasync.py`: edit that file.\n"
     text = text.replace('"""\n\nfrom __future__', f'{notice}"""\n\nfrom __future__', 1)
     for command in (
