@@ -5,16 +5,31 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shutil
 import sys
 from contextlib import closing
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rocksdict import Rdict
 
 import shardkv.storage
-from shardkv.storage.database import RocksOptions, rocks_options
+from shardkv.raft.errors import CorruptState
+from shardkv.storage import sst, tables
+from shardkv.storage.database import (
+    MAX_LOG_BYTES,
+    SYNC_BYTES,
+    RocksOptions,
+    open_database,
+    read_current,
+    rocks_options,
+    write_current,
+)
+from shardkv.storage.engine import ViewGone
 from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.util import scratch
 from tests.storage.rocks_files import META, filled, stream_into
 
 TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
@@ -45,6 +60,23 @@ def test_a_restart_keeps_the_options_and_forgets_temporary_values(tmp_path: Path
     assert TEMPORARY.keys() <= first.keys()
     assert options_in_use(RocksEngine(tmp_path)) == first
     assert options_in_use(RocksEngine(tmp_path, SMALL_CACHE))["capacity"] == str(24 << 20)
+
+
+def test_a_database_keeps_to_its_limits_for_memory_open_files_and_its_own_log(tmp_path: Path) -> None:
+    limits = RocksOptions(write_buffer_bytes=32 << 20, open_files=99)
+    used = options_in_use(RocksEngine(tmp_path, limits))
+    memtable_bytes = int(used["write_buffer_size"])
+    assert memtable_bytes * int(used["min_write_buffer_number_to_merge"]) == limits.write_buffer_bytes
+    assert memtable_bytes * int(used["max_write_buffer_number"]) == 3 * limits.write_buffer_bytes
+    assert int(used["max_open_files"]) == limits.open_files
+    assert int(used["keep_log_file_num"]) * int(used["max_log_file_size"]) == 2 * MAX_LOG_BYTES
+    assert int(used["bytes_per_sync"]) == SYNC_BYTES
+
+
+def test_young_data_has_filters_and_only_older_data_is_compressed(tmp_path: Path) -> None:
+    used = options_in_use(RocksEngine(tmp_path))
+    assert used["memtable_whole_key_filtering"] == "1" and float(used["memtable_prefix_bloom_size_ratio"]) > 0
+    assert (used["compression[0]"], used["compression[6]"]) == ("NoCompression", "LZ4")
 
 
 def test_an_installed_snapshot_has_the_options_of_its_receiver(tmp_path: Path) -> None:
@@ -89,6 +121,18 @@ def test_the_tables_of_a_move_have_filters(tmp_path: Path) -> None:
         assert filter_bytes(engine) >= 1000 * 10 / 8
 
 
+def test_a_crash_while_a_table_is_read_would_leave_no_scratch_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(sst.SstWriter(rocks_options(RocksOptions(), None))) as writer:
+        writer.add({b"da": b"1", b"db": b"2"})
+        table = writer.finish()
+    monkeypatch.setattr(scratch, "memory_directory", lambda size_bytes: str(tmp_path))
+    pairs = sst.read_pairs(table)
+    assert next(pairs) == (b"da", b"1") and not list(tmp_path.iterdir())
+    assert list(pairs) == [(b"db", b"2")]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the reads of a thread")
 @pytest.mark.parametrize("kind", ["scan", "keys", "view", "view, behind another reader"])
 def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> None:
@@ -104,6 +148,52 @@ def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> Non
         before = reads()
         found = view.scan(b"d") if "view" in kind else getattr(engine, kind)(b"d", b"e")
         assert len(list(found)) == 500 and 0 < reads() - before < 30
+
+
+def test_a_closed_view_cannot_be_read(tmp_path: Path) -> None:
+    with closing(RocksEngine(tmp_path)) as engine:
+        view = engine.view()
+        view.close()
+        for scan in view.scan, view.scan_back:
+            with pytest.raises(ViewGone):
+                list(scan(b"d"))
+
+
+@pytest.mark.parametrize(("end", "pieces"), [(None, 4), (b"d08", 2), (b"d09", 3)])
+def test_a_range_is_verified_in_pieces_of_time_with_as_long_a_sleep_after_each(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: bytes | None, pieces: int
+) -> None:
+    step, sleeps = 2**-13, list[float]()  # Each key takes one step, and a piece has four.
+    monkeypatch.setattr(tables, "VERIFY_PIECE_SECONDS", 4 * step)
+    monkeypatch.setattr(
+        tables, "time", SimpleNamespace(perf_counter=count(0, step).__next__, sleep=sleeps.append)
+    )
+    with open_database(tmp_path, rocks_options(RocksOptions(), None)) as database:
+        for number in range(14):
+            database[b"d%02d" % number] = b"value"
+        tables.verify_range(database, b"d", end, tables.no_throttle)
+    assert len(sleeps) == pieces and sleeps[0] >= 4 * step
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        (lambda path: (path / "CURRENT").unlink(), "missing, although there is a database"),
+        (lambda path: (path / "CURRENT").write_bytes(b"db-1 00000000\n"), "does not match its checksum"),
+        (lambda path: shutil.rmtree(path / "db-2"), "names db-2, which is missing"),
+    ],
+)
+def test_a_damaged_directory_never_selects_another_database(tmp_path: Path, damage, reason: str) -> None:
+    """The databases that are not selected are deleted."""
+    assert read_current(tmp_path) == ""
+    for name in "db-1", "db-2":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "CURRENT").touch()
+    write_current(tmp_path, "db-2")
+    assert read_current(tmp_path) == "db-2"
+    damage(tmp_path)
+    with pytest.raises(CorruptState, match=reason):
+        read_current(tmp_path)
 
 
 def test_only_one_function_opens_databases() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -15,7 +16,7 @@ from shardkv.storage.engine import WriteBatch
 from shardkv.storage.reclaim import DeletedSpans
 from shardkv.storage.rocks import RocksEngine
 from tests.live_files import table_bytes
-from tests.storage.rocks_files import META, check_all
+from tests.storage.rocks_files import META, check_all, wait_until
 
 KEYS = [b"d%04d" % n for n in range(400)]
 MB = 1_000_000
@@ -51,6 +52,16 @@ def test_deleted_keys_free_their_space(tmp_path: Path, how: str) -> None:
     engine = RocksEngine(tmp_path)
     assert list(engine.keys(b"d", b"e")) == kept
     engine.close()
+
+
+def test_a_range_that_was_just_deleted_can_be_freed_without_a_delay(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        engine.write([(KEYS[40], b"e")], {}, META)
+        engine.reclaim_at_once(KEYS[40], b"e")
+        wait_until(lambda: table_bytes(tmp_path) < MB // 2)  # The event loop does not run meanwhile.
+
+    with closing(filled(tmp_path)) as engine:
+        asyncio.run(scenario())
 
 
 def test_a_compaction_that_would_fill_the_disk_is_not_started(tmp_path: Path) -> None:
