@@ -55,6 +55,49 @@ def test_an_estimate_that_falls_while_the_copy_waits_is_taken_as_it_is() -> None
     assert copy.total_bytes == 901
 
 
+def after_copying(copied: int, first: int, then: int) -> CopyProgress:
+    copy = CopyProgress(lambda: 0.0)
+    copy.record_estimate(first)
+    copy.record_chunk(copied)
+    copy.record_estimate(then)
+    return copy
+
+
+@pytest.mark.parametrize(
+    ("copied", "estimate", "left"),
+    [
+        pytest.param(1000, 951, 951, id="it may still be right"),
+        pytest.param(1001, 951, 0, id="it is overtaken, and has hardly fallen"),
+        pytest.param(2000, 950, 40 * 950, id="it has fallen by 5 %"),
+        pytest.param(100, 950, 2 * 950, id="it has fallen by 5 % early"),
+    ],
+)
+def test_an_estimate_is_shown_unless_it_has_proved_useless(copied: int, estimate: int, left: int) -> None:
+    assert after_copying(copied, 1000, estimate).status().left_bytes == left
+
+
+def test_a_source_that_has_flushed_nothing_estimates_nothing() -> None:
+    assert after_copying(1000, 0, 0).total_bytes == 1000
+
+
+@pytest.mark.parametrize(("size", "remaining"), [(300, 700), (1500, 0)])
+def test_a_chunk_that_has_arrived_needs_no_further_space(size: int, remaining: int) -> None:
+    copy = CopyProgress(lambda: 0.0)
+    copy.record_estimate(1000)
+    copy.record_chunk(size)
+    assert copy.remaining_bytes == remaining
+
+
+@pytest.mark.parametrize(("chunks", "rate"), [(MIN_RATE_CHUNKS - 1, 0), (MIN_RATE_CHUNKS, 1000)])
+def test_a_rate_needs_enough_chunks(chunks: int, rate: int) -> None:
+    now = 0.0
+    copy = CopyProgress(lambda: now)
+    for _ in range(chunks):
+        now += 1.0
+        copy.record_chunk(1000)
+    assert copy.status().bytes_per_second == rate
+
+
 def described(progress: dict[str, object]) -> str:
     config = Config.of(3, [Shard(1, b"", b"", 2, 3, 2)], [Group(2, ("b:1",))])
     row = {"state": "PULLING", "epoch": 3, "peer": 1, "copying": "data", **progress}

@@ -15,6 +15,7 @@ from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from tests.cases import cases
+from tests.server.scripted_migration import in_virtual_time
 from tests.sim.world import World, in_world
 
 
@@ -34,6 +35,57 @@ def test_a_prefetched_reply_is_used_once_and_only_for_its_own_request() -> None:
         assert await copy.prefetched_reply(request) is None
 
     asyncio.run(scenario())
+
+
+@in_virtual_time
+async def test_a_prefetched_reply_of_another_size_is_used_and_the_request_then_describes_it() -> None:
+    copy, request = ChunkPipeline(), pb.PullRequest(shard=1, table_pages=8)
+    copy.prefetch(sent := pb.PullRequest(shard=1, table_pages=2, is_busy=True), asyncio.sleep(1.0, b"table"))
+    assert await copy.prefetched_reply(request) == b"table" and request == sent
+
+
+@pytest.mark.parametrize("cause", ["another prefetch", "another request", "the end of the copy"])
+@in_virtual_time
+async def test_a_prefetch_that_is_no_longer_needed_is_cancelled(cause: str) -> None:
+    copy, request, call = ChunkPipeline(), pb.PullRequest(shard=1), asyncio.get_running_loop().create_future()
+    copy.prefetch(request, asyncio.wait_for(call, None))
+    await asyncio.sleep(0)
+    if cause == "another prefetch":
+        copy.prefetch(request, asyncio.sleep(0))
+    elif cause == "another request":
+        await copy.prefetched_reply(pb.PullRequest(shard=2))
+    else:
+        copy.stop()
+    await asyncio.sleep(1.0)
+    assert call.cancelled()
+
+
+@in_virtual_time
+async def test_a_copy_knows_how_long_its_latest_commit_took() -> None:
+    copy = ChunkPipeline()
+    for seconds in 3.0, 0.5:
+        copy.propose(Cursor(DATA), asyncio.sleep(seconds, b"1"))
+        await copy.wait_installed()
+        assert copy.commit_seconds == pytest.approx(seconds)
+
+
+@in_virtual_time
+async def test_the_proposals_of_a_stopped_copy_end_without_noise() -> None:
+    async def fail_when_cancelled() -> bytes:
+        try:
+            return await asyncio.sleep(60.0, b"1")
+        finally:
+            raise Busy("the log is full")
+
+    copy, reported = ChunkPipeline(), []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["message"]))
+    copy.propose(Cursor(DATA), fail_when_cancelled())
+    copy.propose(Cursor(JOURNAL), asyncio.sleep(60.0, b"1"))
+    await asyncio.sleep(0)
+    copy.stop()
+    await asyncio.sleep(1.0)
+    del copy
+    assert not reported
 
 
 def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() -> None:
