@@ -350,6 +350,13 @@ def test_all_ranges_are_read_in_advance_only_if_a_sample_of_them_is_slow(operati
     assert prefetch(slow, frame) == (1, True) and slow_scans.starts[1:] == STARTS
 
 
+def test_a_value_that_looks_like_a_transaction_has_no_ranges():
+    machine, (_, key, body) = new_machine(), reading_ranges(frames.TRANSACT_OVER_RANGES)
+    scans = Scans(machine, SLOW_SAMPLE_MS)
+    assert prefetch(machine, frame_of(RANGE_DELETES[0], (frames.PUT, key, body), PADDING)) == (1, False)
+    assert not scans.starts
+
+
 @pytest.mark.parametrize("size", [MIN_SAMPLED_BYTES - 1, MIN_SAMPLED_BYTES])
 def test_a_small_entry_is_applied_without_any_sample(size):
     machine = new_machine()

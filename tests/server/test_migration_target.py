@@ -287,7 +287,7 @@ async def test_a_corrupt_table_is_not_logged_and_another_replica_is_tried():
         assert len(target.installs()) == 1 and target.source.replica_changes
 
 
-@pytest.mark.parametrize("how", ["its data ends", "it stalls", "it is cancelled"])
+@pytest.mark.parametrize("how", ["its data ends", "it stalls", "it is cancelled", "its source is lost"])
 @in_virtual_time
 async def test_a_large_shard_waits_without_pulling_until_the_other_needs_no_more_tables(how):
     async with Target() as target:
@@ -302,6 +302,8 @@ async def test_a_large_shard_waits_without_pulling_until_the_other_needs_no_more
             target.source.unreachable_shards = {1}
         elif how == "it is cancelled":
             target.move(1, TWO, ONE)
+        elif how == "its source is lost":
+            target.apply(commands.empty(1, EPOCH))
         await asyncio.sleep(3.0)
         assert [each.install.announces_tables for each in target.installs(2)] == [True]
         assert "copying" not in target.status(2)

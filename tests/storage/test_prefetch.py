@@ -441,6 +441,7 @@ def test_a_real_database_is_loaded_and_can_be_closed_or_replaced_meanwhile(tmp_p
         assert [cache.cached_bytes(key) for key in (KEYS[50], KEYS[99], b"e")] == [None, None, 0]
         await engine.prefetcher.load(KEYS[40:60])
         assert [cache.cached_bytes(key) for key in (KEYS[50], KEYS[99])] == [5000, None]
+        assert [cache.load_now(key) for key in (KEYS[99], b"e")] == [5000, 0]
         snapshot = await source.open_snapshot()
         sink = engine.open_sink(snapshot.meta)
         for offset in range(0, snapshot.size, 100_000):
