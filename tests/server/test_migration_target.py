@@ -58,6 +58,14 @@ async def test_the_first_chunk_commits_alone_and_then_a_few_overlap():
         assert len(target.pulls()) == 6 + 1, "each chunk is pulled once"
 
 
+@in_virtual_time
+async def test_copies_share_the_limit_for_pages_in_flight():
+    async with Target(replace(DEFAULT_OPTIONS, max_chunks_in_flight=4)) as target:
+        await target.copy(shard=2)
+        await target.copy(*pages(0, 5))
+        assert gaps(target.installs())[1:] == [PULL_MS, COMMIT_MS - PULL_MS, PULL_MS]
+
+
 @pytest.mark.parametrize(("left", "wait_ms"), [(LAST_CHANGES, COMMIT_MS), (LAST_CHANGES + 1, 0)])
 @in_virtual_time
 async def test_the_pull_that_may_freeze_the_source_waits_for_the_commits_before_it(left, wait_ms):
