@@ -188,3 +188,18 @@ def test_a_name_that_only_begins_like_another_is_not_its_descendant(root):
     logging.getLogger(log.name).setLevel(logging.ERROR)
     log.info("wanted")
     assert former.seen == [(log.name, "INFO")]
+
+
+def test_a_root_without_a_level_gets_every_record(root):
+    log, former = dialer_log(), recorder_at(FORMER)
+    logging.root.setLevel(logging.NOTSET)
+    log.debug("wanted")
+    assert former.seen == root.seen == [(PRESENT, "DEBUG")]
+
+
+def test_a_configuration_that_mentions_no_name_disables_the_logger(root):
+    log = dialer_log()
+    logging.getLogger("raft")
+    with_dict("another.program", True)
+    log.error("unwanted")
+    assert not logging.root.handlers[0].seen

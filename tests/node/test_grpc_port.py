@@ -61,8 +61,8 @@ def test_only_a_whole_client_hello_decides_by_its_alpn(protocols, record_bytes):
 
 
 def test_other_first_bytes_are_recognized_within_a_bound():
-    firsts = [b"PR", probe.PREFACE, anonymous_hello("c"), b"POST /", b"\x16\3\1\0\4" + bytes(4)]
-    assert [is_grpc(first) for first in firsts] == [None, True, False, False, False]
+    firsts = [b"PR", b"PRI", probe.PREFACE, anonymous_hello("c"), b"POST /", b"\x16\3\1\0\4" + bytes(4)]
+    assert [is_grpc(first) for first in firsts] == [None, True, True, False, False, False]
     assert is_grpc(client_hello(*map(str, range(2000)), "h2")[:4096])
 
 

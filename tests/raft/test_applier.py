@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
+import pytest
+
+from shardkv.raft.applier import Applier
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import Replica
+from shardkv.wire.util.time_slice import SLICE_MS
+from tests.sim.loop import run
 from tests.sim.raft_world import RaftWorld, in_world
 
 
@@ -37,6 +43,18 @@ async def test_further_entries_stay_in_the_log_until_the_waiting_ones_are_applie
     assert follower.core.delivered_index == delivered and world.values(follower.id) == ["first"]
     release.set_result(None)
     await world.converge()
+    assert world.values(follower.id) == ["first", "waits", "later"]
+
+
+@in_world(3)
+async def test_further_entries_follow_the_waiting_ones_without_waiting_for_a_message(world: RaftWorld) -> None:
+    follower, release = await with_waiting_entry(world)
+    await world.propose("later")
+    await asyncio.sleep(0.5)
+    world.isolate(follower.id)
+    await asyncio.sleep(0.1)
+    release.set_result(None)
+    await asyncio.sleep(0.0001)
     assert world.values(follower.id) == ["first", "waits", "later"]
 
 
@@ -73,3 +91,83 @@ async def test_a_read_waits_for_entries_that_are_delivered_but_not_applied(world
     release.set_result(None)
     await reading
     assert world.values(follower.id) == ["first", "waits"]
+
+
+# ---- The applier alone
+
+
+class Driver:
+    """Stands in for the node and for a state machine, which takes `cost_ms` for each entry."""
+
+    def __init__(self, cost_ms: int = 0) -> None:
+        self.batches: list[list[int]] = []
+        self.is_blocked, self.clock_readings = False, 0
+        self._cost_ms, self._now_ms = cost_ms, 1_000_000
+        self.applier = Applier(self, self._apply, lambda: None, self._read_clock)
+
+    def deliver(self, count: int) -> None:
+        self.applier.add([Entry(index, 1, EntryKind.NOOP, b"") for index in range(1, count + 1)])
+
+    def block_apply(self, is_blocked: bool) -> None:
+        self.is_blocked = is_blocked
+
+    def spawn(self, work) -> None:
+        self.task = asyncio.create_task(work)
+
+    def _apply(self, entries: Sequence[Entry]) -> None:
+        self.batches.append([entry.index for entry in entries])
+        self._now_ms += self._cost_ms * len(entries)
+
+    def _read_clock(self) -> int:
+        self.clock_readings += 1
+        return self._now_ms
+
+
+def test_entries_that_need_no_preparation_are_applied_at_once_without_reading_the_clock() -> None:
+    driver = Driver(cost_ms=100)
+    driver.deliver(3)
+    assert driver.batches == [[1, 2, 3]]
+    assert not driver.is_blocked and driver.clock_readings == 0
+
+
+@pytest.mark.parametrize(
+    ("cost_ms", "at_once"),
+    [(0, 20), (1, SLICE_MS), (SLICE_MS - 1, 2), (SLICE_MS, 1), pytest.param(-1, 1, id="clock set back")],
+)
+def test_slow_entries_yield_to_the_event_loop_after_one_slice_of_time(cost_ms: int, at_once: int) -> None:
+    async def scenario() -> None:
+        driver = Driver(cost_ms)
+        driver.applier.prepare = lambda entries: (1, None)
+        driver.deliver(20)
+        assert len(driver.batches) == at_once and driver.is_blocked == (at_once < 20)
+        await asyncio.sleep(0.01)
+        assert driver.batches == [[index] for index in range(1, 21)] and not driver.is_blocked
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("snapshot_index", "prepared", "batches"),
+    [
+        (None, [1, 3], [[1, 2], [3, 4]]),
+        (1, [1, 2, 4], [[2, 3], [4]]),
+        (3, [1, 4], [[4]]),
+        (4, [1], []),
+    ],
+)
+def test_each_batch_is_prepared_once_unless_a_snapshot_overtakes_it(snapshot_index, prepared, batches) -> None:
+    async def scenario() -> None:
+        driver, first_indexes = Driver(), []
+
+        def prepare(entries):
+            first_indexes.append(entries[0].index)
+            return min(2, len(entries)), asyncio.ensure_future(asyncio.sleep(1.0))
+
+        driver.applier.prepare = prepare
+        driver.deliver(4)
+        if snapshot_index is not None:
+            driver.applier.skip_through(snapshot_index)
+        await asyncio.sleep(5.0)
+        assert (first_indexes, driver.batches) == (prepared, batches) and not driver.is_blocked
+
+    run(scenario())

@@ -11,13 +11,21 @@ from functools import partial
 
 import pytest
 
-from shardkv.raft.bypass import BYPASS_SECONDS
-from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind, Envelope, Message
-from shardkv.raft.transport import TcpTransport
+from shardkv.raft.bypass import BYPASS_SECONDS, Bypasses
+from shardkv.raft.protocol.messages import (
+    AppendEntries,
+    AppendReply,
+    Entry,
+    EntryKind,
+    Envelope,
+    InstallSnapshot,
+    Message,
+)
+from shardkv.raft.transport import RAFT_METHOD, TcpTransport, encode_batch
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
-from shardkv.wire.rpc.stream import STALLED_CLIENT_SECONDS
+from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES, STALLED_CLIENT_SECONDS
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
@@ -27,6 +35,8 @@ from tests.wire.test_keepalive import Cable, End
 RATE, TERM = 200_000, 5
 LARGE = AppendEntries(0, 0, (Entry(1, TERM, EntryKind.COMMAND, bytes(10 * RATE)),), 0, 0)
 RECEIPT = AppendReply(True, 0, 0, is_receipt=True)
+HEARTBEAT = AppendEntries(0, 0, (), 0, 0)
+CHUNK = InstallSnapshot(7, TERM, 1, 0, b"x", 0, 1)
 
 
 class Peer:
@@ -124,3 +134,98 @@ def test_a_call_and_its_reply_may_each_take_longer_than_any_keepalive_timeout(se
         await connection.close()
 
     run(scenario())
+
+
+def append_in_a_batch_of(size: int) -> AppendEntries:
+    def append(data: bytes) -> AppendEntries:
+        return AppendEntries(0, 0, (Entry(1, TERM, EntryKind.COMMAND, data),), 0, 0)
+
+    overhead = len(encode_batch("c", 1, "127.0.0.1:1", [Envelope(1, 2, TERM, append(b""))]))
+    return append(bytes(size - overhead))
+
+
+@pytest.mark.parametrize(("size", "announcements"), [(SMALL_PAYLOAD_BYTES, 0), (SMALL_PAYLOAD_BYTES + 1, 1)])
+def test_the_first_large_batch_of_each_login_is_announced(size: int, announcements: int) -> None:
+    append = append_in_a_batch_of(size)
+
+    async def scenario() -> None:
+        async with two_peers() as (leader, follower):
+            for _ in range(2):
+                follower.messages.clear()
+                leader.send(append)
+                leader.send(append)
+                await asyncio.sleep(0.5)
+                assert follower.messages == [HEARTBEAT] * announcements + [append, append]
+                leader.transport.log_in_again()
+
+    run(scenario())
+
+
+def test_a_message_takes_the_usual_stream_if_the_bypass_has_closed() -> None:
+    async def scenario() -> None:
+        async with two_peers() as (leader, follower):
+            follower.send(RECEIPT)
+            await asyncio.sleep(0.1)
+            await follower.transport.close()  # This closes only the stream that the follower has dialled.
+            await asyncio.sleep(0.1)
+            leader.send(HEARTBEAT)
+            await asyncio.sleep(0.1)
+            assert leader.messages == [RECEIPT] and follower.messages == [HEARTBEAT]
+
+    run(scenario())
+
+
+def test_a_large_message_of_another_method_is_neither_reported_nor_discarded() -> None:
+    async def scenario() -> None:
+        async with two_peers() as (_, follower):
+            follower.wants_batch = False
+            stream = ServerStream(Authenticator(Member("c", 1, 2)), None, None)
+            follower.transport.unpack(encode_batch("c", 1, "", [Envelope(1, 2, TERM, HEARTBEAT)]), stream)
+            assert stream.on_arriving("other") and not follower.arriving
+            assert not stream.on_arriving(RAFT_METHOD) and follower.arriving == [(1, TERM)]
+
+    run(scenario())
+
+
+# ---- The rules, without a transport
+
+
+@pytest.mark.parametrize(
+    ("received", "seconds_later", "sent", "takes_bypass"),
+    [
+        (RECEIPT, 0.0, HEARTBEAT, True),
+        (RECEIPT, BYPASS_SECONDS - 0.001, HEARTBEAT, True),
+        (RECEIPT, BYPASS_SECONDS, HEARTBEAT, False),
+        (RECEIPT, 0.0, AppendReply(True, 1, 0), True),
+        (RECEIPT, 0.0, AppendEntries(1, TERM, (), 0, 0), False),
+        (RECEIPT, 0.0, append_in_a_batch_of(200), False),
+        (RECEIPT, 0.0, CHUNK, False),
+        (AppendReply(True, 0, 0), 0.0, HEARTBEAT, False),
+        (HEARTBEAT, 0.0, HEARTBEAT, False),
+    ],
+)
+def test_which_messages_take_a_bypass(received, seconds_later, sent, takes_bypass) -> None:
+    now = 0.0
+    bypasses = Bypasses(lambda: now)
+    bypasses.on_batch([Envelope(2, 1, TERM, received)], "the stream from 2")
+    now += seconds_later
+    assert bypasses.route(Envelope(1, 3, TERM, sent)) is None
+    assert bypasses.route(Envelope(1, 2, TERM, sent)) == ("the stream from 2" if takes_bypass else None)
+
+
+def test_an_expired_bypass_does_not_keep_its_stream_alive() -> None:
+    now = 0.0
+    bypasses = Bypasses(lambda: now)
+    bypasses.on_batch([Envelope(2, 1, TERM, RECEIPT)], "the stream from 2")
+    now += BYPASS_SECONDS
+    bypasses.route(Envelope(1, 2, TERM, HEARTBEAT))
+    assert not bypasses.open
+
+
+def test_only_a_leader_announces_and_once_for_each_peer_and_term() -> None:
+    bypasses = Bypasses(lambda: 0.0)
+    assert bypasses.announcement(Envelope(1, 2, TERM, RECEIPT)) is None
+    for peer, term in (2, TERM), (3, TERM), (2, TERM + 1):
+        chunk = Envelope(1, peer, term, CHUNK)
+        assert bypasses.announcement(chunk) == Envelope(1, peer, term, AppendEntries(0, 0, (), 7, 0))
+        assert bypasses.announcement(chunk) is None

@@ -12,10 +12,12 @@ from shardkv.wire.calls import ASSERTION_REJECTED, Code, Unreachable
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, HandshakeRejected
+from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
-from shardkv.wire.security.tls import TlsFiles
-from tests.wire.streams import A, Server, eventually, run_scenario
+from shardkv.wire.security.tls import REVOKED, TlsFiles
+from tests.wire import acceptor_scene
+from tests.wire.streams import A, Memory, Server, dialled, eventually, run_scenario
 from tests.wire.test_handshake import cut
 from tests.wire.test_proofs_tls import certified
 
@@ -73,3 +75,56 @@ def test_a_process_ends_its_streams_to_a_revoked_server_and_opens_no_more(tmp_pa
         server.close()
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_asserted", [True, False])
+def test_a_rejected_assertion_is_audited_and_an_anonymous_hello_is_not(is_asserted: bool) -> None:
+    async def scenario() -> None:
+        audit = acceptor_scene.RecordingAudit()
+        client = asserting() if is_asserted else ClientHandshake(None, "c", "127.0.0.1:1", None)
+        socket = Memory(stream := ServerStream(Authenticator(A), None, None, audit=audit))
+        stream.data_received(client.begin(Channel()))
+        socket.close()
+        lines = [(line["what"], line["who"], line["allowed"], line["why"]) for line in audit.lines]
+        assert lines == [("asserted login", "root", False, ASSERTION_REJECTED)] * is_asserted
+
+    run_scenario(scenario)
+
+
+def test_the_revocation_of_another_certificate_leaves_old_and_new_streams_alone(tmp_path) -> None:
+    own, other = (certified(Authority(tmp_path), NodeName("c", 1, replica)) for replica in (2, 1))
+
+    async def scenario() -> None:
+        server, files = await Server(A, Secrets(), other).open(), TlsFiles(own)
+        async with dialled(server.address, None, tls=files.client()) as old:
+            await old.call("echo", b"", 60.0)
+            assert files.revoke([ID]) and not files.revoke([ID])
+            async with dialled(server.address, None, tls=files.client()) as new:
+                assert [await each.call("echo", b"x", 60.0) for each in (old, new)] == [b"\0x"] * 2
+        server.close()
+        assert len(server.streams) == 2
+
+    run_scenario(scenario)
+
+
+def test_a_listener_closes_only_the_connections_with_a_revoked_certificate(tmp_path) -> None:
+    own, revoked, valid = (certified(Authority(tmp_path), name) for name in (NodeName("c", 1, 1), "ann", "bob"))
+
+    async def scenario(scene: acceptor_scene.Scene) -> None:
+        await scene.open(own)
+        acceptor, address = scene.listener.acceptor, f"127.0.0.1:{scene.port}"
+        async with (
+            dialled(address, None, tls=revoked.client()) as ann,
+            dialled(address, None, tls=valid.client()) as bob,
+        ):
+            for connection in (ann, bob):
+                await connection.call("echo", b"", 60.0)
+            scene.connect().send(b"\x16\3\1\1\0" + bytes(10))  # This handshake has no certificate yet.
+            await scene.until(lambda: acceptor.status().accepted == 3)
+            acceptor.evict_revoked({certificate_id(revoked.shown())})
+            assert acceptor.status().turned_away == {REVOKED: 1}
+            with pytest.raises(Unreachable):
+                await ann.call("echo", b"", 60.0)
+            assert await bob.call("echo", b"x", 60.0) == b"x"
+
+    acceptor_scene.run_scenario(scenario)

@@ -21,7 +21,7 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.wire.calls import NOT_A_CONTROLLER, WRONG_LOGIN, Code, HandshakeFailed, Unreachable, reject
-from shardkv.wire.rpc import candidates, dialer
+from shardkv.wire.rpc import blocking_stream, candidates, dialer
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
@@ -388,5 +388,19 @@ def test_no_text_is_taken_for_a_candidate():
         async with name_of("works", "works") as name:
             with pytest.raises(Unreachable, match="is not host:port"):
                 await name.dialer.call(f"{name.address} ({name.ips[0]})", "echo", b"", 10.0)
+
+    run_scenario(scenario)
+
+
+def test_a_blocking_stream_resolves_the_name_itself_if_no_call_has_chosen_a_machine(monkeypatch):
+    async def scenario():
+        async with name_of("works") as name:
+
+            async def resolve(host):
+                return name.ips if host == NAME else []
+
+            monkeypatch.setattr(blocking_stream, "resolve", resolve)
+            (await name.dialer.open_blocking(name.address)).disown()
+            assert len(name.machines[0].streams) == 1
 
     run_scenario(scenario)

@@ -71,3 +71,31 @@ def test_a_directory_that_is_deleted_before_it_is_locked_is_made_again(monkeypat
     with scratch_directory(1) as directory:
         remove_abandoned_scratch()
         assert directory.is_dir()
+
+
+def test_without_room_in_memory_the_temporary_directory_is_cleaned_and_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(scratch, "memory_directory", lambda size: None)
+    (tmp_path / f"{PREFIX}a").mkdir()
+    with scratch_directory(1) as directory:
+        assert list(tmp_path.iterdir()) == [directory]
+
+
+def test_abandoned_directories_are_removed_both_from_memory_and_from_the_disk(tmp_path, monkeypatch):
+    memory = tmp_path / "memory"
+    monkeypatch.setattr(scratch, "memory_directory", lambda size: str(memory))
+    for parent in (memory, tmp_path):
+        (parent / f"{PREFIX}a").mkdir(parents=True)
+    remove_abandoned_scratch()
+    assert list(tmp_path.rglob("*")) == [memory]
+
+
+def test_neither_a_removed_nor_a_locked_directory_leaves_a_descriptor_open(tmp_path):
+    def lowest_free_descriptor():
+        os.close(descriptor := os.open(tmp_path, os.O_RDONLY))
+        return descriptor
+
+    with scratch_directory(1):
+        (tmp_path / f"{PREFIX}a").mkdir()
+        before = lowest_free_descriptor()
+        remove_abandoned_scratch()
+        assert lowest_free_descriptor() <= before

@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.process import secret_file
 from shardkv.process.secret_file import BadSecretFile, SecretFile, fresh_secret, read_secrets, write_secrets
-from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.security import secret_rotation
 from shardkv.wire.security.auth import NodeLogin
@@ -21,6 +21,7 @@ from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation, Step, secrets_after
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
 from tests.cases import cases
+from tests.sim.loop import run
 from tests.wire.streams import B, Server, eventually, run_scenario
 
 
@@ -211,3 +212,30 @@ def test_a_corrupt_secret_file_changes_no_secret_of_a_running_process(tmp_path, 
         watching.cancel()
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("reply", "reason", "unreachable"),
+    [
+        (None, "does not answer", "p1:1"),
+        (reject(Code.DENIED, "no"), "rejects the cluster's secret: copy the secret file", ""),
+        (reject(Code.BAD_REQUEST, "no such call"), "does not accept a new secret: BAD_REQUEST no such", ""),
+        (ok_reply(b"not a key"), "does not accept a new secret", ""),
+    ],
+)
+def test_a_renewal_that_cannot_begin_gives_the_reason_and_changes_nothing(reply, reason, unreachable) -> None:
+    async def handle(payload: bytes) -> bytes:
+        await asyncio.sleep(1.0)
+        if reply is None:
+            raise Unreachable("it is down")
+        return reply
+
+    async def main() -> None:
+        processes = Processes(2)
+        processes.renewals["p1:1"].handle = handle
+        with pytest.raises(RotationFailed, match=f"p1:1 {reason}") as raised:
+            await processes.renewals["p0:1"].rotate(processes.secrets, "p0:1")
+        assert raised.value.unreachable == unreachable
+        assert {tuple(known) for known in processes.secrets.values()} == {("old",)}
+
+    run(main())

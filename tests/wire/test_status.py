@@ -4,7 +4,15 @@ import pytest
 
 from shardkv.observe.diagnosis import notes, problems
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.status import BalancerChange, ReplicaStatus, ShardStatus, Undecided
+from shardkv.wire.status import (
+    BalancerChange,
+    ReplicaStatus,
+    ShardStatus,
+    Undecided,
+    documents,
+    leader_among,
+    reachable,
+)
 from tests.observe.statuses import overview_of
 
 
@@ -28,6 +36,8 @@ def test_unknown_keys_and_nulls_survive_a_change_and_hide_no_method():
         {"term": "1"},
         {"term": True},
         {"term": 10**400},
+        {"term": 1 << 64},
+        {"term": -(1 << 64)},
         {"users_age_seconds": float("nan")},
         {"incarnation": "xyz"},
         {"members": {"voters": {"one": "a:1"}}},
@@ -56,3 +66,65 @@ def test_incomplete_documents_are_diagnosed_without_a_crash(fields):
     replicas = {"a:1": {"role": "leader", **fields}}
     overview = overview_of(Config(), replicas, {1: replicas})
     assert all(isinstance(line, str) for line in [*problems(overview), *notes(overview)])
+
+
+def test_the_largest_number_of_64_bits_is_accepted():
+    assert ReplicaStatus.parse({"term": (1 << 64) - 1}).term == (1 << 64) - 1
+
+
+def test_documents_are_equal_only_if_their_types_and_all_their_keys_are():
+    assert Undecided(shard=1) == Undecided.parse({"shard": 1})
+    others = [Undecided(), Undecided(shard=2), Undecided.parse({"shard": 1, "new": 1}), BalancerChange(shard=1)]
+    assert Undecided(shard=1) not in [*others, {"shard": 1}]
+
+
+@pytest.mark.parametrize(
+    ("reply", "position"),
+    [
+        ({"term": 9, "last_term": 8, "last_index": 30, "applied_index": 20}, (8, 30)),
+        ({"term": 9, "last_term": 0, "last_index": 0}, (0, 0)),
+        ({"term": 9, "last_index": 30, "applied_index": 20}, (9, 30)),
+        ({"term": 9, "applied_index": 20}, (9, 20)),
+    ],
+)
+def test_the_position_of_a_log_is_the_most_exact_one_that_its_release_reports(reply, position):
+    assert ReplicaStatus.parse(reply).log_position == position
+
+
+@pytest.mark.parametrize(
+    ("reply", "space"),
+    [({}, "ENOUGH"), ({"room": "PLENTY"}, "ENOUGH"), ({"room": "LOW"}, "LOW"), ({"space": "FULL"}, "FULL")],
+)
+def test_the_space_of_an_older_release_is_read_from_its_former_key(reply, space):
+    assert ReplicaStatus.parse(reply).space == space
+
+
+def test_the_class_shows_the_default_of_space_like_any_other():
+    assert (ReplicaStatus.space, ReplicaStatus.disk) == ("ENOUGH", "ok")
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_partial"),
+    [
+        ({"state": "SERVING", "bytes": 0}, False),
+        ({"state": "SERVING", "bytes": 5, "partial": True}, True),
+        ({"state": "SERVING"}, True),
+        ({"state": "PULLING"}, False),
+        ({"state": "ABSENT", "partial": True}, False),
+    ],
+)
+def test_a_size_is_partial_while_data_that_is_here_has_not_been_measured(reply, is_partial):
+    assert ShardStatus.parse(reply).is_size_partial == is_partial
+
+
+def test_the_leader_is_the_one_with_the_highest_term_among_those_that_claim_to_lead():
+    deposed, leader = (ReplicaStatus(role="leader", term=term) for term in (1, 2))
+    candidate = ReplicaStatus(role="follower", term=3)
+    assert leader_among([None, deposed, leader, candidate]) is leader
+    assert leader_among([None, candidate]) is None
+
+
+def test_an_empty_status_counts_as_a_reply():
+    replicas = {"a:1": ReplicaStatus(), "b:1": None}
+    assert list(reachable(replicas)) == ["a:1"]
+    assert documents(replicas) == {"a:1": {}, "b:1": None}

@@ -1,0 +1,125 @@
+"""What a leader checks before it adds or promotes a replica: its identity, and its feature level."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from shardkv.raft.errors import Busy, NotLeader
+from shardkv.raft.reconfigure import reconfigure
+from shardkv.raft.service import QUERY_INCARNATION, change_members
+from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.status import DiskIdentities, ReplicaStatus
+from tests.sim.raft_world import RaftWorld, in_world
+
+LEVEL, DISK = 3, "00000000000000ab"
+SILENT = None
+
+
+def status(gid: int = 1, replica: int = 2, level: int = LEVEL) -> bytes:
+    disks = DiskIdentities(incarnation=DISK)
+    return ok_reply(ReplicaStatus(gid=gid, replica=replica, knows_level=level, disks=disks).encode())
+
+
+class Newcomer:
+    """A dialer that reaches only the new replica. It gives these replies in turn, and repeats the last."""
+
+    def __init__(self, *replies: bytes | None) -> None:
+        self._replies, self.methods = list(replies), []
+
+    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        self.methods.append(method)
+        reply = self._replies.pop(0) if len(self._replies) > 1 else self._replies[0]
+        if reply is SILENT:
+            raise Unreachable("connection refused", was_sent=False)
+        return reply
+
+
+async def change(world: RaftWorld, newcomer: Newcomer, gid: int = 1, level: int = LEVEL, **fields) -> str:
+    """Send a request to replica 1. Returns "OK", or the reason for its rejection."""
+    payload = json.dumps({"voters": {1: "n1"}} | fields).encode()
+    try:
+        code, body = parse_reply(await change_members(world.replicas[1], payload, newcomer, gid, lambda: level))
+    except Busy as error:
+        return f"BUSY {error}"
+    return "OK" if code is Code.OK else f"{code.name} {body.decode()}"
+
+
+@pytest.mark.parametrize(("gid", "method"), [(1, "kv.status"), (0, "ctl.status")])
+def test_the_leader_registers_the_disk_that_the_new_replica_reports(gid: int, method: str) -> None:
+    @in_world(1)
+    async def scenario(world: RaftWorld) -> None:
+        await world.leader()
+        newcomer = Newcomer(status(gid))
+        assert await change(world, newcomer, gid, learners={2: "n2:1"}, disks={2: QUERY_INCARNATION}) == "OK"
+        assert world.core(1).membership.incarnations[2] == int(DISK, 16)
+        assert set(newcomer.methods) == {method}
+
+    scenario()
+
+
+@pytest.mark.parametrize(
+    ("reply", "disks", "level", "outcome"),
+    [
+        (status(gid=2), {2: QUERY_INCARNATION}, 0, "is not replica 2 of this group"),
+        (status(replica=3), {2: QUERY_INCARNATION}, 0, "is not replica 2 of this group"),
+        (reject(Code.DENIED, "no"), {2: QUERY_INCARNATION}, 0, "rejected the request for its disk ID"),
+        (reject(Code.RETRY, "no"), {2: QUERY_INCARNATION}, 0, "rejected the request for its disk ID"),
+        (SILENT, {2: QUERY_INCARNATION}, 0, "no process replies at n2:1"),
+        (status(level=LEVEL), {}, LEVEL, "OK"),
+        (status(level=LEVEL - 1), {}, LEVEL, f"does not know level {LEVEL}"),
+        (SILENT, {}, LEVEL, "OK"),  # The caller may start it afterwards.
+        (SILENT, {2: DISK}, LEVEL, "BUSY the leader gets no reply from n2:1"),
+        (SILENT, {2: DISK}, 0, "OK"),  # Every version knows level 0.
+    ],
+    ids=lambda value: "reply" if isinstance(value, bytes) else None,
+)
+def test_a_replica_is_added_only_if_it_is_the_right_one_and_not_too_old(reply, disks, level, outcome) -> None:
+    @in_world(1)
+    async def scenario(world: RaftWorld) -> None:
+        await world.leader()
+        assert outcome in await change(world, Newcomer(reply), level=level, learners={2: "n2:1"}, disks=disks)
+        assert world.core(1).membership.is_member(2) == (outcome == "OK")
+
+    scenario()
+
+
+@pytest.mark.parametrize(
+    ("replies", "level", "outcome"),
+    [
+        ([status()], LEVEL, "OK"),
+        ([SILENT, status()], LEVEL, "OK"),
+        ([SILENT], LEVEL, "BUSY the leader gets no reply from n2"),
+        ([SILENT], 0, "OK"),
+        ([status(level=LEVEL - 1)], LEVEL, f"does not know level {LEVEL}"),
+        ([status(), status(level=LEVEL - 1)], LEVEL, f"does not know level {LEVEL}"),
+    ],
+)
+def test_a_learner_is_promoted_only_if_it_knows_the_level_when_it_has_caught_up(replies, level, outcome):
+    @in_world(1)
+    async def scenario(world: RaftWorld) -> None:
+        await world.add(2)
+        await reconfigure(world.replicas[await world.leader()], {1: "n1"}, {2: "n2"})
+        assert outcome in await change(world, Newcomer(*replies), level=level, voters={1: "n1", 2: "n2"})
+        assert (2 in world.core(1).membership.voters) == (outcome == "OK")
+
+    scenario()
+
+
+@in_world(1)
+async def test_a_member_is_checked_again_only_if_it_gets_another_disk(world: RaftWorld) -> None:
+    await world.leader()
+    assert await change(world, Newcomer(status()), learners={2: "n2:1"}, disks={2: DISK}) == "OK"
+    old = Newcomer(status(level=LEVEL - 1))
+    for disks in ({}, {2: DISK}):
+        assert await change(world, old, learners={2: "n2:1"}, disks=disks) == "OK"
+    assert "does not know level" in await change(world, old, learners={2: "n2:1"}, disks={2: "cd"})
+
+
+@in_world(3)
+async def test_a_follower_redirects_the_caller_before_it_queries_anybody(world: RaftWorld) -> None:
+    newcomer = Newcomer(SILENT)
+    with pytest.raises(NotLeader):
+        await change(world, newcomer, learners={4: "n4:1"}, disks={4: DISK})
+    assert not newcomer.methods

@@ -1,0 +1,263 @@
+"""The exact order of events in a race between the addresses of a name. Time is virtual, and each test plays the
+servers' part by hand. `test_candidates.py` has races between real servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv.wire.rpc import dialer
+from shardkv.wire.rpc.candidates import GRACE_SECONDS, STAGGER_SECONDS, Failure, Stage, interleaved, race
+from shardkv.wire.rpc.dialer import LOOKUP_SECONDS, RETRY_SECONDS, TcpDialer
+from shardkv.wire.rpc.handshake import Authenticator, Channel, FoundingId
+from shardkv.wire.rpc.stream import DENIED, RECORD, REJECTED, REPLY, pack_hello
+from shardkv.wire.security.auth import Login
+from tests.sim.loop import run
+from tests.wire.streams import A, Memory
+from tests.wire.test_handshake import cut
+
+ADDRESS = "nodes.invalid:1"
+FIRST, SECOND, THIRD = (f"127.0.0.{number}" for number in (1, 2, 3))
+LOOKUP_DELAY = 0.001
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+# ---- The race alone
+
+
+def run_race(*attempts: tuple[float, Stage | None], keeps_waiting: bool = False):
+    """Each attempt takes some seconds, and then fails at a stage or succeeds. Returns the stage of the race's
+    failure, the time of its end, and the stages that it has reported meanwhile.
+    """
+    by_ip, reported = dict(zip((FIRST, SECOND, THIRD), attempts, strict=False)), []
+
+    async def attempt(ip: str) -> Failure | None:
+        seconds, stage = by_ip[ip]
+        await asyncio.sleep(seconds)
+        return stage and Failure(ip, stage, "")
+
+    def on_stalled(failure: Failure) -> bool:
+        reported.append(failure.stage)
+        return keeps_waiting
+
+    async def scenario():
+        tasks = asyncio.all_tasks()
+        failure = await race(interleaved(ADDRESS, list(by_ip)), attempt, 2, on_stalled)
+        assert asyncio.all_tasks() == tasks
+        return failure and failure.stage, pytest.approx(now()), reported
+
+    return run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("attempts", "stage", "seconds"),
+    [
+        ([(0.01, None), (0.0, None)], None, 0.01),
+        ([(9.0, None), (0.01, None)], None, STAGGER_SECONDS + 0.01),
+        ([(0.01, Stage.REFUSED), (0.01, None)], None, 0.02),
+        ([(0.01, Stage.REFUSED), (9.0, None)], None, 9.01),
+        ([(0.01, Stage.DENIED), (0.01, None)], None, 0.02),
+        ([(0.01, Stage.DENIED), (0.01, Stage.DENIED), (0.0, None)], Stage.DENIED, 0.02),
+        ([(0.01, Stage.REFUSED), (0.01, Stage.REJECTED), (0.01, Stage.NO_CONTACT)], Stage.REJECTED, 0.03),
+    ],
+)
+def test_a_race_ends_with_its_first_success_or_its_most_informative_failure(attempts, stage, seconds) -> None:
+    assert run_race(*attempts) == (stage, seconds, [])
+
+
+def test_a_failed_handshake_is_reported_once_if_the_other_addresses_stay_silent() -> None:
+    attempts, failed = [(0.01, Stage.BROKEN_HANDSHAKE), (9.0, None)], Stage.BROKEN_HANDSHAKE
+    assert run_race(*attempts) == (failed, 3 * 0.01 + GRACE_SECONDS, [failed])
+    assert run_race(*attempts, keeps_waiting=True) == (None, 9.01, [failed])
+
+
+# ---- A dialer's races
+
+
+class Socket(Memory):
+    """A connection whose server says only what the test tells it to."""
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self.receive = protocol.data_received
+        super().__init__(protocol)
+
+    def welcome(self, founding: int = 0) -> None:
+        server = Authenticator(A, founding=FoundingId(founding))
+        self.receive(server.greet(*cut(self.written), Channel()).reply)
+
+    @property
+    def has_call(self) -> bool:
+        return b"echo" in self.written
+
+
+class Name:
+    """A name, a dialer, and the connections that it has made."""
+
+    def __init__(self, ips: tuple[str, ...], login: Login | None) -> None:
+        self.ips, self.lookups, self.sockets = list(ips), 0, list[Socket]()
+        self.hangs_up = ""  # The machine at this address closes each connection at once.
+        self.dialer = TcpDialer("c", login=login)
+
+    async def resolve(self, host: str) -> list[str]:
+        self.lookups += 1
+        await asyncio.sleep(LOOKUP_DELAY)
+        return list(self.ips)
+
+    async def connect(self, factory, ip: str, port: int) -> None:
+        self.sockets.append(Socket(factory()))
+        if ip == self.hangs_up:
+            self.sockets[-1].abort()
+
+    async def start_call(self) -> asyncio.Future[bytes | Unreachable]:
+        """Start a call, and wait until a race would have dialled two addresses."""
+        result = asyncio.get_running_loop().create_future()
+        self.dialer.start_call(ADDRESS, "echo", b"", 30.0, result.set_result)
+        await asyncio.sleep(1.5 * STAGGER_SECONDS)
+        return result
+
+
+@asynccontextmanager
+async def name_of(*ips: str, login: Login | None = None) -> AsyncIterator[Name]:
+    name = Name(ips, login)
+    asyncio.get_running_loop().create_connection = name.connect
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(dialer, "resolve", name.resolve)
+        try:
+            yield name
+        finally:
+            await name.dialer.close()
+
+
+@pytest.mark.parametrize("iterations", range(4))
+def test_a_welcome_just_after_the_first_one_closes_its_stream_and_gets_no_call(iterations: int) -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            result = await name.start_call()
+            winner, loser = name.sockets
+            winner.welcome()
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if not loser.closed:
+                loser.welcome()
+            assert loser.closed and not loser.has_call
+            await asyncio.sleep(0.1)
+            assert winner.has_call and not winner.closed
+            winner.receive(RECORD.pack(REPLY, 1, 0, 2) + b"ok")
+            assert await result == b"ok"
+
+    run(scenario())
+
+
+def test_only_the_first_stalled_race_keeps_waiting_and_it_may_still_win() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            name.hangs_up = FIRST
+            for _ in range(2):
+                result = await name.start_call()
+                assert isinstance(await result, HandshakeFailed)
+                await asyncio.sleep(RETRY_SECONDS)
+            [waiting] = [socket for socket in name.sockets if not socket.closed]
+            waiting.welcome()
+            await name.start_call()
+            assert waiting.has_call and len(name.sockets) == 4
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("is_rejected", "logged"), [(True, 1), (False, 0)])
+def test_a_rejection_by_all_machines_is_logged_if_no_call_reports_it(is_rejected, logged, caplog) -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            name.dialer.rtt(ADDRESS)
+            await asyncio.sleep(1.5 * STAGGER_SECONDS)
+            for socket in name.sockets:
+                if is_rejected:
+                    socket.receive(pack_hello(REJECTED, b"another cluster"))
+                socket.abort()
+            await asyncio.sleep(0.01)
+
+    run(scenario())
+    assert caplog.messages == [f"no stream to {ADDRESS}: another cluster"] * logged
+
+
+def test_a_denial_does_not_bring_back_an_address_that_has_left_the_name() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND, login=Login("app", "wrong")) as name:
+            await name.start_call()
+            name.ips = [SECOND, THIRD]
+            name.dialer.candidates(ADDRESS)
+            await asyncio.sleep(2 * LOOKUP_DELAY)
+            name.sockets[0].receive(pack_hello(DENIED, b"no"))
+            await asyncio.sleep(LOOKUP_DELAY / 2)
+            assert {candidate.ip for candidate in name.dialer.candidates(ADDRESS)} == {SECOND, THIRD}
+
+    run(scenario())
+
+
+def test_a_name_is_looked_up_again_at_a_limited_rate_and_not_after_the_close() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            connection = dialer.Connection(ADDRESS, lambda: "c", lambda: None)
+            connection.rtt()
+            await asyncio.sleep(0.1)
+            for _ in range(15):
+                assert not connection.candidates()
+                await asyncio.sleep(LOOKUP_SECONDS / 10)
+            assert name.lookups == 3
+            await connection.close()
+            connection.candidates()
+            await asyncio.sleep(LOOKUP_SECONDS)
+            assert name.lookups == 3
+
+    run(scenario())
+
+
+# ---- A founding id that is learned while streams exist
+
+
+async def with_stream_to_founding(name: Name, address: str, founding: int) -> Socket:
+    name.dialer.rtt(address)
+    await asyncio.sleep(0.1)
+    name.sockets[-1].welcome(founding)
+    return name.sockets[-1]
+
+
+def test_adopting_a_founding_closes_only_the_streams_to_other_foundings() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            own, foreign, released, broken = [
+                await with_stream_to_founding(name, f"nodes.invalid:{port}", founding)
+                for port, founding in enumerate((1, 2, 0, 2), start=1)
+            ]
+            broken.abort()
+            for port in (9, 3):  # The first was never called, and the second reports no founding.
+                name.dialer.adopt_founding(f"nodes.invalid:{port}")
+            assert not name.dialer.founding.value and not foreign.closed
+            name.dialer.adopt_founding(ADDRESS)
+            assert [each.closed for each in (own, foreign, released)] == [False, True, False]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("founding", "is_used"), [(1, True), (2, False)])
+def test_a_handshake_that_overlaps_the_adoption_is_judged_by_its_own_welcome(founding, is_used) -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            (await with_stream_to_founding(name, ADDRESS, 2)).abort()
+            await with_stream_to_founding(name, "nodes.invalid:2", 1)
+            await name.start_call()
+            name.dialer.adopt_founding("nodes.invalid:2")
+            socket = name.sockets[-1]
+            assert not socket.closed
+            socket.welcome(founding)
+            assert socket.has_call == is_used and socket.closed != is_used
+
+    run(scenario())
