@@ -93,6 +93,20 @@ async def test_a_read_waits_for_entries_that_are_delivered_but_not_applied(world
     assert world.values(follower.id) == ["first", "waits"]
 
 
+@in_world(3, compact_bytes=100)
+async def test_waiting_entries_are_not_applied_on_top_of_a_snapshot_that_has_them(world: RaftWorld) -> None:
+    follower, release = await with_waiting_entry(world)
+    world.isolate(follower.id)
+    for number in range(40):
+        await world.propose(f"{number:050}")
+    world.network.heal()
+    await world.until(lambda: "waits" in world.values(follower.id))
+    release.set_result(None)
+    await world.propose("later")
+    await world.converge()
+    assert follower.node.fault is None and world.values(follower.id).count("waits") == 1
+
+
 # ---- The applier alone
 
 

@@ -123,3 +123,16 @@ async def test_a_follower_redirects_the_caller_before_it_queries_anybody(world: 
     with pytest.raises(NotLeader):
         await change(world, newcomer, learners={4: "n4:1"}, disks={4: DISK})
     assert not newcomer.methods
+
+
+@in_world(1)
+async def test_a_change_checks_its_promotions_once_and_nothing_else(world: RaftWorld) -> None:
+    leader, checked = world.replicas[await world.leader()], []
+
+    async def check(nodes) -> None:
+        checked.append(set(nodes))
+
+    await world.add(2)
+    for voters in ({1: "n1", 2: "n2"}, {1: "n1"}):
+        await reconfigure(leader, voters, check_promotion=check)
+    assert checked == [{2}]

@@ -186,6 +186,17 @@ def test_each_certificate_is_checked_against_the_name(certificates):
     run_scenario(scenario)
 
 
+def test_a_close_right_after_the_tls_handshake_casts_doubt_on_our_certificate(certificates):
+    client, named, _ = certificates
+
+    async def scenario():
+        async with name_of("hangs up", tls=client, server_tls=named) as name:
+            with pytest.raises(HandshakeFailed, match=dialer.SUSPECT_CERTIFICATE):
+                await name.call()
+
+    run_scenario(scenario)
+
+
 def test_a_silent_machine_does_not_hide_why_the_others_fail(certificates):
     client, _, unnamed = certificates
 

@@ -5,15 +5,18 @@ servers' part by hand. `test_candidates.py` has races between real servers.
 from __future__ import annotations
 
 import asyncio
+import errno
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from socket import gaierror
 
 import pytest
 
-from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
 from shardkv.wire.rpc import dialer
 from shardkv.wire.rpc.candidates import GRACE_SECONDS, STAGGER_SECONDS, Failure, Stage, interleaved, race
-from shardkv.wire.rpc.dialer import LOOKUP_SECONDS, RETRY_SECONDS, TcpDialer
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS, LOOKUP_SECONDS, RETRY_SECONDS, Connection, TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, Channel, FoundingId
 from shardkv.wire.rpc.stream import DENIED, RECORD, REJECTED, REPLY, pack_hello
 from shardkv.wire.security.auth import Login
@@ -85,8 +88,8 @@ def test_a_failed_handshake_is_reported_once_if_the_other_addresses_stay_silent(
 class Socket(Memory):
     """A connection whose server says only what the test tells it to."""
 
-    def __init__(self, protocol: asyncio.Protocol) -> None:
-        self.receive = protocol.data_received
+    def __init__(self, protocol: asyncio.Protocol, ip: str) -> None:
+        self.ip, self.receive = ip, protocol.data_received
         super().__init__(protocol)
 
     def welcome(self, founding: int = 0) -> None:
@@ -104,6 +107,7 @@ class Name:
     def __init__(self, ips: tuple[str, ...], login: Login | None) -> None:
         self.ips, self.lookups, self.sockets = list(ips), 0, list[Socket]()
         self.hangs_up = ""  # The machine at this address closes each connection at once.
+        self.connect_seconds = 0.0
         self.dialer = TcpDialer("c", login=login)
 
     async def resolve(self, host: str) -> list[str]:
@@ -112,7 +116,8 @@ class Name:
         return list(self.ips)
 
     async def connect(self, factory, ip: str, port: int) -> None:
-        self.sockets.append(Socket(factory()))
+        await asyncio.sleep(self.connect_seconds)
+        self.sockets.append(Socket(factory(), ip))
         if ip == self.hangs_up:
             self.sockets[-1].abort()
 
@@ -158,16 +163,16 @@ def test_a_welcome_just_after_the_first_one_closes_its_stream_and_gets_no_call(i
 
 def test_only_the_first_stalled_race_keeps_waiting_and_it_may_still_win() -> None:
     async def scenario() -> None:
-        async with name_of(FIRST, SECOND) as name:
+        async with name_of(FIRST, SECOND, THIRD) as name:
             name.hangs_up = FIRST
             for _ in range(2):
                 result = await name.start_call()
                 assert isinstance(await result, HandshakeFailed)
                 await asyncio.sleep(RETRY_SECONDS)
-            [waiting] = [socket for socket in name.sockets if not socket.closed]
-            waiting.welcome()
+            winner, loser = (socket for socket in name.sockets if not socket.closed)
+            winner.welcome()
             await name.start_call()
-            assert waiting.has_call and len(name.sockets) == 4
+            assert winner.has_call and loser.closed and len(name.sockets) == 6
 
     run(scenario())
 
@@ -188,6 +193,50 @@ def test_a_rejection_by_all_machines_is_logged_if_no_call_reports_it(is_rejected
     assert caplog.messages == [f"no stream to {ADDRESS}: another cluster"] * logged
 
 
+@pytest.mark.parametrize(
+    ("login", "status", "first_again"),
+    [(Login("app", "new"), DENIED, SECOND), (Login("app", "new"), REJECTED, FIRST), (None, DENIED, FIRST)],
+)
+def test_the_next_race_begins_at_a_failed_machine_only_to_repeat_a_login(login, status, first_again) -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND, login=login) as name:
+            await name.start_call()
+            name.sockets[0].abort()
+            name.sockets[1].receive(pack_hello(status, b"no"))
+            await asyncio.sleep(2 * RETRY_SECONDS)
+            await name.start_call()
+            assert name.sockets[2].ip == first_again
+
+    run(scenario())
+
+
+def test_a_race_does_not_keep_waiting_for_silent_machines_after_a_denial() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            result = await name.start_call()
+            name.sockets[1].receive(pack_hello(DENIED, b"no"))
+            assert await result == reject(Code.DENIED, "no")
+            await asyncio.sleep(0.01)
+            assert name.sockets[0].closed
+
+    run(scenario())
+
+
+def test_a_loser_leaves_no_timer_although_its_transport_never_reports_the_close(caplog) -> None:
+    """With uvloop, this happens to an attempt that is cancelled at the moment when it succeeds."""
+
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            await name.start_call()
+            name.sockets[1].abort = lambda: None
+            name.sockets[0].welcome()
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(60.0)
+
+    run(scenario())
+    assert not caplog.messages
+
+
 def test_a_denial_does_not_bring_back_an_address_that_has_left_the_name() -> None:
     async def scenario() -> None:
         async with name_of(FIRST, SECOND, login=Login("app", "wrong")) as name:
@@ -205,7 +254,7 @@ def test_a_denial_does_not_bring_back_an_address_that_has_left_the_name() -> Non
 def test_a_name_is_looked_up_again_at_a_limited_rate_and_not_after_the_close() -> None:
     async def scenario() -> None:
         async with name_of(FIRST) as name:
-            connection = dialer.Connection(ADDRESS, lambda: "c", lambda: None)
+            connection = Connection(ADDRESS, lambda: "c", lambda: None)
             connection.rtt()
             await asyncio.sleep(0.1)
             for _ in range(15):
@@ -216,6 +265,89 @@ def test_a_name_is_looked_up_again_at_a_limited_rate_and_not_after_the_close() -
             connection.candidates()
             await asyncio.sleep(LOOKUP_SECONDS)
             assert name.lookups == 3
+
+    run(scenario())
+
+
+def test_neither_an_ip_address_nor_a_name_in_its_first_lookup_is_looked_up_again() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            for address in (ADDRESS, f"{FIRST}:1"):
+                name.dialer.rtt(address)
+            name.dialer.candidates(ADDRESS)
+            await asyncio.sleep(0.1)
+            name.dialer.candidates(f"{FIRST}:1")
+            await asyncio.sleep(0.1)
+            assert name.lookups == 2
+
+    run(scenario())
+
+
+# ---- A name with one address
+
+
+def test_the_time_to_connect_serves_as_the_rtt_until_the_welcome() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            name.connect_seconds = 0.1
+            await name.start_call()
+            assert name.dialer.rtt(ADDRESS) == pytest.approx(LOOKUP_DELAY + 0.1)
+
+    run(scenario())
+
+
+def test_a_slow_attempt_is_closed_unused_if_a_later_one_has_connected() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            name.connect_seconds = CONNECT_SECONDS + 0.5
+            assert isinstance(await (await name.start_call()), Unreachable)
+            await asyncio.sleep(2 * RETRY_SECONDS)
+            name.connect_seconds = 0.0
+            await name.start_call()
+            await asyncio.sleep(0.5)
+            fast, slow = name.sockets
+            assert slow.closed and not slow.written and not fast.closed
+
+    run(scenario())
+
+
+def test_the_next_stream_waits_longer_for_a_server_that_had_stopped_replying() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            waits = []
+            for _ in range(2):
+                began, result = now(), await name.start_call()
+                name.sockets[-1].welcome()
+                assert "stopped replying" in str(await result)
+                waits.append(now() - began)
+                await asyncio.sleep(2 * RETRY_SECONDS)
+            assert waits[1] > waits[0] + 0.1
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("error", "uses_tls", "failure", "reason"),
+    [
+        (ConnectionRefusedError(errno.ECONNREFUSED, "refused"), True, Unreachable, "refused"),
+        (gaierror(-2, "unknown name"), False, Unreachable, "unknown name"),
+        (OSError(errno.EMFILE, "too many"), False, Unreachable, f"[Errno {errno.EMFILE}] too many"),
+        (ConnectionResetError(), False, Unreachable, "the other end closed the connection"),
+        (ConnectionResetError(errno.ECONNRESET, "reset"), True, HandshakeFailed, "reset"),
+        (ssl.SSLError(1, "wrong version"), True, HandshakeFailed, "wrong version"),
+    ],
+)
+def test_only_a_failure_of_tls_counts_as_a_failed_handshake(error, uses_tls, failure, reason) -> None:
+    async def connect(*arguments, **options) -> None:
+        raise error
+
+    async def scenario() -> None:
+        asyncio.get_running_loop().create_connection = connect
+        connection = Connection(f"{FIRST}:1", lambda: "c", lambda: None, object if uses_tls else None)
+        with pytest.raises(Unreachable) as raised:
+            await connection.call("echo", b"", 1.0)
+        await connection.close()
+        assert (raised.type, str(raised.value)) == (failure, f"{FIRST}:1: cannot connect: {reason}")
 
     run(scenario())
 
@@ -259,5 +391,19 @@ def test_a_handshake_that_overlaps_the_adoption_is_judged_by_its_own_welcome(fou
             assert not socket.closed
             socket.welcome(founding)
             assert socket.has_call == is_used and socket.closed != is_used
+
+    run(scenario())
+
+
+def test_a_connection_without_a_founding_id_takes_no_stream_for_foreign() -> None:
+    async def scenario() -> None:
+        async with name_of(FIRST) as name:
+            connection = Connection(ADDRESS, lambda: "c", lambda: None)
+            connection.keep_open()
+            await asyncio.sleep(0.1)
+            name.sockets[0].welcome(founding=2)
+            connection.drop_foreign_stream()
+            assert not name.sockets[0].closed
+            await connection.close()
 
     run(scenario())

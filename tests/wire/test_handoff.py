@@ -171,6 +171,27 @@ def test_a_handoff_that_waits_for_a_hung_replica_ends_when_the_channel_is_closed
     streams.run_scenario(scenario)
 
 
+@pytest.mark.usefixtures("long_timeout")
+def test_a_full_channel_fails_a_handoff_instead_of_blocking_the_supervisor() -> None:
+    async def scenario() -> None:
+        with closing(HandoffSender()) as sender, socket.socket() as connection:
+
+            async def send_to_a_replica_that_never_reads() -> bool:
+                sending = asyncio.create_task(sender.send(connection))
+                await asyncio.sleep(0)
+                sender.replica_end.send(handoff.USABLE)
+                return await sending
+
+            await send_to_a_replica_that_never_reads()  # A replica's first reply answers no query.
+            await asyncio.sleep(0)
+            sent = 0
+            while await send_to_a_replica_that_never_reads():
+                sent += 1
+            assert sent >= handoff.MAX_HANDOFFS
+
+    streams.run_scenario(scenario)
+
+
 def test_a_replica_stops_reading_the_channel_once_its_supervisor_has_gone() -> None:
     async def scenario() -> None:
         supervisor, replica = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
