@@ -203,3 +203,35 @@ def test_a_configuration_that_mentions_no_name_disables_the_logger(root):
     with_dict("another.program", True)
     log.error("unwanted")
     assert not logging.root.handlers[0].seen
+
+
+def test_a_caller_can_tell_which_levels_a_former_name_has_enabled(root):
+    log = dialer_log()
+    logging.getLogger(FORMER).setLevel(logging.INFO)
+    assert log.isEnabledFor(logging.INFO) and not log.isEnabledFor(logging.DEBUG)
+
+
+def test_the_handler_of_an_ancestor_keeps_to_the_level_of_its_own_descendant(root):
+    log, ancestor = dialer_log(), recorder_at("raft")
+    logging.getLogger(FIRST).setLevel(logging.ERROR)
+    logging.getLogger(PRESENT).setLevel(logging.INFO)
+    log.info("detail")
+    log.error("failure")
+    assert ancestor.seen == [(PRESENT, "ERROR")]
+
+
+@pytest.mark.parametrize(
+    ("disabled", "used", "setting", "value"),
+    [
+        (FORMER, PRESENT, "handlers", [logging.NullHandler()]),
+        (FORMER, PRESENT, "level", logging.INFO),
+        (FORMER, PRESENT, "filters", [lambda record: True]),
+        (PRESENT, FORMER, "propagate", True),  # A former logger exists only if the program has asked for it.
+    ],
+)
+def test_a_disabled_name_does_not_silence_a_program_that_uses_another(root, disabled, used, setting, value):
+    log = dialer_log()
+    logging.getLogger(disabled).disabled = True
+    setattr(logging.getLogger(used), setting, value)
+    log.warning("wanted")
+    assert root.seen == [(PRESENT, "WARNING")]

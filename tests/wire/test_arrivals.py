@@ -19,6 +19,7 @@ from shardkv.wire.rpc.stream import (
     Parser,
 )
 from tests.sim.loop import run
+from tests.wire.acceptor_scene import LoginAuthorizer
 from tests.wire.streams import A, Memory
 
 ONE_PONG = RECORD.pack(PONG, 0, 0, 0)
@@ -91,6 +92,16 @@ def test_a_large_call_causes_pongs_but_does_not_reach_the_hook() -> None:
     run(scenario())
 
 
+def test_a_large_message_causes_pongs_also_without_a_hook() -> None:
+    async def scenario() -> None:
+        receiver = Receiver()
+        receiver.stream.on_arriving = None
+        receiver.stream.data_received(head() + bytes(100))
+        assert receiver.socket.written == ONE_PONG and not receiver.socket.closed
+
+    run(scenario())
+
+
 def test_no_pongs_pile_up_for_a_client_that_does_not_read() -> None:
     async def scenario() -> None:
         receiver = Receiver()
@@ -112,10 +123,15 @@ def test_bytes_that_are_delivered_after_the_close_are_not_reported() -> None:
     run(scenario())
 
 
-def test_a_client_without_a_handshake_gets_no_pong() -> None:
+def test_a_client_that_has_not_logged_in_gets_no_pong() -> None:
     async def scenario() -> None:
-        socket = Memory(stream := ServerStream(Authenticator(A), None, None))
+        socket = Memory(stream := ServerStream(Authenticator(A), None, None, LoginAuthorizer()))
         stream.data_received(anonymous_hello("c")[:-1])
+        assert not socket.written
+        stream.data_received(anonymous_hello("c")[-1:])
+        socket.forget()
+        await asyncio.sleep(ARRIVAL_REPORT_SECONDS)
+        stream.data_received(head(length=200) + bytes(100))
         assert not socket.written
 
     run(scenario())

@@ -10,8 +10,10 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import ASSERTION_REJECTED, Code, Unreachable
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, HandshakeRejected
+from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
@@ -128,3 +130,14 @@ def test_a_listener_closes_only_the_connections_with_a_revoked_certificate(tmp_p
             assert await bob.call("echo", b"x", 60.0) == b"x"
 
     acceptor_scene.run_scenario(scenario)
+
+
+def test_the_grpc_server_learns_the_user_and_the_id_of_a_certificate_while_its_connection_is_open() -> None:
+    certificate = {"subject": ((("commonName", "ann"),),), "serialNumber": "2A"}
+    connections, inbound = GrpcConnections(), Inbound("127.0.0.1:1", "127.0.0.1", 0.0)
+    inbound.transport = asyncio.Transport({"peercert": certificate})
+    peer = f"unix-abstract:{connections.register(inbound, None)}"
+    assert connections.certificate_user(peer) == "ann"
+    assert connections.certificate_id(peer) == certificate_id(certificate)
+    connections.unregister(inbound)
+    assert (connections.certificate_user(peer), connections.certificate_id(peer)) == ("", b"")

@@ -9,11 +9,12 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import HandshakeFailed, Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
-from shardkv.wire.rpc.handshake import Authenticator, FoundingId
+from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, FoundingId
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Operator
 from shardkv.wire.security.secrets import Secrets
 from tests.wire.streams import SECRET, A, Server, run_scenario
+from tests.wire.test_handshake import cut
 
 
 class Controller(Server):
@@ -75,3 +76,12 @@ def test_a_controller_without_a_quorum_does_not_decide_the_founding():
                 assert dialer.founding.value == founding
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("server", "client", "is_rejected"), [(1, 2, True), (1, 1, False), (1, 0, False), (0, 2, False)]
+)
+def test_the_server_itself_rejects_a_client_of_another_founding(server, client, is_rejected):
+    hello = ClientHandshake(None, "c", "127.0.0.1:1", None, founding=FoundingId(client)).begin(Channel())
+    greeting = Authenticator(A, founding=FoundingId(server)).greet(*cut(hello), Channel())
+    assert ("founded anew" in greeting.rejection) == is_rejected

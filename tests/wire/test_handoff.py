@@ -192,6 +192,36 @@ def test_a_full_channel_fails_a_handoff_instead_of_blocking_the_supervisor() -> 
     streams.run_scenario(scenario)
 
 
+@pytest.mark.usefixtures("long_timeout")
+def test_a_restarted_replica_gets_connections_over_a_channel_that_reuses_the_descriptors() -> None:
+    async def scenario() -> None:
+        for _ in range(2):
+            pair = Pair()
+            await pair.send_first()
+            (await pair.adopted.get()).close()
+            await pair.receiver.close()
+            pair.sender.close()
+
+    streams.run_scenario(scenario)
+
+
+def test_each_end_releases_the_channel_when_it_is_closed() -> None:
+    async def scenario() -> None:
+        with closing(sender := HandoffSender()):
+            inherited = sender.replica_end.dup()
+        with inherited:
+            assert inherited.recv(1, socket.MSG_DONTWAIT) == b""
+
+        supervisor, replica = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with supervisor:
+            with replica:
+                receiver = HandoffReceiver(replica.fileno(), lambda: False, lambda connection: None)
+            await receiver.close()
+            assert [supervisor.recv(1, socket.MSG_DONTWAIT) for _ in range(2)] == [handoff.UNUSABLE, b""]
+
+    streams.run_scenario(scenario)
+
+
 def test_a_replica_stops_reading_the_channel_once_its_supervisor_has_gone() -> None:
     async def scenario() -> None:
         supervisor, replica = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -73,11 +73,15 @@ def test_a_directory_that_is_deleted_before_it_is_locked_is_made_again(monkeypat
         assert directory.is_dir()
 
 
-def test_without_room_in_memory_the_temporary_directory_is_cleaned_and_used(tmp_path, monkeypatch):
-    monkeypatch.setattr(scratch, "memory_directory", lambda size: None)
-    (tmp_path / f"{PREFIX}a").mkdir()
-    with scratch_directory(1) as directory:
-        assert list(tmp_path.iterdir()) == [directory]
+@pytest.mark.parametrize(("size_bytes", "parent"), [(100, "memory"), (101, "disk")])
+def test_memory_is_used_if_it_has_room_and_the_chosen_place_is_cleaned(
+    size_bytes, parent, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(scratch, "memory_directory", lambda size: f"{tmp_path}/memory" if size <= 100 else None)
+    monkeypatch.setattr(tempfile, "tempdir", f"{tmp_path}/disk")
+    (tmp_path / parent / f"{PREFIX}a").mkdir(parents=True)
+    with scratch_directory(size_bytes) as directory:
+        assert list((tmp_path / parent).iterdir()) == [directory]
 
 
 def test_abandoned_directories_are_removed_both_from_memory_and_from_the_disk(tmp_path, monkeypatch):

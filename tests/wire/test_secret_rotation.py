@@ -233,7 +233,7 @@ def test_a_renewal_that_cannot_begin_gives_the_reason_and_changes_nothing(reply,
     async def main() -> None:
         processes = Processes(2)
         processes.renewals["p1:1"].handle = handle
-        with pytest.raises(RotationFailed, match=f"p1:1 {reason}") as raised:
+        with pytest.raises(RotationFailed, match=f"^p1:1 {reason}") as raised:
             await processes.renewals["p0:1"].rotate(processes.secrets, "p0:1")
         assert raised.value.unreachable == unreachable
         assert {tuple(known) for known in processes.secrets.values()} == {("old",)}

@@ -41,3 +41,8 @@ def test_fast_steps_seldom_read_the_clock() -> None:
 @pytest.mark.parametrize("fast", range(0, 60, 7))
 def test_a_slice_notices_that_its_steps_have_become_slow(fast: int) -> None:
     assert run(chain(repeat(0, fast), repeat(1)))[0] - fast <= max(SLICE_MS, min(fast + 1, MAX_STRIDE))
+
+
+def test_a_slice_that_has_ended_stays_over_if_the_clock_returns() -> None:
+    time_slice = TimeSlice(iter([1000, 1000 + SLICE_MS, 1000]).__next__)
+    assert time_slice.has_elapsed() and time_slice.has_elapsed()
