@@ -26,7 +26,7 @@ async def test_a_follower_is_listed_as_silent_from_an_election_timeout_until_its
     world.network.heal()
     await world.propose("second")
     await world.converge()
-    assert status(leader).silent_followers == []
+    assert status(leader).silent_followers == [] and not status(leader).forgot
 
 
 @in_world(3, compact_bytes=100)

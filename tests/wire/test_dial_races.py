@@ -210,6 +210,19 @@ def test_the_next_race_begins_at_a_failed_machine_only_to_repeat_a_login(login, 
     run(scenario())
 
 
+@pytest.mark.parametrize("refusing", [FIRST, SECOND])
+def test_a_refused_connection_is_reported_rather_than_a_missing_route(refusing: str) -> None:
+    async def connect(factory, ip: str, port: int) -> None:
+        raise ConnectionRefusedError("refused") if ip == refusing else OSError("no route")
+
+    async def scenario() -> None:
+        async with name_of(FIRST, SECOND) as name:
+            asyncio.get_running_loop().create_connection = connect
+            assert str(await (await name.start_call())) == f"{ADDRESS}: cannot connect: refused"
+
+    run(scenario())
+
+
 def test_a_race_does_not_keep_waiting_for_silent_machines_after_a_denial() -> None:
     async def scenario() -> None:
         async with name_of(FIRST, SECOND) as name:
