@@ -59,7 +59,7 @@ def fetch(process: Process, timeout: float = 1.0, address: str = ADDRESS, **resu
         pytest.param(UNSENT, 0.0, 0.0, 1.0, False, id="down"),
         pytest.param(UNSENT, 1.0, 0.99, 1.0, False, id="near enough to have replied"),
         pytest.param(UNSENT, 1.0, 1.0, 1.0, True, id="too distant to have replied"),
-        pytest.param(SENT, 0.5, 0.0, 1.0, True, id="taken for dead"),
+        pytest.param(SENT, 0.25, 0.0, 1.0, True, id="taken for dead"),
         pytest.param(SENT, 0.99, 0.0, 1.0, False, id="too little time left"),
         pytest.param(SENT, 0.0, 0.0, RETRY_SECONDS, True, id="just enough time left"),
     ],
