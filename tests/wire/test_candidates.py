@@ -21,7 +21,7 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.wire.calls import NOT_A_CONTROLLER, WRONG_LOGIN, Code, HandshakeFailed, Unreachable, reject
-from shardkv.wire.rpc import candidates, dialer
+from shardkv.wire.rpc import blocking_stream, candidates, dialer
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
@@ -182,6 +182,17 @@ def test_each_certificate_is_checked_against_the_name(certificates):
             await asyncio.sleep(dialer.RETRY_SECONDS)
             assert await name.call() == OK
             assert [machine.calls for machine in name.machines] == [0, 0, 1]
+
+    run_scenario(scenario)
+
+
+def test_a_close_right_after_the_tls_handshake_casts_doubt_on_our_certificate(certificates):
+    client, named, _ = certificates
+
+    async def scenario():
+        async with name_of("hangs up", tls=client, server_tls=named) as name:
+            with pytest.raises(HandshakeFailed, match=dialer.SUSPECT_CERTIFICATE):
+                await name.call()
 
     run_scenario(scenario)
 
@@ -388,5 +399,19 @@ def test_no_text_is_taken_for_a_candidate():
         async with name_of("works", "works") as name:
             with pytest.raises(Unreachable, match="is not host:port"):
                 await name.dialer.call(f"{name.address} ({name.ips[0]})", "echo", b"", 10.0)
+
+    run_scenario(scenario)
+
+
+def test_a_blocking_stream_resolves_the_name_itself_if_no_call_has_chosen_a_machine(monkeypatch):
+    async def scenario():
+        async with name_of("works") as name:
+
+            async def resolve(host):
+                return name.ips if host == NAME else []
+
+            monkeypatch.setattr(blocking_stream, "resolve", resolve)
+            (await name.dialer.open_blocking(name.address)).disown()
+            assert len(name.machines[0].streams) == 1
 
     run_scenario(scenario)

@@ -71,3 +71,35 @@ def test_a_directory_that_is_deleted_before_it_is_locked_is_made_again(monkeypat
     with scratch_directory(1) as directory:
         remove_abandoned_scratch()
         assert directory.is_dir()
+
+
+@pytest.mark.parametrize(("size_bytes", "parent"), [(100, "memory"), (101, "disk")])
+def test_memory_is_used_if_it_has_room_and_the_chosen_place_is_cleaned(
+    size_bytes, parent, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(scratch, "memory_directory", lambda size: f"{tmp_path}/memory" if size <= 100 else None)
+    monkeypatch.setattr(tempfile, "tempdir", f"{tmp_path}/disk")
+    (tmp_path / parent / f"{PREFIX}a").mkdir(parents=True)
+    with scratch_directory(size_bytes) as directory:
+        assert list((tmp_path / parent).iterdir()) == [directory]
+
+
+def test_abandoned_directories_are_removed_both_from_memory_and_from_the_disk(tmp_path, monkeypatch):
+    memory = tmp_path / "memory"
+    monkeypatch.setattr(scratch, "memory_directory", lambda size: str(memory))
+    for parent in (memory, tmp_path):
+        (parent / f"{PREFIX}a").mkdir(parents=True)
+    remove_abandoned_scratch()
+    assert list(tmp_path.rglob("*")) == [memory]
+
+
+def test_neither_a_removed_nor_a_locked_directory_leaves_a_descriptor_open(tmp_path):
+    def lowest_free_descriptor():
+        os.close(descriptor := os.open(tmp_path, os.O_RDONLY))
+        return descriptor
+
+    with scratch_directory(1):
+        (tmp_path / f"{PREFIX}a").mkdir()
+        before = lowest_free_descriptor()
+        remove_abandoned_scratch()
+        assert lowest_free_descriptor() <= before
