@@ -40,6 +40,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import NUMBERED, pack_hold, pack_release, pack_with_ttl
+from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS
 from tests.state.expiring_group import Group
 from tests.state.one_machine import value_at
 
@@ -157,3 +158,38 @@ def test_shard_events_do_not_grow_the_buffer_without_bound(monkeypatch: pytest.M
     assert kept.arrival_index(1, 1000) == 1000
     with pytest.raises(ChangesGone):
         kept.arrival_index(1, 800)
+
+
+@pytest.mark.parametrize(
+    ("ranges", "keys"),
+    [
+        ([(b"b", b"d")], b"bc"),
+        ([(b"e", b"")], b"efg"),
+        ([(b"b", b"c"), (b"e", b"g")], b"bef"),
+        ([(b"b", b"c"), (b"f", b"")], b"bfg"),
+    ],
+)
+def test_a_page_has_only_the_keys_from_the_start_of_a_range_to_before_its_end(ranges, keys: bytes) -> None:
+    kept = ChangeBuffer(SnapshotMeta(0, 0))
+    kept.append_writes(1, 0, [([bytes([letter]) for letter in b"abcdefg"], [b""] * 7)], 0)
+    kept.advance([entry(1, 1)])
+    assert b"".join(key for _, key, _ in kept.changes_after(ranges, 0, 0, MANY).changes) == keys
+
+
+def test_a_page_has_the_previous_values_that_are_known_if_they_are_requested() -> None:
+    kept = ChangeBuffer(SnapshotMeta(0, 0))
+    kept.append_writes(1, 0, [([b"a", b"b"], [b"", b""])], 0, [7, 8], {8: b"\1old"})
+    kept.append_writes(2, 0, [([b"a"], [b""])], 0, [9])
+    kept.advance([entry(1, 1), entry(2, 1)])
+    page = kept.changes_after(ALL, 0, 0, MANY, with_previous=True)
+    assert (page.versions, page.previous) == ([7, 8, 9], [UNKNOWN_PREVIOUS, b"\1old", UNKNOWN_PREVIOUS])
+    assert kept.changes_after(ALL, 0, 0, MANY).previous == []
+
+
+@pytest.mark.parametrize(("excess_bytes", "base"), [(0, 0), (1, 1)])
+def test_previous_values_count_towards_the_limit_of_the_buffer(monkeypatch, excess_bytes, base) -> None:
+    monkeypatch.setattr(change_buffer, "MAX_BUFFER_BYTES", 1000)
+    previous = bytes(1000 - 2 * change_buffer.CHANGE_OVERHEAD_BYTES + excess_bytes)
+    kept = ChangeBuffer(SnapshotMeta(0, 0))
+    kept.append_writes(1, 0, [([b"a"], [None])], 0, [7], {7: previous})
+    assert kept.base == base

@@ -53,6 +53,15 @@ def test_a_put_of_an_equal_value_takes_a_version_and_an_expire_does_not(transact
 
 
 @both_protocols
+@pytest.mark.parametrize(("level", "changes"), [(5, 1), (6, 2)])
+def test_watchers_see_a_put_of_an_equal_value_with_a_ttl_only_from_level_6_on(transact, level, changes) -> None:
+    groups = Groups(level)
+    groups.write(PUT, b"k", b"1")
+    assert transact(groups, Body(writes=((WITH_TTL, b"k", pack_with_ttl(9000, PUT, b"1")),)))
+    assert groups.machine(1).change_buffer.summary_after(0).keys == [b"k"] * changes
+
+
+@both_protocols
 def test_a_transaction_compares_each_key_with_the_floor_of_its_own_shard(transact) -> None:
     groups = Groups(5, 6)
     groups.write(PUT, b"a", b"1"), groups.write(PUT, b"z", b"1")

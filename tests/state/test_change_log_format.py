@@ -1,0 +1,141 @@
+"""The exact rules for what the change log stores. Every release must follow them, or replicas would differ."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.shardctrler.shard_map import Change, Move, Shard
+from shardkv.state import change_log, commands, layout
+from shardkv.state.change_log import MINUTE_MS, SLICES
+from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.frames import PUT
+from tests.state.one_machine import CREATED, ONE, TWO, learn
+from tests.state.test_change_log import RULE, new_machine, rows, writes
+
+START_MS = 1_790_000_000_000
+RETAINED = b"a/", b"a0"
+NOTHING = commands.learn([])
+
+
+class Group:
+    """A group that retains the keys under a/. The times of its entries count from its creation."""
+
+    def __init__(self, level=Feature.VERSIONS.level, created=CREATED, **rule):
+        self.machine = new_machine()
+        self.log = self.machine.change_log
+        self.apply(commands.raise_level(level))
+        self.apply(learn(replace(created, retention=replace(RULE, **rule))))
+
+    def apply(self, command, at_ms=0, wall_ms=0, term=1):
+        stamp = STAMP.pack(START_MS + at_ms, START_MS + wall_ms)
+        entry = Entry(self.machine.applied.index + 1, term, EntryKind.COMMAND, stamp + command)
+        return self.machine.apply([entry])[0]
+
+    def put(self, key, size=0, **entry):
+        self.apply(writes((PUT, key, bytes(size))), **entry)
+
+    def logged_keys(self):
+        return [key for row in rows(self.machine) for key in row.keys]
+
+
+def row_bytes(value_bytes):
+    """The size of the row of a put that creates a key of three bytes."""
+    group = Group()
+    group.put(b"a/1", value_bytes)
+    return group.log.size_bytes
+
+
+def test_a_key_that_only_contains_a_retained_prefix_gets_no_row():
+    group = Group()
+    group.put(b"b/a/1")
+    assert rows(group.machine) == []
+
+
+@pytest.mark.parametrize(("limit", "third"), [(6, b""), (7, b"\x010001")])
+def test_previous_values_end_when_they_have_reached_the_limit(monkeypatch, limit, third):
+    monkeypatch.setattr(change_log, "MAX_PREVIOUS_BYTES", limit)
+    group = Group()
+    group.apply(writes(*[(PUT, b"a/1", b"%04d" % number) for number in range(3)]))
+    assert [list(row.previous) for row in rows(group.machine)] == [[b"\0", b"\x010000", third]]
+
+
+@pytest.mark.parametrize(("missing_bytes", "kept"), [(0, [b"a/2"]), (1, [])])
+def test_a_row_that_fills_its_slice_is_trimmed_without_the_next(missing_bytes, kept):
+    group = Group(max_bytes=SLICES * (row_bytes(1000) + missing_bytes))
+    group.put(b"a/1", 1000)
+    group.put(b"a/2")
+    group.apply(commands.trim_changes(500))
+    assert group.logged_keys() == kept
+
+
+@pytest.mark.parametrize(("excess_bytes", "kept"), [(0, [b"a/1", b"a/2"]), (1, [b"a/2"])])
+def test_even_a_small_row_never_takes_the_log_above_its_size(excess_bytes, kept):
+    group = Group(max_bytes=row_bytes(20_000) + row_bytes(0) - excess_bytes)
+    group.put(b"a/1", 20_000)
+    group.put(b"a/2")
+    assert group.logged_keys() == kept
+
+
+@pytest.mark.parametrize(("pause_ms", "kept"), [(2 * MINUTE_MS - 1, []), (2 * MINUTE_MS, [b"a/1"])])
+def test_a_pause_of_two_minutes_is_a_jump_and_counts_as_one(pause_ms, kept):
+    group = Group(minutes=1)
+    group.put(b"a/1")
+    group.apply(NOTHING, at_ms=pause_ms)
+    group.apply(NOTHING, at_ms=pause_ms + 1)
+    assert group.logged_keys() == kept
+
+
+def test_a_long_retention_has_long_slices_so_that_their_number_is_bounded():
+    group = Group(minutes=5 * SLICES)
+    for minute in range(1, 20):
+        group.put(b"a/1", at_ms=minute * MINUTE_MS)
+    assert [each.minute for each in group.log.state.slices] == [5, 10, 15, 20]
+
+
+def test_a_trim_keeps_only_the_terms_in_which_a_watch_can_still_resume():
+    group = Group()
+    group.put(b"a/1", 10_000, term=2)
+    group.put(b"a/2", term=3)
+    group.apply(commands.trim_changes(500), term=3)
+    assert [(each.index, each.term) for each in group.log.state.terms] == [(3, 2), (4, 3)]
+    group.log.page_after([RETAINED], 3).check(3, 2)
+
+
+@pytest.mark.parametrize(("newest_ms", "covered_from_ms"), [(99, 51), (100, 101)])
+def test_the_date_of_a_trimmed_slice_is_doubted_only_if_all_others_are_earlier(newest_ms, covered_from_ms):
+    group = Group()
+    for key, wall_ms in (b"a/1", 100), (b"a/2", 50), (b"a/3", newest_ms):
+        group.put(key, 10_000, wall_ms=wall_ms)
+    group.apply(commands.trim_changes(25_000))
+    assert group.log.covered_from_ms(RETAINED) == START_MS + covered_from_ms
+
+
+@pytest.mark.parametrize(("missing_bytes", "indexes"), [(0, [3]), (1, [3, 4])])
+def test_a_page_ends_with_the_row_that_fills_it(monkeypatch, missing_bytes, indexes):
+    monkeypatch.setattr(change_log, "PAGE_BYTES", row_bytes(0) + missing_bytes)
+    group = Group()
+    for key in b"a/1", b"a/2", b"a/3":
+        group.put(key)
+    page, last = group.log.rows_after(0)
+    assert [index for index, _ in page] == indexes and last == indexes[-1]
+
+
+@pytest.mark.parametrize(("target", "gaps"), [(ONE, [(b"a/m", b"")]), (TWO, []), (None, [])])
+def test_only_the_group_that_gets_a_lost_shard_records_its_gap(target, gaps):
+    group = Group(created=Change(1, moves=(Move(1, b"", b"a/m", None, ONE),)))
+    shards = Shard(1, b"", b"a/m", 1, 1, 1), Shard(2, b"a/m", b"")
+    group.apply(learn(Change(2, moves=(Move(2, b"a/m", b"", None, target),), initial=shards)))
+    assert [(each.start, each.end) for each in group.log.state.arrivals] == gaps
+
+
+def test_a_repeated_rule_takes_effect_once_and_only_from_level_6_on():
+    group, repeated = Group(level=5), learn(Change(1, retention=RULE))
+    assert not group.apply(repeated) and group.machine.engine.get(layout.CHANGE_LOG) is None
+    group.apply(commands.raise_level(6))
+    assert [group.apply(repeated), group.apply(repeated)] == [b"1", b""]
+    group.put(b"a/1")
+    assert group.logged_keys() == [b"a/1"]

@@ -1,0 +1,27 @@
+"""The versions and previous values in the reply to a watch's poll."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_updates
+
+CHANGES = [(5, b"a", b"1"), (5, b"b", None)]
+
+
+@pytest.mark.parametrize("versions", [[], [7, 8]])
+@pytest.mark.parametrize("previous", [[], [b"\0", b"\1old"]])
+def test_versions_and_previous_values_are_each_optional(versions, previous):
+    sent = [WatchUpdate(CHANGES), WatchUpdate(CHANGES, versions=versions, previous=previous)]
+    received = unpack_updates(pack_updates(sent))
+    assert [(each.changes, list(each.versions), list(each.previous)) for each in received] == [
+        (CHANGES, [], []),
+        (CHANGES, versions, previous),
+    ]
+
+
+@pytest.mark.parametrize("fields", [{"versions": [7]}, {"versions": [7, 8, 9]}, {"previous": [b"\0"]}])
+def test_a_reply_is_malformed_unless_it_has_them_for_all_changes_or_for_none(fields):
+    with pytest.raises(MalformedFrame, match="do not match its changes"):
+        unpack_updates(pack_updates([WatchUpdate(CHANGES, **fields)]))
