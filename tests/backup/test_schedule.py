@@ -10,11 +10,16 @@ import pytest
 
 from shardkv.backup import catalog, gc_lock, schedule
 from shardkv.backup.archive import Archiver
+from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
 from shardkv.backup.schedule import Schedule
 from shardkv.backup.store import chunk_name
+from shardkv.wire.calls import Code, reject
 from tests.backup.archived_logs import HOUR, Cluster, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
+from tests.server.test_versions import inline
+from tests.sim.loop import world_time
+from tests.sim.virtual_time import in_virtual_time
 
 DAY = 24 * HOUR
 
@@ -204,3 +209,37 @@ async def test_two_copies_make_one_backup_and_a_killed_one_blocks_nobody(world, 
     monkeypatch.setattr(gc_lock, "STALE_SECONDS", 0)
     assert await world.run(keep=1, after_ms=DAY) == ["b3"]
     await catalog.verify(world.store, await catalog.find(world.store, ""))
+
+
+@scenario
+async def test_a_cluster_with_keys_makes_its_first_backup_beside_those_of_another(world, tmp_path, monkeypatch):
+    other = await world.create()
+    await world.save(replace(other, groups={1: replace(other.groups[1], incarnation="f" * 16)}))
+    monkeypatch.setattr(Schedule, "_is_cluster_empty", lambda _: asyncio.sleep(0, False))
+    assert await world.run(keep=1) == ["b1", "b2"]
+
+
+@scenario
+async def test_a_backup_counts_while_it_is_no_further_in_the_future_than_clocks_may_differ(world, *_):
+    await world.run()
+    assert await world.run(after_ms=-TOLERANCE_MS) == ["b1"]
+    assert await world.run(after_ms=-1) == ["b1", "b2"]
+
+
+@scenario
+async def test_without_the_clock_of_any_replica_the_schedule_says_so(world, *_):
+    running = await world.start()
+    world.call = lambda *_: asyncio.sleep(0, reject(Code.STOPPED, "it is shutting down"))
+    with pytest.raises(BackupError, match="no replica of any group replies"):
+        await running.run_once()
+
+
+@pytest.mark.parametrize(("every", "waited"), [(600, 600), (7200, schedule.MAX_WAIT_SECONDS)])
+@in_virtual_time
+async def test_a_wait_ends_when_a_backup_is_due_or_the_store_must_be_read_again(monkeypatch, every, waited):
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    monkeypatch.setattr(schedule, "GAP_POLL_SECONDS", 60)
+    running = replace(await World().start(), every=every)
+    await running.run_once()
+    await running.wait()
+    assert world_time() == waited

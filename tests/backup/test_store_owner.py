@@ -15,3 +15,11 @@ def test_what_root_writes_belongs_to_the_owner_of_the_directory(tmp_path):
     asyncio.run(store.put(f"chunks/ab/{'ab' * 32}", b"chunk"))
     asyncio.run(store.put_new("pending/schedule", b""))
     assert [(path.stat().st_uid, path.stat().st_gid) for path in tmp_path.rglob("*")] == [(900, 901)] * 5
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_another_user_does_not_try_to_give_its_files_away(tmp_path, monkeypatch):
+    os.chown(tmp_path, 900, 901)
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    asyncio.run(DirectoryStore(f"file://{tmp_path}", create=False).put("pending/schedule", b""))
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {os.getuid()}

@@ -1,0 +1,107 @@
+"""Which backups an archive continues, and which departed groups a new run of the archiver still reads."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+
+import pytest
+
+from shardkv.backup.archive import Archiver
+from shardkv.wire.calls import Code, ok_reply, reject
+from tests.backup.archived_logs import Cluster, made, puts, single_group_log
+from tests.backup.in_memory import InMemory
+from tests.sim.virtual_time import in_virtual_time
+
+DEPARTED = "departed:1"
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch):
+    async def inline(work, *arguments):
+        return work(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+
+
+class ChangingCluster(Cluster):
+    """Its map is configuration 2, with the changes in `fields`. Group 2 has left, and reports `status`."""
+
+    def __init__(self, status=None):
+        super().__init__(single_group_log())
+        self.store, self.fields, self.status = InMemory(), {}, status
+        self.is_departed_log_read = False
+
+    async def query(self, num, timeout):
+        return replace(await super().query(num, timeout), **{"num": 2, "claims": {1: 1}, **self.fields})
+
+    async def call(self, address, method, payload, timeout):
+        if method == "ctl.status":
+            return ok_reply(json.dumps({"departed": {2: [DEPARTED]}, "recently_departed": [2]}).encode())
+        if address != DEPARTED:
+            return await super().call(address, method, payload, timeout)
+        if method == "kv.status" and self.status is not None:
+            return ok_reply(json.dumps(self.status).encode())
+        self.is_departed_log_read |= method == "kv.log"
+        return reject(Code.STOPPED, "it is shutting down")
+
+    async def archiver_with_gap(self):
+        """An archiver that has missed the last entries. They were compacted before its second round."""
+        archiver = Archiver(self, self, self.store, lambda: self.log.now_ms)
+        await archiver.start()
+        await archiver.run_round()
+        puts(self.log, "missed", 3)
+        self.base = len(self.log.entries)
+        await archiver.run_round()
+        return archiver
+
+
+@in_virtual_time
+async def test_the_archive_continues_a_backup_that_has_the_last_entry_of_the_gap():
+    cluster = ChangingCluster()
+    archiver = await cluster.archiver_with_gap()
+    manifest = await made(cluster.store, cluster.log)
+    assert manifest.groups[1].last == cluster.base and archiver.continues(manifest)
+    manifest.groups[1].last -= 1
+    assert not archiver.continues(manifest)
+
+
+@pytest.mark.parametrize("has_predecessor", [False, True])
+@pytest.mark.parametrize(
+    ("fields", "is_continued"),
+    [({}, False), ({"num": 1}, True), ({"groups": {}}, True), ({"claims": {1: 2}}, True)],
+    ids=["joined after the backup", "unknown to a map as old as the backup", "left", "replaced"],
+)
+@in_virtual_time
+async def test_the_gap_of_a_group_outside_a_backup_matters_only_if_it_has_joined_since(
+    has_predecessor, fields, is_continued
+):
+    cluster = ChangingCluster()
+    archiver = await cluster.archiver_with_gap()
+    manifest = await made(cluster.store, cluster.log)
+    predecessor = replace(manifest.groups[1], incarnation="f" * 16)
+    manifest.groups = {1: predecessor} if has_predecessor else {}
+    cluster.fields = fields
+    await archiver.run_round()
+    assert archiver.continues(manifest) == is_continued
+
+
+@pytest.mark.parametrize(
+    ("status", "is_read"),
+    [
+        ({"gid": 2, "shards": {"1": {}}}, True),
+        ({"gid": 2, "archive": {"last_index": 9}}, True),
+        ({"gid": 2}, False),
+        ({"gid": 3, "shards": {"1": {}}}, False),
+        (None, False),
+    ],
+    ids=["has shards", "awaits an archiver", "is unneeded", "is another group", "does not reply"],
+)
+@in_virtual_time
+async def test_a_restarted_archiver_reads_a_departed_group_only_if_that_has_something_left(status, is_read):
+    cluster = ChangingCluster(status)
+    await cluster.archive(cluster.store)
+    assert not cluster.is_departed_log_read, "the first run has no earlier archive to complete"
+    await cluster.archive(cluster.store)
+    assert cluster.is_departed_log_read == is_read

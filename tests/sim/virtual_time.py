@@ -1,0 +1,17 @@
+"""Runs an async test in virtual time, without a cluster."""
+
+from __future__ import annotations
+
+from functools import wraps
+
+from tests.sim.loop import run
+
+
+def in_virtual_time(test):
+    """Turn an async function into a test. It may have fixtures and parameters."""
+
+    @wraps(test)
+    def run_test(**arguments):
+        run(test(**arguments))
+
+    return run_test
