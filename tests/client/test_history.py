@@ -1,0 +1,108 @@
+"""`history` at a clerk: its start time, and what it makes of a group's pages and failures."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta, timezone
+from math import inf, nan
+from random import Random
+
+import pytest
+
+from shardkv.client import AsyncShardClerk
+from shardkv.client.errors import ChangesLost, DeadlineExceeded, Unavailable
+from shardkv.client.history import LAST_ENTRY, to_wall_ms
+from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
+from tests.client.one_group import OneGroup
+from tests.sim.loop import run
+
+YEAR_9999 = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
+
+
+class ScriptedLog(OneGroup):
+    """A group that sends these pages or rejections in order, and then repeats the last one."""
+
+    def __init__(self, *replies):
+        super().__init__()
+        self.replies = list(replies)
+
+    async def call(self, address, method, payload, timeout):
+        if method != "kv.history":
+            return await super().call(address, method, payload, timeout)
+        if HistoryRequest.unpack(payload).after == LAST_ENTRY:
+            return ok_reply(HistoryPage([], LAST_ENTRY, LAST_ENTRY, 0).pack())
+        reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
+        return reject(reply, "not now") if isinstance(reply, Code) else ok_reply(reply.pack())
+
+    async def versions(self, since=0, **options):
+        async with AsyncShardClerk(["c:1"], dialer=self, rng=Random(1)) as clerk:
+            return [change.version async for change in clerk.history("a/", since=since, **options)]
+
+
+def page(upto, through, covered_from_ms=0, is_trimmed=False):
+    """A page with one change, whose version is the page's last entry."""
+    change = LoggedChange(upto, 1000, b"a/1", b"", b"\0")
+    return HistoryPage([change], upto, through, covered_from_ms, is_trimmed)
+
+
+@pytest.mark.parametrize(
+    ("since", "wall_ms"),
+    [
+        (2, 2000),
+        (1.5, 1500),
+        (-1, 0),
+        (datetime(1970, 1, 1, 2, tzinfo=timezone(timedelta(hours=1))), 3_600_000),
+        (YEAR_9999, YEAR_9999 * 1000),
+    ],
+)
+def test_the_start_is_a_unix_time_or_a_datetime(since, wall_ms):
+    assert to_wall_ms(since) == wall_ms
+
+
+@pytest.mark.parametrize("since", [True, None, "2026-01-01", timedelta(hours=1)])
+def test_a_start_of_another_type_is_rejected(since):
+    with pytest.raises(TypeError, match="`since` must be a datetime or a Unix time"):
+        to_wall_ms(since)
+
+
+@pytest.mark.parametrize("since", [nan, inf, -inf, YEAR_9999 + 1])
+def test_a_start_that_is_no_date_is_rejected(since):
+    with pytest.raises(ValueError, match="before the year 9999"):
+        to_wall_ms(since)
+
+
+def test_a_trim_between_two_pages_is_an_error_unless_gaps_are_allowed():
+    pages = page(5, 9), page(9, 9, is_trimmed=True)
+    with pytest.raises(ChangesLost, match="group 1 has trimmed its change log during the listing"):
+        run(ScriptedLog(*pages).versions())
+    assert run(ScriptedLog(*pages).versions(allow_gaps=True)) == [5, 9]
+
+
+def test_a_trim_of_what_was_listed_already_is_no_gap():
+    assert run(ScriptedLog(page(5, 9), page(9, 9, covered_from_ms=7000)).versions()) == [5, 9]
+
+
+def test_the_log_must_cover_the_millisecond_of_the_start():
+    assert run(ScriptedLog(page(5, 5, covered_from_ms=2000)).versions(since=2)) == [5]
+    with pytest.raises(ChangesLost, match=r"only from 1970-01-01T00:00:02\.001"):
+        run(ScriptedLog(page(5, 5, covered_from_ms=2001)).versions(since=2))
+
+
+def test_a_page_is_retried_with_pauses_until_the_timeout():
+    assert run(ScriptedLog(Code.RETRY, Code.RETRY, page(5, 5)).versions()) == [5]
+
+    async def seconds_until_the_error():
+        with pytest.raises(DeadlineExceeded, match=r"the history was not read.*not now"):
+            await ScriptedLog(*[Code.RETRY] * 50, page(5, 5)).versions(timeout=1)
+        return asyncio.get_running_loop().time()
+
+    assert 0.5 < run(seconds_until_the_error()) <= 1
+
+
+def test_a_cluster_without_groups_has_no_history_rather_than_an_empty_one():
+    group = ScriptedLog()
+    group.config = Config(1)
+    with pytest.raises(Unavailable, match="the cluster has no groups"):
+        run(group.versions())

@@ -1,0 +1,200 @@
+"""What a transaction's reservation requests from a leader, and when it does without a turn."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from shardkv.client.transport.router import Router
+from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, pack_footprint
+from shardkv.client.txn.reservations import (
+    MAX_KEYS,
+    RECHECK_SECONDS,
+    Reservation,
+    ReservationClient,
+    footprint_of,
+)
+from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.reservations import (
+    READ_COVER,
+    TURN_SECONDS,
+    WIDE_TURN_SECONDS,
+    WRITE_COVER,
+    Action,
+    Outcome,
+    pack_checksums,
+    pack_reply,
+    unpack_request,
+)
+from shardkv.wire.kv.transactions import Body, unpack
+from tests.sim.virtual_time import in_virtual_time
+
+FREE = ok_reply(pack_reply(Outcome.FREE, 1))
+
+
+def keys(count, prefix=b"k"):
+    return [prefix + b"%04d" % number for number in range(count)]
+
+
+def writing(*written):
+    return Body(writes=tuple((PUT, key, b"") for key in written))
+
+
+NARROW, WIDE = writing(b"k"), writing(*keys(MAX_KEYS + 1))
+
+
+class Leader:
+    """The leader of the only group, and one clerk's `client` for it. While `reply` is None, it is silent."""
+
+    def __init__(self):
+        self.reply, self.requests, self.unfinished_writes = FREE, [], set()
+        self.router = Router(None)
+        self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, ("g:1",))])
+        self.router.learn_addresses(1, ("g:1",))
+        self.client = ReservationClient(
+            self.receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
+        )
+
+    def receive(self, address, method, payload, timeout, on_reply):
+        self.requests.append(unpack_request(payload))
+        if self.reply is not None:
+            on_reply(self.reply)
+
+    @property
+    def actions(self):
+        return [request.action for request in self.requests]
+
+    async def turn_for(self, body, guard=False, is_for_commit=False):
+        reservation = Reservation(self.client, is_for_commit)
+        await reservation.wait(footprint_of(body), 10, guard)
+        return reservation
+
+
+# ---- Footprints
+
+
+def tags_in(footprint):
+    return [tag for _, _, tag in unpack(footprint).ranges]
+
+
+@pytest.mark.parametrize(("count", "is_exact"), [(MAX_EXACT, True), (MAX_EXACT + 1, False)])
+def test_a_footprint_is_exact_up_to_a_number_of_keys_and_ranges(count, is_exact):
+    footprint = pack_footprint([b"w"], keys(count - 2), [(b"x", b"y")])
+    assert set(tags_in(footprint)) == ({b""} if is_exact else {READ_COVER})
+
+
+@pytest.mark.parametrize(("excess_bytes", "is_exact"), [(0, True), (1, False)])
+def test_a_footprint_is_exact_up_to_a_size(excess_bytes, is_exact):
+    reads = [key.ljust(MAX_BYTES // 32) for key in keys(32)]
+    reads[0] += bytes(excess_bytes)
+    assert (tags_in(pack_footprint([], reads, [])) == []) == is_exact
+
+
+@pytest.mark.parametrize(("count", "covers"), [(MAX_COVERS, 0), (MAX_COVERS + 1, MAX_COVERS)])
+def test_writes_get_covers_only_if_the_footprint_cannot_name_them_all(count, covers):
+    footprint = pack_footprint(keys(count, b"w"), keys(MAX_EXACT), [])
+    assert tags_in(footprint).count(WRITE_COVER) == covers and len(unpack(footprint).writes) == MAX_COVERS
+
+
+# ---- Waiting for a turn
+
+
+@pytest.mark.parametrize(("count", "action"), [(MAX_KEYS, Action.WAIT), (MAX_KEYS + 1, Action.GUARD)])
+@in_virtual_time
+async def test_a_transaction_with_many_keys_or_ranges_always_requests_a_guard(count, action):
+    leader = Leader()
+    await leader.turn_for(writing(*keys(count)))
+    await leader.turn_for(Body(ranges=tuple((key, key + b"!", b"") for key in keys(count))))
+    assert leader.actions == [action, action]
+
+
+@pytest.mark.parametrize(("body", "turn_seconds"), [(NARROW, TURN_SECONDS), (WIDE, WIDE_TURN_SECONDS)])
+@pytest.mark.parametrize("excess_seconds", [0, 0.001])
+@in_virtual_time
+async def test_an_attempt_that_outlasted_its_turn_is_not_followed_by_another_turn(
+    body, turn_seconds, excess_seconds
+):
+    leader = Leader()
+    reservation = await leader.turn_for(body)
+    await asyncio.sleep(turn_seconds + excess_seconds)
+    assert await reservation.wait(footprint_of(body), 10) == (not excess_seconds)
+
+
+@in_virtual_time
+async def test_keys_that_no_group_serves_give_no_turn():
+    leader = Leader()
+    leader.router.config = Config(1)
+    assert not (await leader.turn_for(NARROW)).has_turn and not leader.requests
+
+
+@in_virtual_time
+async def test_nothing_joins_a_queue_after_the_transaction_has_left_or_the_clerk_was_closed():
+    leader = Leader()
+    reservation = Reservation(leader.client)
+    reservation.leave()
+    assert not await reservation.wait(footprint_of(NARROW), 10)
+    leader.client.close()
+    assert not (await leader.turn_for(NARROW)).has_turn and not leader.requests
+
+
+@pytest.mark.parametrize("code", [Code.DENIED, Code.BAD_REQUEST])
+@in_virtual_time
+async def test_a_group_that_rejects_a_narrow_reservation_is_not_asked_again_for_a_while(code):
+    leader = Leader()
+    leader.reply = reject(code, "no")
+    assert [(await leader.turn_for(NARROW)).is_rejected for _ in range(2)] == [True, True]
+    assert len(leader.requests) == 1
+    leader.reply = FREE
+    await asyncio.sleep(RECHECK_SECONDS)
+    assert (await leader.turn_for(NARROW)).has_turn
+
+
+# ---- Committing
+
+
+@pytest.mark.parametrize(
+    ("reserved", "committed", "checksums"),
+    [(WIDE, WIDE, pack_checksums(WIDE.writes)), (WIDE, None, b""), (NARROW, NARROW, b"")],
+    ids=["wide", "wide without a body", "narrow"],
+)
+@in_virtual_time
+async def test_only_a_wide_commit_opens_its_guard_with_checksums(reserved, committed, checksums):
+    leader = Leader()
+    reservation = await leader.turn_for(reserved, guard=True)
+    await reservation.open_guard(committed)
+    assert (leader.requests[-1].action, leader.requests[-1].footprint) == (Action.COMMIT, checksums)
+
+
+@pytest.mark.parametrize("body", [NARROW, WIDE], ids=["narrow", "wide"])
+@in_virtual_time
+async def test_a_write_for_which_a_commit_may_wait_needs_no_turn_of_its_own(body):
+    leader = Leader()
+    same_key = writing(body.writes[-1][1])
+    reservation = await leader.turn_for(body)
+    assert not leader.client.is_reserved(same_key)
+    await reservation.begin_commit(body)
+    assert leader.client.is_reserved(same_key) and not leader.client.is_reserved(writing(b"other"))
+
+
+@pytest.mark.parametrize("is_behind_a_write", [False, True])
+@in_virtual_time
+async def test_a_commit_takes_out_of_the_queue_only_the_writes_that_it_waits_for(is_behind_a_write):
+    leader = Leader()
+    committing = await leader.turn_for(NARROW)
+    in_its_turn = await leader.turn_for(NARROW, is_for_commit=True)
+    leader.reply = None
+    earlier_write, other_write, transaction = [
+        asyncio.create_task(leader.turn_for(body, is_for_commit=is_for_commit))
+        for body, is_for_commit in [(NARROW, True), (writing(b"other"), True), (NARROW, False)]
+    ]
+    await asyncio.sleep(0.01)
+    if is_behind_a_write:
+        leader.unfinished_writes.add(b"k")
+    await committing.begin_commit(NARROW)
+    await asyncio.sleep(0.01)
+    assert earlier_write.done() == is_behind_a_write
+    assert in_its_turn.has_turn and not other_write.done() and not transaction.done()

@@ -1,0 +1,90 @@
+"""What a transaction does when its first way fails: a snapshot, an emulation across groups, or another run."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from shardkv.client.errors import PermissionDenied, TransactionConflict
+from shardkv.client.txn import buffer
+from shardkv.wire.calls import Code, reject
+from tests.client.one_clerk import against_one_group
+from tests.cluster.grpc_world import HERE, THERE
+from tests.sim.world import in_world
+
+with_two_groups = in_world(groups=(1, 2), replicas=1, controllers=1)
+
+
+def deny_writes(world, clerk, before_denial=lambda: asyncio.sleep(0)):
+    """From now on, this clerk may only read."""
+    call = world.network.call
+
+    async def call_as_reader(source, address, method, payload, timeout):
+        if method != "kv.write" or source != world.host_of(clerk).name:
+            return await call(source, address, method, payload, timeout)
+        await before_denial()
+        return reject(Code.DENIED, "this user may only read")
+
+    world.network.call = call_as_reader
+
+
+@mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)  # Reads alone never validate anything.
+@with_two_groups
+async def test_a_snapshot_validates_a_readers_values_but_neither_versions_nor_ttls(world):
+    clerk = world.clerk()
+    version = await clerk.put_if(HERE, "1", 0, ttl=60)
+    deny_writes(world, clerk)
+    assert await clerk.atomic().expect(HERE, "1").expect_absent(THERE).commit()
+    assert not await clerk.atomic().expect(HERE, "2").expect_absent(THERE).commit()
+    with pytest.raises(PermissionDenied):
+        await clerk.atomic().expect_version(HERE, version).expect_absent(THERE).commit()
+    with pytest.raises(PermissionDenied):
+        await clerk.atomic().expect(HERE, "1").put(HERE, "2").commit()
+    with pytest.raises(PermissionDenied):
+        async with clerk.transaction() as tx:
+            await tx.get_entry(HERE)
+            await tx.get(THERE)
+
+
+@mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)
+@with_two_groups
+async def test_a_readers_atomic_read_takes_the_values_of_its_snapshot_instead_of_starting_again(world):
+    clerk, writer = world.clerk(), world.clerk()
+    deny_writes(world, clerk, lambda: writer.incr(HERE))  # Each attempt to commit is too late.
+    assert await clerk.read_atomic([HERE, HERE + b"2"]) == {HERE: b"1", HERE + b"2": None}
+
+
+@with_two_groups
+async def test_execute_across_groups_checks_the_expected_values(world):
+    clerk = world.clerk()
+    await clerk.put(HERE, "1")
+    for expected, results in (("2", None), ("1", [1])):
+        atomic = clerk.atomic().expect(HERE, expected).add(THERE)
+        assert (await atomic.execute(), atomic.unexpected) == (results, None if results else HERE)
+
+
+@against_one_group
+async def test_a_conflict_that_names_no_key_also_queues_for_a_turn(group, clerk):
+    conflicts = [TransactionConflict("something has changed")]
+
+    async def increment(tx):
+        await tx.incr("k")
+        if conflicts:
+            raise conflicts.pop()
+
+    with mock.patch.object(group, "call", wraps=group.call) as call:
+        await clerk.transact(increment)
+    assert group.value(b"k") == b"1" and "kv.reserve" in [each.args[1] for each in call.call_args_list]
+
+
+@against_one_group
+async def test_an_error_of_the_function_is_raised_without_a_request_for_the_size_limits(group, clerk):
+    async def fail(tx):
+        await tx.get("k")
+        raise KeyError("k")
+
+    with mock.patch.object(group, "call", wraps=group.call) as call, pytest.raises(KeyError):
+        await clerk.transact(fail)
+    assert [each.args[1] for each in call.call_args_list] == ["kv.read"]
