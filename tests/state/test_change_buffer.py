@@ -193,3 +193,12 @@ def test_previous_values_count_towards_the_limit_of_the_buffer(monkeypatch, exce
     kept = ChangeBuffer(SnapshotMeta(0, 0))
     kept.append_writes(1, 0, [([b"a"], [None])], 0, [7], {7: previous})
     assert kept.base == base
+
+
+@pytest.mark.parametrize(("with_previous", "size"), [(False, 11), (True, 111)])
+def test_keys_values_and_requested_previous_values_fill_a_page(with_previous: bool, size: int) -> None:
+    kept = ChangeBuffer(SnapshotMeta(0, 0))
+    for index in 1, 2:
+        kept.append_writes(index, 0, [([b"a"], [bytes(10)])], 0, [index], {index: bytes(100)})
+        kept.advance([entry(index, 1)])
+    assert [kept.changes_after(ALL, 0, 0, limit, with_previous).upto for limit in (size - 1, size)] == [1, 2]

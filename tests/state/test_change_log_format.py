@@ -10,10 +10,13 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.shard_map import Change, Move, Shard
 from shardkv.state import change_log, commands, layout
+from shardkv.state.change_buffer import ChangesGone, ShardLeft
 from shardkv.state.change_log import MINUTE_MS, SLICES
+from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import PUT
-from tests.state.one_machine import CREATED, ONE, TWO, learn
+from shardkv.wire.kv.history import NOT_COVERED
+from tests.state.one_machine import CREATED, LOST, ONE, TWO, learn
 from tests.state.test_change_log import RULE, new_machine, rows, writes
 
 START_MS = 1_790_000_000_000
@@ -37,6 +40,13 @@ class Group:
 
     def put(self, key, size=0, **entry):
         self.apply(writes((PUT, key, bytes(size))), **entry)
+
+    def retain(self, *prefixes, **entry):
+        num = self.machine.ownership.config_num + 1
+        self.apply(learn(Change(num, retention=replace(RULE, prefixes=prefixes))), **entry)
+
+    def stored_rows(self):
+        return len(list(self.machine.engine.scan(*layout.change_range(0))))
 
     def logged_keys(self):
         return [key for row in rows(self.machine) for key in row.keys]
@@ -139,3 +149,77 @@ def test_a_repeated_rule_takes_effect_once_and_only_from_level_6_on():
     assert [group.apply(repeated), group.apply(repeated)] == [b"1", b""]
     group.put(b"a/1")
     assert group.logged_keys() == [b"a/1"]
+    assert group.log.ignored_rule is None, "otherwise the leader would repeat it for ever"
+
+
+def test_a_new_term_begins_at_its_first_entry_also_if_that_is_a_step():
+    group = Group()
+    group.put(b"a/1")
+    group.apply(NOTHING, term=2)
+    page = group.log.page_after([RETAINED], 2)
+    assert [page.term_of(index) for index in (2, 3, 4)] == [1, 1, 2]
+
+
+def test_a_minute_that_begins_right_after_a_slice_adds_no_empty_one():
+    group = Group()
+    group.put(b"a/1", 10_000)
+    group.apply(NOTHING, at_ms=MINUTE_MS)
+    assert [each.last for each in group.log.state.slices] == [3]
+
+
+@pytest.mark.parametrize(("value_bytes", "slices"), [(0, 0), (10_000, 1)])
+def test_a_trim_deletes_rows_only_if_the_log_is_larger_than_requested(value_bytes, slices):
+    group = Group()
+    group.put(b"a/1", value_bytes)
+    group.apply(commands.trim_changes(group.log.size_bytes))
+    assert group.stored_rows() == 1 and len(group.log.state.slices) == slices
+    group.apply(commands.trim_changes(group.log.size_bytes - 1))
+    assert group.stored_rows() == group.log.size_bytes == 0
+
+
+def test_a_trim_forgets_the_arrivals_before_it():
+    group = Group(created=Change(1, moves=(Move(1, b"", b"", TWO, ONE),)))
+    group.apply(commands.empty(1, 1))
+    group.put(b"a/1")
+    assert len(group.log.state.arrivals) == 1
+    group.apply(commands.trim_changes(0))
+    assert not group.log.state.arrivals
+
+
+def test_an_empty_rule_deletes_the_log_and_a_later_rule_begins_a_new_one():
+    group = Group()
+    group.put(b"a/1", 10_000)
+    group.put(b"a/2")
+    group.retain()
+    assert group.stored_rows() == group.log.size_bytes == 0
+    assert ShardMachine(1, group.machine.engine).change_log.size_bytes == 0
+    assert group.log.covered_from_ms(RETAINED) == NOT_COVERED and not group.log.state.slices
+    group.retain(b"a/", wall_ms=50)
+    assert group.log.covered_from_ms(RETAINED) == START_MS + 50
+    with pytest.raises(ChangesGone):
+        group.log.page_after([RETAINED], 4)
+
+
+def test_a_narrower_rule_keeps_the_history_of_its_own_keys_only():
+    group = Group()
+    group.retain(b"a/1", wall_ms=50)
+    assert [group.log.covered_from_ms(span) for span in [(b"a/1", b"a/2"), RETAINED]] == [0, NOT_COVERED]
+
+
+@pytest.mark.parametrize(
+    ("dates", "since_ms", "after"),
+    [([10, 20, 30], 31, 4), ([10, 20, 30], 30, 3), ([10, 20, 20], 21, 4), ([10, 20, 19], 31, 3)],
+)
+def test_a_search_skips_a_slice_if_the_next_is_in_order_and_too_old_as_well(dates, since_ms, after):
+    group = Group()
+    for wall_ms in dates:
+        group.put(b"a/1", 10_000, wall_ms=wall_ms)
+    assert group.log.index_before(START_MS + since_ms) == after
+
+
+def test_a_watch_that_resumes_from_the_log_learns_where_its_shard_has_gone():
+    group = Group()
+    for step in learn(LOST), commands.freeze(1, 2), commands.release(1, 2):
+        group.apply(step)
+    page = group.log.page_after([RETAINED], 2).changes_after([RETAINED], 2, 0, 1000)
+    assert page.ended == [(RETAINED, ShardLeft(b"", b"", 1, 2, TWO))]

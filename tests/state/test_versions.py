@@ -276,3 +276,15 @@ def test_a_merge_restores_the_floors_that_a_split_has_divided() -> None:
     floors = (b"", 5), (b"g", 9), (b"p", 7)
     for at in b"c", b"g", b"k", b"p", b"z":
         assert join_floors(*split_floors(floors, at), at) == floors
+
+
+def test_a_split_at_the_start_of_a_floor_gives_that_floor_to_the_upper_part_alone() -> None:
+    assert split_floors(((b"", 5), (b"g", 9)), b"g") == (((b"", 5),), ((b"", 9),))
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_watchers_get_the_version_that_a_read_returns(level: int) -> None:
+    groups = Groups(level)
+    groups.transact(Body(writes=((PUT, b"a", b"1"), (PUT, b"b", b"1"))))
+    page = groups.machine(1).change_buffer.changes_after([(b"a", b"")], 0, 0, 1000)
+    assert page.versions == [groups.version(b"a") or 0, groups.version(b"b") or 0]
