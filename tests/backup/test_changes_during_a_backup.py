@@ -33,7 +33,7 @@ async def back_up(world, *after_views, on_note=lambda note: None):
         return await Backup(world.controller, world._dialer, InMemory(), Random(1), on_note=on_note).create()
 
 
-@mock.patch.object(tasks, "new_incarnation", lambda rng: 1 << 63)  # The group is from an earlier release.
+@mock.patch.object(tasks, "new_incarnation", mock.Mock(return_value=1 << 63))  # As in an earlier release.
 @with_one_group
 async def test_a_backup_has_the_oldest_format_that_can_hold_its_view_and_its_log(world):
     clerk, leader = world.clerk(), await world.leader(1)

@@ -10,13 +10,14 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import ChangesLost, DeadlineExceeded, Unavailable
+from shardkv.client.errors import ChangesLost, ClerkClosed, DeadlineExceeded, PermissionDenied, Unavailable
 from shardkv.client.history import LAST_ENTRY, to_wall_ms
-from shardkv.shardctrler.shard_map import Config
+from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
 from tests.client.one_group import OneGroup
 from tests.sim.loop import run
+from tests.sim.virtual_time import in_virtual_time
 
 YEAR_9999 = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 
@@ -106,3 +107,29 @@ def test_a_cluster_without_groups_has_no_history_rather_than_an_empty_one():
     group.config = Config(1)
     with pytest.raises(Unavailable, match="the cluster has no groups"):
         run(group.versions())
+
+
+@in_virtual_time
+async def test_closing_the_clerk_ends_a_listing_at_once():
+    clerk = AsyncShardClerk(["c:1"], dialer=ScriptedLog(Code.RETRY), rng=Random(1))
+    listing = asyncio.ensure_future(anext(clerk.history("a/", since=0, timeout=60)))
+    await asyncio.sleep(1)
+    await clerk.close()
+    await asyncio.sleep(0.001)
+    assert listing.done()
+    with pytest.raises(ClerkClosed):
+        await listing
+    with pytest.raises(ClerkClosed):
+        await anext(clerk.history("a/", since=0))
+
+
+@in_virtual_time
+async def test_a_group_that_the_clerk_does_not_know_yet_is_read_until_another_group_fails():
+    group = ScriptedLog(Code.RETRY, Code.DENIED, Code.RETRY, Code.RETRY)
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.get("a/1")
+        group.config.groups[2] = Group(2, ("g:2",))
+        with pytest.raises(PermissionDenied):
+            await anext(clerk.history("a/", since=0))
+        await asyncio.sleep(1)
+    assert len(group.replies) == 2, "the first group was not asked again"

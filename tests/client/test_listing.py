@@ -152,3 +152,12 @@ async def test_every_front_end_lists_across_groups(world):
         return service.SnapshotList(pb.SnapshotListRequest(snapshot=token, list=request), Context())
 
     assert await paged(in_snapshot, 0) == await paged(in_snapshot, 1) == level
+
+
+def test_a_listing_reads_larger_pages_only_while_they_have_many_results() -> None:
+    pager = ListPager("", "/", None, None, keys_per_result=4)
+    assert pager.page_keys == 4
+    pager.on_keys([b"a", b"b", b"c", b"d/1"], b"d/2")
+    assert pager.page_keys == 16
+    pager.on_keys([], b"f")
+    assert pager.page_keys == 4

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from shardkv.client.transport.router import Router
-from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, pack_footprint
+from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, cover, pack_footprint
 from shardkv.client.txn.reservations import (
     MAX_KEYS,
     RECHECK_SECONDS,
@@ -98,6 +98,22 @@ def test_a_footprint_is_exact_up_to_a_size(excess_bytes, is_exact):
 def test_writes_get_covers_only_if_the_footprint_cannot_name_them_all(count, covers):
     footprint = pack_footprint(keys(count, b"w"), keys(MAX_EXACT), [])
     assert tags_in(footprint).count(WRITE_COVER) == covers and len(unpack(footprint).writes) == MAX_COVERS
+
+
+@pytest.mark.parametrize(
+    ("ranges", "merged"),
+    [
+        ([(b"a", b"b"), (b"c", b"d")], [(b"a", b"b"), (b"c", b"d")]),
+        ([(b"a", b"b"), (b"b", b"c")], [(b"a", b"c")]),
+        ([(b"a", b"c"), (b"b", b"d")], [(b"a", b"d")]),
+        ([(b"a", b"d"), (b"b", b"c")], [(b"a", b"d")]),
+        ([(b"a", b"c"), (b"b", b"")], [(b"a", b"")]),
+        ([(b"a", b""), (b"b", b"c")], [(b"a", b"")]),
+    ],
+    ids=["apart", "adjacent", "overlapping", "nested", "unbounded last", "unbounded first"],
+)
+def test_ranges_that_touch_get_one_cover(ranges, merged):
+    assert cover(ranges, 2) == merged
 
 
 # ---- Waiting for a turn

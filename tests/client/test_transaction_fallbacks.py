@@ -88,3 +88,18 @@ async def test_an_error_of_the_function_is_raised_without_a_request_for_the_size
     with mock.patch.object(group, "call", wraps=group.call) as call, pytest.raises(KeyError):
         await clerk.transact(fail)
     assert [each.args[1] for each in call.call_args_list] == ["kv.read"]
+
+
+@with_two_groups
+async def test_execute_across_groups_notices_a_new_version_that_comes_just_before_its_commit(world):
+    clerk, other, call = world.clerk(), world.clerk(), world.network.call
+    version = await other.put_if(HERE, "1", 0)
+
+    async def rewrite_before_the_commit(source, address, method, payload, timeout):
+        if method == "kv.write" and source == world.host_of(clerk).name:
+            await other.put_if(HERE, "1", version)
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = rewrite_before_the_commit
+    atomic = clerk.atomic().expect_version(HERE, version).add(THERE)
+    assert (await atomic.execute(), atomic.unexpected, await other.get(THERE)) == (None, HERE, None)

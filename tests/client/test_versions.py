@@ -44,6 +44,8 @@ async def test_conditional_writes_notice_a_key_that_was_created_again(world: Wor
     assert racing[0] > second and racing[1:] == [None] * 4
     assert await clerk.put_if("large", bytes(1 << 20), 0, ttl=60)
 
+    with pytest.raises(TypeError, match="None, which means unknown: pass 0 for an absent key"):
+        await users.put_if("eve", 1, None)
     for bad in (None, -1, True, 1.0, "1", 1 << 64):
         with pytest.raises((TypeError, ValueError), match="version"):
             await users.put_if("eve", 1, bad)
