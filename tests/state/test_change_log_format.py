@@ -146,6 +146,7 @@ def test_a_repeated_rule_takes_effect_once_and_only_from_level_6_on():
     group, repeated = Group(level=5), learn(Change(1, retention=RULE))
     assert not group.apply(repeated) and group.machine.engine.get(layout.CHANGE_LOG) is None
     group.apply(commands.raise_level(6))
+    assert not group.apply(learn(Change(1))), "this repetition has no rule"
     assert [group.apply(repeated), group.apply(repeated)] == [b"1", b""]
     group.put(b"a/1")
     assert group.logged_keys() == [b"a/1"]

@@ -33,7 +33,7 @@ def test_the_write_of_an_undecided_transaction_may_imitate_a_header():
     groups, imitation = Groups(6), HEADER.pack(MARKER, 7) + b"value"
     rebuilt = RebuiltGroup.__new__(RebuiltGroup)
     rebuilt.machine, rebuilt._engine = groups.machine(1), groups.machine(1).engine
-    rebuilt.write({b"dk": imitation, b"xother": b"the record of a TTL"})
+    rebuilt.write({b"dk": imitation, b"ddeleted": None, b"xother": b"the record of a TTL"})
     assert groups.read(b"k")[0] == imitation
     assert groups.machine(1).engine.get(b"xother") == b"the record of a TTL", "only values have headers"
 

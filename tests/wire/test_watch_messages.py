@@ -1,11 +1,20 @@
-"""The versions and previous values in the reply to a watch's poll."""
+"""The versions and previous values in a watch's poll and in its reply."""
 
 from __future__ import annotations
 
 import pytest
 
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_updates
+from shardkv.wire.kv.watches import (
+    WATCHER_BYTES,
+    Poll,
+    WatchSegment,
+    WatchUpdate,
+    pack_poll,
+    pack_updates,
+    unpack_poll,
+    unpack_updates,
+)
 
 CHANGES = [(5, b"a", b"1"), (5, b"b", None)]
 
@@ -25,3 +34,10 @@ def test_versions_and_previous_values_are_each_optional(versions, previous):
 def test_a_reply_is_malformed_unless_it_has_them_for_all_changes_or_for_none(fields):
     with pytest.raises(MalformedFrame, match="do not match its changes"):
         unpack_updates(pack_updates([WatchUpdate(CHANGES, **fields)]))
+
+
+@pytest.mark.parametrize("queued_ms", [None, 5])
+@pytest.mark.parametrize("wants_previous", [False, True])
+def test_a_poll_requests_previous_values_only_if_its_watcher_wants_them(queued_ms, wants_previous):
+    poll = Poll(bytes(WATCHER_BYTES), 1000, [WatchSegment(((b"a", b"b"),))], queued_ms, wants_previous)
+    assert unpack_poll(pack_poll(poll)) == poll
