@@ -1,4 +1,4 @@
-"""Which backups an archive continues, and which departed groups a new run of the archiver still reads."""
+"""Which backups an archive continues, and which logs the archiver reads, retains and keeps for them."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup import catalog
 from shardkv.backup.archive import Archiver
+from shardkv.backup.manifest import manifest_name
 from shardkv.wire.calls import Code, ok_reply, reject
-from tests.backup.archived_logs import Cluster, made, puts, single_group_log
+from tests.backup.archived_logs import HOUR, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.sim.virtual_time import in_virtual_time
 
@@ -31,7 +34,7 @@ class ChangingCluster(Cluster):
     def __init__(self, status=None):
         super().__init__(single_group_log())
         self.store, self.fields, self.status = InMemory(), {}, status
-        self.is_departed_log_read = False
+        self.is_departed_log_read, self.leased_indexes = False, []
 
     async def query(self, num, timeout):
         return replace(await super().query(num, timeout), **{"num": 2, "claims": {1: 1}, **self.fields})
@@ -39,6 +42,8 @@ class ChangingCluster(Cluster):
     async def call(self, address, method, payload, timeout):
         if method == "ctl.status":
             return ok_reply(json.dumps({"departed": {2: [DEPARTED]}, "recently_departed": [2]}).encode())
+        if method == "kv.log" and (request := pb.LogRequest.FromString(payload)).lease.archiver:
+            self.leased_indexes.append(request.lease.archived_index)
         if address != DEPARTED:
             return await super().call(address, method, payload, timeout)
         if method == "kv.status" and self.status is not None:
@@ -46,10 +51,14 @@ class ChangingCluster(Cluster):
         self.is_departed_log_read |= method == "kv.log"
         return reject(Code.STOPPED, "it is shutting down")
 
-    async def archiver_with_gap(self):
-        """An archiver that has missed the last entries. They were compacted before its second round."""
+    async def start_archiver(self):
         archiver = Archiver(self, self, self.store, lambda: self.log.now_ms)
         await archiver.start()
+        return archiver
+
+    async def archiver_with_gap(self):
+        """An archiver that has missed the last entries. They were compacted before its second round."""
+        archiver = await self.start_archiver()
         await archiver.run_round()
         puts(self.log, "missed", 3)
         self.base = len(self.log.entries)
@@ -105,3 +114,49 @@ async def test_a_restarted_archiver_reads_a_departed_group_only_if_that_has_some
     assert not cluster.is_departed_log_read, "the first run has no earlier archive to complete"
     await cluster.archive(cluster.store)
     assert cluster.is_departed_log_read == is_read
+
+
+@in_virtual_time
+async def test_a_restarted_archiver_continues_the_oldest_backup_if_no_entry_is_missing():
+    cluster = ChangingCluster()
+    manifest = await made(cluster.store, cluster.log)
+    puts(cluster.log, "k", 9)
+    await cluster.archive(cluster.store)
+    assert (await cluster.start_archiver()).continues(manifest)
+
+
+@in_virtual_time
+async def test_a_running_archiver_no_longer_continues_a_backup_from_before_a_recovery():
+    cluster = ChangingCluster()
+    manifest = await made(cluster.store, cluster.log)
+    puts(cluster.log, "lost", 3)
+    archiver = await cluster.start_archiver()
+    await archiver.run_round()
+    cluster.recover(3)
+    puts(cluster.log, "new", 2, term=2)
+    await archiver.run_round()
+    assert not archiver.continues(manifest)
+
+
+@in_virtual_time
+async def test_a_group_has_a_lease_before_its_first_round_and_until_the_archiver_stops():
+    cluster = ChangingCluster()
+    archiver = await cluster.start_archiver()
+    async with archiver.retaining_logs():
+        await asyncio.sleep(1)
+        await archiver.run_round()
+    await asyncio.sleep(60)
+    assert cluster.leased_indexes == [0, len(cluster.log.entries)]
+
+
+@in_virtual_time
+async def test_the_log_of_a_group_that_joined_after_the_oldest_backup_is_kept_whatever_the_dates_say():
+    store, one, two = InMemory(), Log(1), Log(2)
+    puts(two, "x", 9)
+    later = await made(store, one, two)
+    earlier = replace(later, id="earlier", groups={1: later.groups[1]}, time_ms=later.time_ms + HOUR)
+    for manifest in earlier, replace(later, config_num=2):
+        await store.put(manifest_name(manifest.id), manifest.encode())
+    segments = await two.archive(store)
+    await catalog.collect_garbage(store)
+    assert store.objects.keys() >= set(segments)

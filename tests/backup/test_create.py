@@ -1,4 +1,4 @@
-"""The format of a backup, and the entries that a group logs between the opening of its view and the end."""
+"""Making a backup: its format, its chunks, and changes of the map or the level while it runs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIO
 from shardkv.backup.source import GroupView
 from shardkv.server.migration import tasks
 from shardkv.state import commands
+from shardkv.wire.calls import Code, reject
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
 from tests.sim.world import in_world
@@ -58,12 +59,44 @@ async def test_a_backup_starts_again_if_its_log_has_a_change_of_the_map(world):
 
 
 @with_one_group
-async def test_a_page_without_pairs_changes_nothing_in_a_backup(world):
-    async def pages_after_an_empty_one(view, pages=GroupView.pages):
+async def test_the_format_does_not_depend_on_where_the_pages_end(world):
+    async def smallest_pages(view, pages=GroupView.pages):
         yield []
         async for page in pages(view):
-            yield page
+            for pair in page:
+                yield [pair]
 
     await world.wait_for_levels()
-    with mock.patch.object(GroupView, "pages", pages_after_an_empty_one):
+    with mock.patch.object(GroupView, "pages", smallest_pages):
         assert (await back_up(world)).format == FORMAT_WITH_VERSIONS
+
+
+@with_one_group
+async def test_existing_chunks_are_reused_unless_the_backup_must_rewrite_them(world):
+    await world.wait_for_levels()
+    store = InMemory()
+    with mock.patch.object(asyncio, "to_thread", inline):
+        for rewrite, is_any_reused in (False, False), (False, True), (True, False):
+            work = Backup(world.controller, world._dialer, store, Random(1))
+            await work.create(rewrite)
+            assert bool(work.progress.reused) == is_any_reused
+
+
+@with_one_group
+async def test_a_backup_waits_for_a_group_without_shards_to_learn_the_latest_configuration(world):
+    await world.join(2)
+    await world.settle()
+    (idle,) = world.of(3 - (await world.config()).lookup(b"k").gid)
+    call, notes = world.network.call, []
+
+    async def call_without_changes(source, address, method, payload, timeout):
+        reply = await call(source, address, method, payload, timeout)
+        is_held_back = source == idle.address and method == "ctl.changes" and not notes
+        return reject(Code.RETRY, "not now") if is_held_back else reply
+
+    world.network.call = call_without_changes
+    await asyncio.sleep(10)  # Its pending poll of the controllers ends.
+    num = await world.split(1, b"m")
+    await asyncio.sleep(1)
+    assert (await back_up(world, on_note=notes.append)).config_num == num
+    assert f"group {idle.gid} has not learned configuration {num}" in notes[0]

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 from math import inf
+from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restore_run import OPTIONS, locked_cluster
+from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, ok_reply, parse_reply
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
@@ -55,3 +58,15 @@ def test_a_restore_fails_at_once_at_an_old_group_and_in_the_end_at_a_new_one(lev
         assert seconds < world_time() - began < seconds + 1
 
     scenario()
+
+
+@with_one_group
+async def test_a_group_that_joins_while_a_restore_begins_needs_versions_too(world):
+    report_level(world, 5)
+    maps = itertools.chain([Config()], itertools.repeat(await world.config()))
+    with (
+        mock.patch.object(world.controller, "query", mock.AsyncMock(side_effect=maps)),
+        pytest.raises(BackupError, match="cannot be restored to group 1"),
+    ):
+        async with locked_cluster(world.controller, world._dialer, "backup", needs_versions=True):
+            pass

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from dataclasses import replace
 from itertools import count
+from unittest import mock
 
 import pytest
 
@@ -243,3 +245,73 @@ async def test_a_wait_ends_when_a_backup_is_due_or_the_store_must_be_read_again(
     await running.run_once()
     await running.wait()
     assert world_time() == waited
+
+
+@scenario
+async def test_the_schedule_reports_what_it_has_made_and_deleted(world, *_):
+    call, reports = world.call, []
+
+    async def call_or_report(address, method, payload, timeout):
+        if address == "ctl:1":
+            return reports.append(json.loads(payload))
+        return await call(address, method, payload, timeout)
+
+    await world.run()
+    world.call, world.addresses, world.warnings = call_or_report, ("ctl:1",), ("a warning",)
+    await world.run(keep=1, after_ms=DAY)
+    made_line, warning, deleted_line = world.notes[-3:]
+    assert made_line.startswith("b2 shows ") and warning == "a warning"
+    assert deleted_line == "deleted b1, because --keep is 1" and {"backup": world.log.now_ms} in reports
+
+
+@scenario
+async def test_while_nothing_is_due_a_run_takes_no_lock_and_touches_no_chunk(world, *_):
+    await world.run()
+    running = await world.start(keep=2)
+    with mock.patch.object(world.store, "put_new", wraps=world.store.put_new) as put_new:
+        await running.run_once()
+    assert mock.call(gc_lock.SCHEDULE_LOCK_NAME, mock.ANY) not in put_new.call_args_list
+    with (
+        mock.patch.object(world.store, "get", wraps=world.store.get) as get,
+        mock.patch.object(world.store, "list", wraps=world.store.list) as listing,
+    ):
+        await running.run_once()
+    assert not [call for call in get.call_args_list + listing.call_args_list if "chunks/" in call.args[0]]
+
+
+@scenario
+async def test_a_backup_that_someone_has_deleted_is_replaced_at_once(world, *_):
+    running = await world.start()
+    await running.run_once()
+    await world.store.delete(manifest_name("b1"))
+    await running.run_once()
+    assert await world.backups() == ["b2"]
+
+
+@scenario
+async def test_a_corrupt_backup_is_replaced_once_and_never_counts_as_kept(world, *_):
+    await world.run()
+    world.log.now_ms += DAY
+    world.store.objects[chunk_name((await world.create()).groups[1].chunks[0])] = b"corrupt"
+    running = await world.start(keep=2)
+    with pytest.raises(Damaged):
+        await running.run_once()
+    for _ in range(2):
+        await running.run_once()
+        assert await world.backups() == ["b1", "b2", "b3"]
+
+
+@scenario
+async def test_nothing_is_deleted_while_too_few_backups_are_complete(world, *_):
+    for _ in range(2):
+        await world.store.delete(chunk_name((await world.create()).groups[1].chunks[0]))
+    assert await world.run(keep=2, after_ms=DAY) == ["b1", "b2", "b3"]
+
+
+@scenario
+async def test_a_gap_that_no_backup_can_close_causes_only_one(world, *_):
+    running = await world.start()
+    running.archiver.breaks[world.log.name] = 1000, 0  # A recovery has since shortened the group's log.
+    for _ in range(2):
+        await running.run_once()
+    assert await world.backups() == ["b1"]

@@ -126,6 +126,23 @@ async def test_all_attempts_share_one_place_in_the_queue_and_an_abandoned_transa
 
 
 @in_virtual_time
+async def test_a_function_holds_its_turn_for_one_round_trip_of_reads():
+    group, read_frames = GroupWithTurns(), []
+
+    async def read_one_by_one(tx):
+        group.frames.clear()
+        for key in "a", "b", "c":
+            await tx.incr(key)
+        read_frames.append(len(group.frames))
+        if len(read_frames) == 1:
+            raise TransactionConflict("it has changed")
+
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.transact(read_one_by_one)
+    assert read_frames == [3, 1]
+
+
+@in_virtual_time
 async def test_a_caller_that_has_given_up_a_local_turn_does_not_release_it_for_the_holder():
     locks = ContentionLocks(asyncio.Lock)
     holder, lock = AsyncTurn(locks, b"k"), locks.lock_for(b"k")

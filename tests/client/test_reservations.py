@@ -169,6 +169,31 @@ async def test_a_group_that_rejects_a_narrow_reservation_is_not_asked_again_for_
     assert (await leader.turn_for(NARROW)).has_turn
 
 
+@in_virtual_time
+async def test_a_wide_reservation_is_rejected_by_a_server_without_reservations():
+    leader = Leader()
+    leader.reply = reject(Code.BAD_REQUEST, "a group has no call 'kv.reserve'")
+    assert (await leader.turn_for(WIDE)).is_rejected
+
+
+@pytest.mark.parametrize(
+    ("body", "reply"),
+    [(NARROW, ok_reply(pack_reply(Outcome.WAITING, 1))), (WIDE, reject(Code.NOT_LEADER, ""))],
+    ids=["narrow and waiting", "wide and without a leader"],
+)
+@in_virtual_time
+async def test_a_reservation_follows_its_keys_to_another_group(body, reply):
+    leader = Leader()
+
+    def receive(address, method, payload, timeout, on_reply):
+        leader.router.config = Config.of(2, [Shard(1, b"", b"", 2, 2, 2)], [Group(2, ("g:2",))])
+        leader.router.learn_addresses(2, ("g:2",))
+        asyncio.get_running_loop().call_later(0.1, on_reply, FREE if address == "g:2" else reply)
+
+    leader.client.send_request = receive
+    assert (await leader.turn_for(body)).has_turn
+
+
 # ---- Committing
 
 
@@ -214,3 +239,11 @@ async def test_a_commit_takes_out_of_the_queue_only_the_writes_that_it_waits_for
     await asyncio.sleep(0.01)
     assert earlier_write.done() == is_behind_a_write
     assert in_its_turn.has_turn and not other_write.done() and not transaction.done()
+
+
+@in_virtual_time
+async def test_a_slow_commit_does_not_cost_the_next_turn():
+    reservation = await Leader().turn_for(NARROW)
+    await reservation.begin_commit(NARROW)
+    await asyncio.sleep(2 * TURN_SECONDS)
+    assert await reservation.wait(footprint_of(NARROW), 10)

@@ -10,12 +10,15 @@ import pytest
 
 from shardkv import Change, ChangesLost, Reset, Synced
 from shardkv.client.coordination import watches
+from shardkv.shardctrler import shard_map
 from shardkv.state import commands
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates
 from tests.client.one_clerk import against_one_group
 from tests.server.test_retained_changes import synced_token
 from tests.sim.world import in_world
+from tests.state.one_machine import learn
+from tests.state.test_change_log import RULE
 
 
 @against_one_group
@@ -83,3 +86,18 @@ async def test_a_watch_continues_at_the_last_replica_that_still_has_its_changes(
     world.network.call = call_with_lost_changes
     async with clerk.watch("a/", after=token, reset=False) as watch:
         assert (await watch.next(5)).key == b"a/1" and len(forgetful) == 2
+
+
+@against_one_group
+async def test_only_the_watch_that_wants_previous_values_gets_them(group, clerk):
+    group._log(commands.raise_level(6))
+    group._log(learn(shard_map.Change(group.config.num + 1, retention=RULE)))
+    await clerk.put("a/1", "old")
+    token = await synced_token(clerk, "a/")
+    async with (
+        clerk.watch("a/", after=token, previous=True) as wanting,
+        clerk.watch("a/", after=token) as plain,
+    ):
+        await clerk.put("a/1", "new")
+        events = [await wanting.next(5), await plain.next(5)]
+    assert [(each.previous, each.is_previous_known) for each in events] == [(b"old", True), (None, False)]
