@@ -315,3 +315,11 @@ async def test_a_gap_that_no_backup_can_close_causes_only_one(world, *_):
     for _ in range(2):
         await running.run_once()
     assert await world.backups() == ["b1"]
+
+
+@scenario
+async def test_the_chunks_of_a_deleted_backup_are_freed(world, *_):
+    await world.run()
+    await world.run(keep=1, after_ms=DAY)
+    needed = set(map(chunk_name, (await catalog.find(world.store, "b2")).digests()))
+    assert {name for name in world.store.objects if name.startswith("chunks/")} == needed

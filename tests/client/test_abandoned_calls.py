@@ -65,8 +65,9 @@ async def test_a_block_whose_exit_was_skipped_ends_with_its_with_statement(group
     tx = clerk.transaction()
     bound_exit = tx.__aexit__  # A `with` statement holds this until it ends.
     await tx.__aenter__()
-    with pytest.raises(TransactionMisused):
-        await clerk.transact(nothing)
+    for _ in range(2):
+        with pytest.raises(TransactionMisused):
+            await clerk.transact(nothing)
     del bound_exit
     assert await clerk.transact(nothing) == "done"
 
@@ -173,6 +174,7 @@ async def test_a_snapshot_is_closed_although_it_is_dropped_or_its_closing_is_can
 
     await world.wait_for_levels()
     clerk = world.clerk()
+    await (await clerk.snapshot()).close()
     dropped, cancelled = await clerk.snapshot(), await clerk.snapshot()
     assert await open_snapshots() == 2
     del dropped

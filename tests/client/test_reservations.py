@@ -18,7 +18,7 @@ from shardkv.client.txn.reservations import (
 )
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.frames import EXPIRE, PUT, WITH_TTL
 from shardkv.wire.kv.reservations import (
     READ_COVER,
     TURN_SECONDS,
@@ -29,6 +29,7 @@ from shardkv.wire.kv.reservations import (
     pack_checksums,
     pack_reply,
     unpack_request,
+    write_checksum,
 )
 from shardkv.wire.kv.transactions import Body, unpack
 from tests.sim.virtual_time import in_virtual_time
@@ -247,3 +248,18 @@ async def test_a_slow_commit_does_not_cost_the_next_turn():
     await reservation.begin_commit(NARROW)
     await asyncio.sleep(2 * TURN_SECONDS)
     assert await reservation.wait(footprint_of(NARROW), 10)
+
+
+@in_virtual_time
+async def test_a_commit_to_any_key_of_the_clerks_wide_transaction_queues_until_that_has_left():
+    leader, last_key = Leader(), writing(WIDE.writes[-1][1])
+    reservation = await leader.turn_for(WIDE)
+    reservation.on_conflict(footprint_of(WIDE))
+    assert leader.client.is_hot(last_key) and not leader.client.is_hot(writing(b"other"))
+    reservation.leave()
+    assert not leader.client.is_hot(last_key)
+
+
+@pytest.mark.parametrize(("kind", "is_recognized"), [(PUT, False), (WITH_TTL, True), (EXPIRE, True)])
+def test_the_checksum_of_a_write_survives_only_the_rounding_of_a_ttl(kind, is_recognized):
+    assert (write_checksum(kind, b"k", b"1") == write_checksum(kind, b"k", b"2")) == is_recognized

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from unittest import mock
 
 import pytest
 
+from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import PermissionDenied, TransactionConflict
 from shardkv.client.txn import buffer
 from shardkv.wire.calls import Code, reject
-from tests.client.one_clerk import against_one_group
+from tests.client.one_clerk import LENIENT, against_one_group
+from tests.client.one_group import OneGroup
 from tests.cluster.grpc_world import HERE, THERE
+from tests.sim.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 with_two_groups = in_world(groups=(1, 2), replicas=1, controllers=1)
@@ -79,15 +83,19 @@ async def test_a_conflict_that_names_no_key_also_queues_for_a_turn(group, clerk)
     assert group.value(b"k") == b"1" and "kv.reserve" in [each.args[1] for each in call.call_args_list]
 
 
-@against_one_group
-async def test_an_error_of_the_function_is_raised_without_a_request_for_the_size_limits(group, clerk):
+@in_virtual_time
+async def test_only_an_error_about_a_size_causes_a_rerun_when_the_servers_allow_more():
+    group, runs = OneGroup(), []
+    group.limits = LENIENT
+
     async def fail(tx):
-        await tx.get("k")
+        runs.append(tx)
         raise KeyError("k")
 
-    with mock.patch.object(group, "call", wraps=group.call) as call, pytest.raises(KeyError):
-        await clerk.transact(fail)
-    assert [each.args[1] for each in call.call_args_list] == ["kv.read"]
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        with pytest.raises(KeyError):
+            await clerk.transact(fail)
+    assert len(runs) == 1
 
 
 @with_two_groups

@@ -12,8 +12,8 @@ from shardkv import Change, ChangesLost, Reset, Synced
 from shardkv.client.coordination import watches
 from shardkv.shardctrler import shard_map
 from shardkv.state import commands
-from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv.watches import WatchUpdate, pack_updates
+from shardkv.wire.calls import ok_reply, parse_reply
+from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_updates
 from tests.client.one_clerk import against_one_group
 from tests.server.test_retained_changes import synced_token
 from tests.sim.world import in_world
@@ -101,3 +101,18 @@ async def test_only_the_watch_that_wants_previous_values_gets_them(group, clerk)
         await clerk.put("a/1", "new")
         events = [await wanting.next(5), await plain.next(5)]
     assert [(each.previous, each.is_previous_known) for each in events] == [(b"old", True), (None, False)]
+
+
+@against_one_group
+async def test_the_changes_of_a_server_that_sends_no_versions_are_delivered(group, clerk):
+    poll = group.watches.poll
+
+    async def poll_old_server(payload):
+        updates = unpack_updates(parse_reply(await poll(payload))[1])
+        return ok_reply(pack_updates([replace(update, versions=()) for update in updates]))
+
+    group.watches.poll = poll_old_server
+    async with clerk.watch("a/", after=await synced_token(clerk, "a/")) as watch:
+        await clerk.put("a/1", "1")
+        event = await watch.next(5)
+    assert (event.key, event.version) == (b"a/1", None)

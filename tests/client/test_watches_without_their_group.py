@@ -61,8 +61,11 @@ async def seconds_until_reset(watch):
 @with_two_groups
 async def test_a_watch_lists_again_at_once_unless_its_group_may_still_continue_it(world):
     clerk = world.clerk()
+    await clerk.put("a/1", "0")
+    async with clerk.watch("a/") as watch:
+        unfinished = (await watch.next(5)).token
     _, token = await lose_the_watched_group(world, clerk)
-    assert await seconds_until_reset(clerk.watch("a/")) < 2, "it has no position to lose"
+    assert await seconds_until_reset(clerk.watch("a/", after=unfinished)) < 2, "it has no position to lose"
     assert await seconds_until_reset(world.clerk().watch("a/", after=token)) < 2, "it has no address to try"
     assert 0 < await seconds_until_reset(clerk.watch("a/", after=token)) - OPTIONS.give_up_seconds < 2
 

@@ -65,6 +65,12 @@ def test_a_key_that_only_contains_a_retained_prefix_gets_no_row():
     assert rows(group.machine) == []
 
 
+def test_a_row_has_only_the_retained_writes_of_its_entry():
+    group = Group()
+    group.apply(writes((PUT, b"b", b"1"), (PUT, b"a/1", b"2"), (PUT, b"c", b"3")))
+    assert [(list(row.keys), list(row.values)) for row in rows(group.machine)] == [([b"a/1"], [b"2"])]
+
+
 @pytest.mark.parametrize(("limit", "third"), [(6, b""), (7, b"\x010001")])
 def test_previous_values_end_when_they_have_reached_the_limit(monkeypatch, limit, third):
     monkeypatch.setattr(change_log, "MAX_PREVIOUS_BYTES", limit)
@@ -146,6 +152,8 @@ def test_a_repeated_rule_takes_effect_once_and_only_from_level_6_on():
     group, repeated = Group(level=5), learn(Change(1, retention=RULE))
     assert not group.apply(repeated) and group.machine.engine.get(layout.CHANGE_LOG) is None
     group.apply(commands.raise_level(6))
+    assert group.log.ignored_rule.prefixes == [b"a/"], "so the leader repeats it"
+    assert not group.apply(learn(Change(3, retention=RULE))), "this is not the current configuration"
     assert not group.apply(learn(Change(1))), "this repetition has no rule"
     assert [group.apply(repeated), group.apply(repeated)] == [b"1", b""]
     group.put(b"a/1")

@@ -79,3 +79,8 @@ def test_a_large_write_is_sampled_like_a_small_one_unless_it_is_a_transaction():
 def test_of_single_puts_one_in_many_is_sampled(any_ttls, item):
     sampler, put = WriteSampler(), frame((PUT, b"a", b""))
     assert [list(sampler.items(put, any_ttls)) for _ in range(TRIAL_KEYS + 1)] == [[]] * TRIAL_KEYS + [[item]]
+
+
+def test_a_sample_of_reads_leaves_out_the_pages_of_ranges():
+    ranges = frames.unpack_sections(frame(*[(RANGE, b"a", frames.pack_range(b"b", 0))] * 2 * TRIAL_KEYS))
+    assert not list(sample_of_reads(ranges, False, 0, 2 * TRIAL_KEYS))

@@ -34,7 +34,7 @@ def apply_together(groups, *sections):
         kinds, keys, values = zip(*operations, strict=True)
         seqs = range(1, len(keys) + 1)
         packed.append(frames.pack_section(1, bytes([number] * 16), 0, bytes(kinds), seqs, keys, values))
-    frame = frames.pack_frame(frames.WRITE, 0, groups.now_ms, packed, version=frames.SHORT_TTL_VERSION)
+    frame = frames.pack_frame(frames.WRITE, 0, groups.now_ms, packed, version=frames.VERSION)
     _, replies = frames.unpack_reply(groups.log(1, commands.frame(frame, 1 << 20)))
     return [list(reply.statuses) for reply in replies]
 
@@ -61,9 +61,25 @@ def test_the_counter_of_versions_is_stored_only_when_it_has_changed():
     assert sum(layout.LAST_TOKEN in call.args[1] for call in write.call_args_list) == 1
 
 
+def test_watchers_get_the_versions_of_all_writes_of_an_entry():
+    groups = Groups(6)
+    apply_together(groups, [(frames.APPEND, b"a", b"1")], [(frames.APPEND, b"b", b"1")])
+    page = groups.machine(1).change_buffer.changes_after([(b"a", b"")], 0, 0, 1000)
+    assert page.versions == [groups.version(b"a"), groups.version(b"b")]
+
+
+@pytest.mark.parametrize(("level", "read"), [(5, ()), (6, (b"k",))])
+def test_a_prepared_put_with_a_ttl_is_also_listed_as_read_from_level_6_on(level, read):
+    groups = Groups(level)
+    assert groups.prepare(Body(writes=((WITH_TTL, b"k", pack_with_ttl(9000, PUT, b"1")),)))
+    (participant,) = groups.machine(1).participants.by_shard[1]
+    assert participant.reads == read
+
+
 def test_a_conditional_write_has_no_effect_below_level_6():
     groups = Groups(5)
-    assert groups.write(IF_VERSION, b"k", pack_if_version(ANY_VERSION, PUT, b"1"))[0] == Status.BAD_OPERATION
+    write = IF_VERSION, b"k", pack_if_version(ANY_VERSION, PUT, b"1")
+    assert apply_together(groups, [write]) == [[Status.BAD_OPERATION]]
     assert changed_keys(groups) == []
 
 
