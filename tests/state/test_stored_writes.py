@@ -76,6 +76,16 @@ def test_a_prepared_put_with_a_ttl_is_also_listed_as_read_from_level_6_on(level,
     assert participant.reads == read
 
 
+def test_a_group_below_level_6_skips_the_equal_put_of_a_participant_that_has_migrated_to_it():
+    groups = Groups(6, 5)
+    groups.write(PUT, b"k", b"1")
+    body = Body(writes=((WITH_TTL, b"k", pack_with_ttl(9000, PUT, b"1")),))
+    number = groups.prepare(body)
+    groups.move(b"k", 2)
+    groups.commit(body, number)
+    assert groups.machine(2).expiry.ttl_ms(b"k") and not groups.machine(2).change_buffer.summary_after(0).keys
+
+
 def test_a_conditional_write_has_no_effect_below_level_6():
     groups = Groups(5)
     write = IF_VERSION, b"k", pack_if_version(ANY_VERSION, PUT, b"1")
