@@ -53,6 +53,15 @@ def test_a_put_of_an_equal_value_takes_a_version_and_an_expire_does_not(transact
 
 
 @both_protocols
+@pytest.mark.parametrize(("level", "changes"), [(5, 1), (6, 2)])
+def test_watchers_see_a_put_of_an_equal_value_with_a_ttl_only_from_level_6_on(transact, level, changes) -> None:
+    groups = Groups(level)
+    groups.write(PUT, b"k", b"1")
+    assert transact(groups, Body(writes=((WITH_TTL, b"k", pack_with_ttl(9000, PUT, b"1")),)))
+    assert groups.machine(1).change_buffer.summary_after(0).keys == [b"k"] * changes
+
+
+@both_protocols
 def test_a_transaction_compares_each_key_with_the_floor_of_its_own_shard(transact) -> None:
     groups = Groups(5, 6)
     groups.write(PUT, b"a", b"1"), groups.write(PUT, b"z", b"1")
@@ -267,3 +276,15 @@ def test_a_merge_restores_the_floors_that_a_split_has_divided() -> None:
     floors = (b"", 5), (b"g", 9), (b"p", 7)
     for at in b"c", b"g", b"k", b"p", b"z":
         assert join_floors(*split_floors(floors, at), at) == floors
+
+
+def test_a_split_at_the_start_of_a_floor_gives_that_floor_to_the_upper_part_alone() -> None:
+    assert split_floors(((b"", 5), (b"g", 9)), b"g") == (((b"", 5),), ((b"", 9),))
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_watchers_get_the_version_that_a_read_returns(level: int) -> None:
+    groups = Groups(level)
+    groups.transact(Body(writes=((PUT, b"a", b"1"), (PUT, b"b", b"1"))))
+    page = groups.machine(1).change_buffer.changes_after([(b"a", b"")], 0, 0, 1000)
+    assert page.versions == [groups.version(b"a") or 0, groups.version(b"b") or 0]
