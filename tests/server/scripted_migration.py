@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import nullcontext
-from functools import wraps
 from random import Random
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -25,7 +24,6 @@ from shardkv.state.codec import cursor_from_pb, cursor_to_pb, put_items, table_t
 from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor
 from shardkv.wire.kv.features import LEVEL
-from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.engine import SimEngine, pack_table
 from tests.sim.slow_reads import ReadSpeed
@@ -35,16 +33,6 @@ PULL_MS, COMMIT_MS = 10, 100
 RANGES = {1: (b"a", b"m"), 2: (b"m", b"")}  # The source has these two shards.
 # With these fields, a reply makes its shard qualify for tables.
 LARGE = {"left_bytes": DEFAULT_OPTIONS.min_bytes_for_tables, "has_tables": True}
-
-
-def in_virtual_time(test):
-    """Turn a coroutine function into a test."""
-
-    @wraps(test)
-    def run(**arguments):
-        loop.run(test(**arguments))
-
-    return run
 
 
 # ---- The source's replies

@@ -22,9 +22,9 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.util.time_slice import LONG_SLICE_MS
-from tests.server.scripted_migration import in_virtual_time
 from tests.server.test_apply_prefetch import SLOW, attach_cache
 from tests.sim import loop
+from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import write
 from tests.state.test_journal import Source
 

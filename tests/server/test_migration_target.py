@@ -22,13 +22,13 @@ from tests.server.scripted_migration import (
     Target,
     changes,
     chunk,
-    in_virtual_time,
     item,
     not_ready,
     page,
     pages,
     table,
 )
+from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE, TWO, learn
 
 EPOCH = 2  # The configuration in which the first shard moves.

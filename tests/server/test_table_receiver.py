@@ -18,8 +18,9 @@ from shardkv.state import commands
 from shardkv.state.codec import cursor_to_pb, table_to_pb
 from shardkv.state.ownership import DATA, JOURNAL, SESSIONS, Cursor, ShardDescriptor, State
 from shardkv.wire.kv.features import Feature
-from tests.server.scripted_migration import LARGE, chunk, in_virtual_time, target_machine
+from tests.server.scripted_migration import LARGE, chunk, target_machine
 from tests.sim.engine import pack_table
+from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE
 
 SHARD = ShardDescriptor(1, State.PULLING, start=b"b", end=b"m")
