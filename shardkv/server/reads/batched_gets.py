@@ -83,6 +83,8 @@ class BatchedGets:
                     self._serve(batch, may_defer=True)
                 except Exception as error:
                     self._fail(batch, error)
+                if self._cold:  # Gets that were deferred before a failure need their results too.
+                    self._load_cold()
         finally:
             self._task = None
 
@@ -97,8 +99,6 @@ class BatchedGets:
                     self._cold.append(batch.popleft())
                 else:
                     self._finish(batch, self._get(frame, shard, key))
-        if self._cold:
-            self._load_cold()
 
     def _load_cold(self) -> None:
         while self._cold and len(self._loading) < MAX_LOADING_GROUPS:
