@@ -364,3 +364,32 @@ def test_another_group_may_query_statuses_but_not_decide(action: ResolveAction |
     ):
         asyncio.run(GroupServer._on_settle(server, frame))
     assert bool(written) == (action in (ResolveAction.QUERY_OR_ABORT, ResolveAction.QUERY_UNDECIDED))
+
+
+@pytest.mark.parametrize(
+    ("controllers_reply", "reason"), [(True, "group 2"), (False, "the other groups are being queried")]
+)
+def test_the_status_of_a_stuck_transaction_always_has_a_reason(controllers_reply: bool, reason: str) -> None:
+    async def scenario() -> None:
+        leader = Leader()
+        if not controllers_reply:
+            leader.query = lambda *_: asyncio.Future()
+        leader.prepare(1, b"a", b"z")
+        leader.resolver.on_state_change()
+        await asyncio.sleep(transaction_recovery.OPTIONS.stuck_seconds + 1)
+        assert reason in leader.resolver.stuck().why
+        await leader.resolver.stop()
+
+    run(scenario())
+
+
+def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
+    async def scenario() -> None:
+        leader = Leader()
+        leader.prepare(1, b"a", b"b")
+        leader.resolver.is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
+        leader.resolver.on_state_change()
+        await asyncio.sleep(1.9)
+        assert not leader.resolver.decided and await leader.work(0.5) == set()
+
+    run(scenario())

@@ -27,6 +27,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import NOT_CONFIRMED, WITHOUT_SIZES, Code, reject
 from shardkv.wire.kv import frames, lock_queue, reservations
 from shardkv.wire.kv.frames import GET, PUT, SCAN_OP, Limits
+from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.user_sessions import user_session
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll, unpack_poll
@@ -565,6 +566,15 @@ def test_the_covers_of_a_wide_reservation_are_cut_at_the_users_prefixes(authoriz
     admitted = reservations.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
     cut = (b"app/", b"app/m", reservations.READ_COVER), (b"app/x", b"app0", reservations.WRITE_COVER)
     assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", reservations.WRITE_COVER))))
+
+
+def test_the_history_of_a_range_needs_the_permission_to_read_all_of_it(authorizer: AccessControl) -> None:
+    def may_list(who: Caller, start: bytes, end: bytes) -> bool:
+        return authorizer.rejection(who, "kv.history", HistoryRequest((start, end), 0, 0, []).pack()) is None
+
+    assert may_list(caller("app"), b"app/", b"app0") and may_list(caller("ro"), b"", b"")
+    assert not may_list(caller("app"), b"app/", b"b")
+    assert not may_list(Caller("test"), b"app/", b"app0") and not may_list(caller("ro", "old token"), b"", b"")
 
 
 def test_a_watcher_gets_a_segment_only_if_it_may_read_all_of_it(authorizer: AccessControl) -> None:

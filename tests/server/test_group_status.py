@@ -1,0 +1,89 @@
+"""What a replica reports about its shards, its locks, its disk, its archiver and its retention rule."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.space import Space
+from shardkv.server.reports.shard_status import shard_statuses
+from shardkv.server.reports.sizes import ShardSize
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.visibility import ALL_KEYS
+from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
+from shardkv.wire.calls import parse_reply
+from shardkv.wire.status import ShardStatus
+from tests.server.one_replica import OneReplica
+from tests.server.test_retained_changes import retain
+from tests.sim.loop import world_time
+from tests.sim.world import in_world
+from tests.state.one_machine import TWO
+
+SERVING = ShardDescriptor(1, State.SERVING)
+
+
+@pytest.mark.parametrize(
+    ("descriptor", "size", "details"),
+    [
+        (SERVING, ShardSize(9, 1), {}),
+        (SERVING, ShardSize(9, 1, is_partial=True), {"partial": True}),
+        (SERVING, ShardSize(9, 1, is_estimate=True), {"estimated": True}),
+        (ShardDescriptor(1, State.LENDING, peer=TWO), None, {"peer": 2}),
+        (ShardDescriptor(1, State.PULLING, peer=TWO), None, {"peer": 2, "copying": "exactly-once records"}),
+        (
+            ShardDescriptor(1, State.SERVING, restore_lock=RestoreLock("run", "b1", 1)),
+            None,
+            {"restoring": "b1"},
+        ),
+    ],
+)
+def test_the_status_of_a_shard_has_only_the_details_that_apply(descriptor, size, details):
+    machine, tasks = OneReplica().machine, SimpleNamespace(status=lambda descriptor: ShardStatus())
+    machine.ownership.descriptors[1] = descriptor
+    status = shard_statuses(machine, tasks, {1: size} if size else {}, ALL_KEYS)[1]
+    names = ("partial", "estimated", "peer", "copying", "restoring")
+    assert {name: getattr(status, name) for name in names if getattr(status, name)} == details
+
+
+@in_world(groups=(1,), replicas=2, controllers=1, shards=1)
+async def test_only_the_leader_counts_locks_and_reports_that_writes_are_rejected(world):
+    await world.clerk().lock("lock", ttl=60).acquire()
+    await world.converge(10.0)
+    leader = await world.leader(1)
+    (follower,) = (process for process in world.of(1) if process is not leader)
+    assert (leader.group.status().locks, follower.group.status().locks) == (1, 0)
+    assert leader.group.status(with_sizes=False).locks == 0, "a quick status does not count them"
+    assert not leader.group.status().read_only
+    for process in (leader, follower):
+        world.set_space(process, Space.LOW)
+    while leader.raft.has_space or follower.raft.has_space:
+        assert world_time() < 60
+        await leader.raft.wait_for_ready()
+    assert leader.group.status().read_only and not follower.group.status().read_only
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_group_reports_its_retention_rule_for_a_rebuild_of_the_map(world):
+    group = (await world.leader(1)).group
+
+    async def reported():
+        holdings = ctl.Holdings.FromString(parse_reply(await group.handle("kv.holdings", b""))[1])
+        return list(holdings.retention.prefixes) if holdings.HasField("retention") else None
+
+    assert await reported() is None and not group.status().change_log
+    await retain(world, b"a/")
+    assert await reported() == [b"a/"] and group.status().change_log
+
+
+@in_world(replicas=1, controllers=1, shards=1)
+async def test_a_departed_group_reports_how_far_an_archiver_has_read(world):
+    group = (await world.leader(2)).group
+    await world.leave(2)
+    await world.settle()
+    await world.converge(10.0)
+    assert not group.status().archive
+    lease = pb.ArchiverLease(incarnation=group.machine.incarnation, archived_index=2)
+    await group.handle("kv.log", pb.LogRequest(after=2, lease=lease).SerializeToString())
+    assert group.status().archive.archived_index == 2
