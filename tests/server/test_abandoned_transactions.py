@@ -393,3 +393,12 @@ def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
         assert not leader.resolver.decided and await leader.work(0.5) == set()
 
     run(scenario())
+
+
+@pytest.mark.parametrize(("scans_after_timeout", "locked"), [(-0.5, {b"a"}), (0.5, set())])
+def test_a_transaction_is_resolved_when_its_timeout_ends(
+    scans_after_timeout: float, locked: set[bytes]
+) -> None:
+    leader, options = Leader(), transaction_recovery.OPTIONS
+    leader.prepare(1, b"a", b"b")
+    assert run(leader.work(options.prepared_seconds + scans_after_timeout * options.scan_seconds)) == locked

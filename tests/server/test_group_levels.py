@@ -68,6 +68,14 @@ async def test_a_new_group_reaches_the_newest_level_although_all_replicas_restar
     assert await settled_levels(world) == {LEVEL}
 
 
+@in_world(groups=(), controllers=1, replicas=2, shards=1)
+async def test_a_new_group_that_an_older_replica_has_held_at_a_lower_level_stays_there(world: World) -> None:
+    with supporting(5):
+        await world.join(1)
+        assert await settled_levels(world) == {5}
+    assert await settled_levels(world) == {5}
+
+
 @pytest.mark.parametrize("level", cases([4, 0, 2, 3], fast=2))
 def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
     @in_world(groups=(), controllers=1, shards=1)

@@ -111,6 +111,12 @@ def test_a_new_leader_reports_nothing_final_before_it_has_measured_all_sizes() -
     assert len(settled) >= 10 and set(settled) == {500 * 100 * MB}
 
 
+def test_a_shard_without_data_counts_as_measured() -> None:
+    reporter, machine, _ = reporter_of(1)
+    machine.engine.estimate_bytes = lambda start, end: 0
+    assert reporter._report(reporter._start_window(0.0, {}), 1.0).settled
+
+
 def test_on_a_slow_disk_the_shards_are_measured_over_several_reports() -> None:
     reporter, machine, _ = reporter_of(10)
     machine.now_ms = count(0, 5).__next__

@@ -11,9 +11,9 @@ from shardkv.raft.errors import Busy
 from shardkv.server.reads import validation
 from shardkv.server.reads.reader import MAX_MULTI_GET_KEYS, REPLY_BYTES, Reader
 from shardkv.storage.prefetch import TRIAL_KEYS, Prefetcher
-from shardkv.wire.kv.frames import COMPARE, GET, RANGE, SLICE_PAIRS, TTL, Status, pack_range
+from shardkv.wire.kv.frames import COMPARE, GET, IF_VERSION, PUT, RANGE, SLICE_PAIRS, TTL, Status, pack_range
 from shardkv.wire.kv.transactions import NO_LOG_POSITION, Body, pack, pack_as_expected, pack_comparison
-from shardkv.wire.kv.versions import fingerprint_of_version
+from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
 from shardkv.wire.util.time_slice import SLICE_MS
 from tests.server.one_replica import (
     SLOW_READ_SECONDS,
@@ -160,6 +160,12 @@ async def test_a_comparison_of_versions_is_postponed_only_by_a_new_group_that_is
     of_version, of_value = comparison((b"k", fingerprint_of_version(0))), comparison((b"k", None))
     frame = read_frame(read_section(COMPARE, [b"k"], of_version), read_section(COMPARE, [b"k"], of_value))
     assert statuses_in(await reader.read(frame)) == [status, Status.OK]
+
+
+@in_virtual_time
+async def test_a_conditional_write_in_a_read_frame_is_a_bad_operation_at_any_level():
+    frame = read_frame(read_section(IF_VERSION, [b"k"], pack_if_version(0, PUT)))
+    assert statuses_in(await reader_of(OneReplica(level=5)).read(frame)) == [Status.BAD_OPERATION]
 
 
 @pytest.mark.parametrize(("max_bytes", "left"), [(2, [2]), (3, [])])

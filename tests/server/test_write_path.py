@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.server.reports.load_reports import LatencyMonitor
+from shardkv.server.writes import large_writes
 from shardkv.server.writes.admission import Admission
 from shardkv.server.writes.large_writes import (
     GRACE_FACTOR,
@@ -27,6 +29,7 @@ from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
 from tests.server.one_replica import OneReplica, in_virtual_time, sections_in
 from tests.server.test_versions import frame_of
+from tests.sim.loop import world_time
 
 SESSION, OTHER_SESSION = b"s" * 16, b"o" * 16
 
@@ -93,6 +96,20 @@ async def test_the_next_part_has_a_multiple_of_the_time_that_the_last_one_took(a
     assert writes.is_active(SESSION, 1)
     await asyncio.sleep(0.25)
     assert not writes.is_active(SESSION, 1)
+
+
+@in_virtual_time
+async def test_sessions_whose_large_frames_have_ended_take_no_memory():
+    writes, sessions = LargeWrites(), 200
+    tracemalloc.start()
+    try:
+        for number in range(sessions):
+            await writes.write(put(size=200, session=b"%016d" % number), 0, taking(1))
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    kept = snapshot.filter_traces([tracemalloc.Filter(True, large_writes.__file__)]).traces
+    assert len(kept) < sessions / 2
 
 
 class Server(OneReplica):
@@ -191,6 +208,13 @@ async def test_a_new_leader_whose_state_lags_does_not_reject_a_condition_for_goo
 
     server.read_barrier = catch_up
     assert [await server.status_of(*CONDITION) for _ in range(2)] == [Status.NOT_YET, Status.OK]
+
+
+@in_virtual_time
+async def test_a_rejection_for_another_reason_waits_for_no_read_barrier():
+    server = Server()
+    server.has_space, server.read_barrier = False, partial(asyncio.sleep, 10)
+    assert await server.status_of(*CONDITION) == Status.OUT_OF_SPACE and world_time() == 0
 
 
 @in_virtual_time
