@@ -274,6 +274,7 @@ def test_the_rejection_of_a_stream_names_what_its_login_lacks(
         (None, "", "this cluster needs a login: send the metadata `authorization: Bearer NAME:TOKEN`"),
         ("Basic cm9vdA==", "", "this cluster needs a login: send the metadata"),
         ("Bearer root-token", "", "this cluster needs a login: send the metadata"),
+        ("Basic cm9vdA==", "root", "once and in exactly this form"),
         ("Bearer root:guess", "", "unknown user or wrong token"),
         ("Bearer nobody:root-token", "", "unknown user or wrong token"),
         (None, "stranger", "no user 'stranger', which is the name in the certificate"),

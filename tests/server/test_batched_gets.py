@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
+
 from shardkv.raft.errors import OutcomeUnknown, Stopped
 from shardkv.server.reads.batched_gets import COLD_GROUP_GETS, MAX_LOADING_GROUPS, BatchedGets
 from shardkv.server.reads.reader import Reader
@@ -23,18 +25,18 @@ KEYS = [b"k%03d" % number for number in range((MAX_LOADING_GROUPS + 2) * COLD_GR
 
 
 class Server(OneReplica):
-    """Stores each key as its own value. A get takes a millisecond, and that of the key `faulty` fails."""
+    """Stores each key as its own value. A get of the key `faulty` fails."""
 
-    def __init__(self):
+    def __init__(self, get_ms=0):
         super().__init__((key, key) for key in KEYS)
-        self.slots, self.results = FairSlots(10_000), {}
+        self.slots, self.results, self._get_ms = FairSlots(10_000), {}, get_ms
         self.gets = BatchedGets(self, self.machine, Limits(), self.slots, self._get)
         self._reader = Reader(self.machine, self.guard_read)
 
     def _get(self, frame, shard, key):
         if key == b"faulty":
             raise RuntimeError("a bug")
-        self.work_ms += 1
+        self.work_ms += self._get_ms
         return self._reader.get(shard, key)
 
     def submit(self, keys):
@@ -91,9 +93,10 @@ async def test_a_key_that_has_left_the_cache_again_is_not_loaded_twice():
     assert len(server.results) == server.prefetched_keys == 3
 
 
+@pytest.mark.parametrize(("get_ms", "groups_at_once"), [(0, MAX_LOADING_GROUPS), (1, 2)])
 @in_virtual_time
-async def test_other_tasks_run_between_groups_that_were_loaded_at_the_same_time():
-    server, count = Server(), MAX_LOADING_GROUPS * COLD_GROUP_GETS
+async def test_groups_that_have_loaded_are_served_together_until_their_time_slice_ends(get_ms, groups_at_once):
+    server, count = Server(get_ms), MAX_LOADING_GROUPS * COLD_GROUP_GETS
     server.slow_down()
     server.submit(KEYS[:count])
     await asyncio.sleep(SLOW_READ_SECONDS)
@@ -101,7 +104,7 @@ async def test_other_tasks_run_between_groups_that_were_loaded_at_the_same_time(
     while (before := len(server.results)) < count and len(served_per_iteration) < 100:
         await asyncio.sleep(0)
         served_per_iteration.append(len(server.results) - before)
-    assert sum(served_per_iteration) == count and max(served_per_iteration) <= 2 * COLD_GROUP_GETS
+    assert sum(served_per_iteration) == count and max(served_per_iteration) == groups_at_once * COLD_GROUP_GETS
 
 
 @in_virtual_time

@@ -119,6 +119,14 @@ async def test_the_followers_are_polled_once_per_interval_and_only_while_a_trim_
     assert len(leader.calls) == 4
 
 
+@in_virtual_time
+async def test_a_change_of_state_at_a_follower_starts_no_task():
+    follower, tasks = Leader(SHORT, SHORT, SHORT), asyncio.all_tasks()
+    follower.is_leader = False
+    follower.trimmer.on_state_change()
+    assert asyncio.all_tasks() == tasks
+
+
 @pytest.mark.parametrize("unknown", [DOWN, UNMONITORED], ids=["down", "unmonitored"])
 @in_virtual_time
 async def test_a_load_report_has_the_disks_that_are_known(unknown):

@@ -90,13 +90,23 @@ async def test_a_frame_waits_for_the_disk_only_until_its_deadline():
     assert clock() == SLOW_READ_SECONDS / 2
 
 
+@pytest.mark.parametrize("keys_per_section", [16, SLICE_PAIRS])
 @in_virtual_time
-async def test_slices_get_shorter_if_the_cache_cannot_hold_one():
+async def test_slices_get_shorter_if_the_cache_cannot_hold_one(keys_per_section):
     replica = OneReplica(PAIRS)
     replica.slow_down()
     replica.disk.seconds, replica.disk.cache_keys = 0.001, SLICE_PAIRS // 8
-    reply = await reader_of(replica).read(gets(KEYS[:SLICE_PAIRS]))
+    reply = await reader_of(replica).read(gets(KEYS[:SLICE_PAIRS], keys_per_section))
     assert statuses_in(reply) == [Status.OK] * SLICE_PAIRS and replica.blocking_reads < SLICE_PAIRS // 8
+
+
+@in_virtual_time
+async def test_the_sections_of_a_slice_are_read_without_waiting_for_the_disk_in_between():
+    replica, keys = OneReplica(PAIRS[:2]), KEYS[:2]
+    replica.slow_down()
+    replica.disk.cache_keys = 1
+    await reader_of(replica).read(read_frame(read_section(GET, [b"absent"]), read_section(GET, keys)))
+    assert replica.prefetched_keys == len(keys)
 
 
 # ---- Time slices

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -19,7 +20,7 @@ from shardkv.server.writes.turns import (
 from shardkv.state import commands
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
-from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, PREPARE, PUT, RENEW, TRANSACT, WRITE, Limits
+from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PREPARE, PUT, RENEW, TRANSACT, WRITE, Limits
 from shardkv.wire.kv.reservations import (
     POLL_SECONDS,
     READ_COVER,
@@ -32,7 +33,7 @@ from shardkv.wire.kv.reservations import (
 )
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack, pack_prepare
 from shardkv.wire.rpc.fairness import CONNECTION
-from tests.server.one_replica import in_virtual_time
+from tests.server.one_replica import in_virtual_time, read_frame, read_section
 from tests.server.test_versions import frame_of
 from tests.sim.loop import world_time
 from tests.state.versioned_groups import Groups
@@ -171,6 +172,8 @@ async def test_a_poll_ends_at_the_turn_or_after_its_time_but_at_once_if_its_tick
 async def test_the_line_may_be_filled_to_its_last_byte(max_bytes, outcome, monkeypatch):
     monkeypatch.setattr(turns, "MAX_RESERVED_BYTES", max_bytes)
     leader = Leader()
+    await leader.send("gone")
+    await leader.send("gone", LEAVE)
     await leader.send("first")
     assert (await leader.send("second"))[0] is outcome
 
@@ -217,6 +220,16 @@ async def test_a_waiter_with_a_locked_key_stays_unless_it_was_first_for_a_whole_
     await leader.send("older", LEAVE)
     assert await poll == (WAITING, 9), "it was first only when the poll ended"
     assert await leader.send("waiter", WAIT, 9) == (DROPPED, 9)
+
+
+@in_virtual_time
+async def test_a_turn_waits_for_a_blocked_read_that_has_reserved_its_key():
+    leader, read = Leader(), read_frame(read_section(GET, [b"a"]))
+    leader.waiters.on_report(bytes([True]) + read, Limits())
+    poll = await leader.start("writer", WAIT)
+    assert not poll.done()
+    leader.waiters.on_report(bytes([False]) + read, Limits())  # A follower has served the read.
+    assert await poll == (TURN, 1) and world_time() == 0
 
 
 # ---- Guards
@@ -520,3 +533,22 @@ async def test_the_memory_for_probations_is_bounded_and_is_reused(monkeypatch):
         await overrun(leader, "b")
         assert await is_on_probation(leader, "a") and not await is_on_probation(leader, "b")
         await asyncio.sleep(PROBATION_SECONDS)
+
+
+@in_virtual_time
+async def test_nothing_of_a_connection_is_kept_after_its_probation():
+    class Connection: ...
+
+    leader, connections = Leader(), weakref.WeakSet()
+
+    async def join_on_new_connection():
+        connections.add(connection := Connection())
+        CONNECTION.set(connection)
+        await leader.turns.serve(Request(JOIN, b"slow", 0, pack(body("a"))))
+
+    await asyncio.create_task(join_on_new_connection())
+    await leader.send("other 1")
+    await let_turn_run_out(leader, "other 1")
+    assert connections
+    await asyncio.sleep(PROBATION_SECONDS)
+    assert not connections
