@@ -1,8 +1,9 @@
-"""What a replica reports about its shards, its locks, its disk, its archiver and its retention rule."""
+"""Which details a replica reports in its status and its holdings, and when."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from shardkv.server.reports.shard_status import shard_statuses
 from shardkv.server.reports.sizes import ShardSize
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.visibility import ALL_KEYS
+from shardkv.state import change_buffer
 from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
 from shardkv.wire.calls import parse_reply
 from shardkv.wire.status import ShardStatus
@@ -87,3 +89,13 @@ async def test_a_departed_group_reports_how_far_an_archiver_has_read(world):
     lease = pb.ArchiverLease(incarnation=group.machine.incarnation, archived_index=2)
     await group.handle("kv.log", pb.LogRequest(after=2, lease=lease).SerializeToString())
     assert group.status().archive.archived_index == 2
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_the_status_has_the_incarnation_and_a_watch_window_once_the_change_buffer_is_full(world):
+    group = (await world.leader(1)).group
+    await world.clerk().put("k", bytes(1000))
+    assert int(group.status().incarnation, 16) == group.machine.incarnation
+    assert group.status().watch_window_seconds is None
+    with mock.patch.object(change_buffer, "MAX_BUFFER_BYTES", 1000):
+        assert group.status().watch_window_seconds == 0

@@ -1,4 +1,4 @@
-"""When a leader gives up retained changes for disk space, and what it knows about its followers' disks."""
+"""When a replica trims retained changes or compacts for disk space, and what it knows of the other disks."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import MAX_SPACE_POLL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
-from shardkv.server.space import DOWN_SECONDS, TRIM_RESERVES, TRIM_SECONDS, ChangeLogTrimmer
+from shardkv.server.space import DOWN_SECONDS, TRIM_RESERVES, TRIM_SECONDS, ChangeLogTrimmer, SpaceReclaimer
 from shardkv.state import commands
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.calls import Unreachable, ok_reply
@@ -135,3 +136,27 @@ async def test_a_load_report_has_the_disks_that_are_known(unknown):
     assert [disk.free_bytes for disk in survey.disks(0)] == [1]
     await asyncio.sleep(1)
     assert [disk.free_bytes for disk in survey.disks(1)] == [1, 3]
+
+
+class Engine:
+    """It has one range of deleted keys, until that is compacted."""
+
+    def __init__(self):
+        self.deleted, self._untaken = {(b"da", b"db")}, [(b"da", b"db")]
+
+    def take_deleted(self, start, end):
+        taken, self._untaken = self._untaken, []
+        return taken
+
+    async def free_space(self, step, free_bytes):
+        self.deleted.remove(step)
+        return True
+
+
+@pytest.mark.parametrize(("space", "is_compacted"), [(Space.LOW, True), (Space.ENOUGH, False)])
+@in_virtual_time
+async def test_deleted_keys_are_compacted_at_once_only_while_the_disk_is_low(space, is_compacted):
+    node = SimpleNamespace(space=space, free_bytes=1000, stopped=False, spawn=asyncio.ensure_future)
+    SpaceReclaimer(SimpleNamespace(node=node), engine := Engine()).start()
+    await asyncio.sleep(1)
+    assert bool(engine.deleted) != is_compacted
