@@ -216,7 +216,12 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
     has_left = source != gid and source not in overview.config.groups
     if source != gid and ("other_group" in reasons or (has_left and "unreachable" in reasons)):
         return f"Start group {source} on its old disks. If they are gone, {lost_group_advice(source)}"
-    fix = f"Give group {gid} space" if "no_space" in reasons else f"Start group {status.peer}, or give it space"
+    if "no_space" in reasons:
+        fix = f"Give group {gid} space"
+    elif "needs_upgrade" in reasons:
+        fix = f"The move continues once all replicas of group {gid} run and are upgraded"
+    else:
+        fix = f"Start group {status.peer}, or give it space"
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
         return f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
     return f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`"

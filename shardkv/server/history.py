@@ -5,25 +5,27 @@ from __future__ import annotations
 from math import inf
 
 from shardkv.raft.replica import Replica
+from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.state.change_log import values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, State
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.status import ChangeLogStatus
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 
-async def read_history(replica: Replica, machine: ShardMachine, payload: bytes) -> bytes:
+async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, levels: LevelUpgrader) -> bytes:
     """Reply with the next page. Raises MalformedFrame, RaftError."""
     request = HistoryRequest.unpack(payload)
     await replica.read_barrier()
     if machine.ownership.config_num < request.config_num:
         return reject(Code.RETRY, f"it has not learned configuration {request.config_num} yet")
     if not machine.has_versions:
-        return reject(Code.BAD_REQUEST, NO_VERSIONS_REASON)
+        return _reject_below_level(machine.gid, levels)
     log, after, through = machine.change_log, request.after, request.through or machine.applied.index
     is_trimmed = bool(request.through) and after < log.state.base
     with replica.guard_read():
@@ -42,6 +44,16 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes) 
     covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
     first_join = machine.ownership.joins[0]
     return ok_reply(HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join).pack())
+
+
+def _reject_below_level(gid: int, levels: LevelUpgrader) -> bytes:
+    """Say why the group has no versions yet. Only a new group reaches their level by itself."""
+    if levels.goal < Feature.VERSIONS.level:
+        return reject(Code.BAD_REQUEST, NO_VERSIONS_REASON)
+    reason = f"group {gid} is new, and has not reached feature level {Feature.VERSIONS.level} yet"
+    if obstacles := levels.last_obstacles(Feature.VERSIONS.level):
+        return reject(Code.BAD_REQUEST, f"{reason}: {'; '.join(obstacles)}")
+    return reject(Code.RETRY, reason)
 
 
 def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int) -> int:

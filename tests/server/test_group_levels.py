@@ -60,7 +60,7 @@ async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fa
 
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_new_group_reaches_the_newest_level_although_all_replicas_restart_first(world: World) -> None:
-    with supporting(0):  # No poll succeeds, as while one replica is unreachable.
+    with supporting(0):  # No poll succeeds.
         await world.join(1)
         await world.settle()
         await world.crash_all()

@@ -159,7 +159,7 @@ def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: py
             (pb.PullReply(), "not_learned", "has not learned of this move yet"),
             (pb.PullReply(other_group=True, incarnation=7), "other_group", "is another group now"),
             (pb.PullReply(ended=True), "taken_back", "has taken the shard back"),
-            (pb.PullReply(needs_level=255), "needs_upgrade", "upgrade all servers first"),
+            (pb.PullReply(needs_level=255), "needs_upgrade", "needs feature level 255"),
             (pb.PullReply(restoring=True), "restoring", "until a restore ends"),
         ],
         fast=2,

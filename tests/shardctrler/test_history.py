@@ -150,7 +150,11 @@ def test_a_controller_that_joins_during_an_upgrade_is_queried_too() -> None:
 
     async def scenario() -> None:
         replica: Any = SimpleNamespace(
-            is_leader=True, core=SimpleNamespace(membership=members), propose=propose
+            is_leader=True,
+            core=SimpleNamespace(membership=members),
+            propose=propose,
+            node=SimpleNamespace(stopped=False),
+            directory=SimDisk(Random(1)).open(),
         )
         others = Scripted(script)
         raising = feature_levels.LevelUpgrader(replica, others, ("ctl.status", b""), lambda: 0, LEVEL, b"rise")

@@ -52,7 +52,7 @@ def resume(machine, index, term=1):
 
 def history(machine, span=RETAINED, since_ms=0, **position):
     request = HistoryRequest(span, since_ms, 0, [(1, 1), (2, 1)], **position).pack()
-    return HistoryPage.unpack(parse_reply(asyncio.run(read_history(REPLICA, machine, request)))[1])
+    return HistoryPage.unpack(parse_reply(asyncio.run(read_history(REPLICA, machine, request, None)))[1])
 
 
 def test_previous_values_count_towards_the_size_of_a_batch(monkeypatch):

@@ -7,7 +7,7 @@ code for programs in `reason`. `StallReason` lists the codes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from typing import NamedTuple
@@ -18,7 +18,6 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
-from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(
@@ -56,7 +55,6 @@ PEER_PROBLEMS = {
     ),
     StallReason.NOT_LEARNED: "has not learned of this move yet",
     StallReason.TAKEN_BACK: "has taken the shard back, by a configuration that this group has not learned yet",
-    StallReason.NEEDS_UPGRADE: f"has keys that expire, which some replica here may not know: {UPGRADE_FIRST}",
     StallReason.RESTORING: (
         "keeps it until a restore ends. If the restore was interrupted, repeat `shardkv restore`, "
         "or run `shardkv admin abort-restore`"
@@ -106,6 +104,12 @@ class StallTracker:
         problem = PEER_PROBLEMS[reason].format(incarnation=incarnation, joined=peer.joined)
         message = f"group {peer.gid} at {', '.join(peer.addresses)} {problem}"
         self.record(descriptor.shard, descriptor.epoch, reason, message)
+
+    def record_level(self, descriptor: ShardDescriptor, level: int, obstacles: Sequence[str]) -> None:
+        """Record that the shard needs a feature level, and what keeps this group from reaching it."""
+        cause = "; ".join(obstacles) or "its leader is polling the replicas for their versions"
+        message = f"the shard needs feature level {level}, which this group has not reached: {cause}"
+        self.record(descriptor.shard, descriptor.epoch, StallReason.NEEDS_UPGRADE, message)
 
     def seconds(self, shard: int, epoch: int) -> float:
         """How long the migration has been stalled, or 0 if it is not."""

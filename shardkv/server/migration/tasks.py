@@ -33,6 +33,7 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
 )
 from shardkv.shardctrler.codec import change_to_pb
+from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import describe_change
 from shardkv.state import commands
@@ -65,19 +66,18 @@ class LeaderTasks:
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
-        request_upgrade: Callable[[], bool],
+        levels: LevelUpgrader,
         options: MigrationOptions,
     ) -> None:
-        """`request_upgrade` requests `AUTOMATIC_LEVEL`, and returns whether that upgrade is imminent."""
         self._replica, self._machine, self._options = replica, machine, options
-        self._controller, self._rng, self._request_upgrade = controller, rng, request_upgrade
+        self._controller, self._rng, self._levels = controller, rng, levels
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
         self._peers = PeerClient(dialer, rng)
         self._log = MigrationLog(asyncio.get_running_loop().time)
         self._tracker = StallTracker(controller, self._peers, options)
         pacer = Pacer(options, lambda: controller.max_move_rate)
         self._fetcher = ShardFetcher(
-            replica, machine, self._peers, self._tracker, pacer, options, request_upgrade, self._back_off
+            replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off
         )
 
     def reconcile(self) -> None:
@@ -133,7 +133,7 @@ class LeaderTasks:
                 )
                 learnable = list(takewhile(self._machine.ownership.may_learn, changes))
                 has_rule = any(change.retention and change.retention.prefixes for change in learnable)
-                if has_rule and not self._machine.has_versions and self._request_upgrade():
+                if has_rule and not self._machine.has_versions and self._levels.will_upgrade_soon():
                     # A new group is about to reach its level. Before that, it would ignore the retention rule.
                     await self._back_off(options.backoff_seconds[0])
                 elif learnable:
@@ -149,7 +149,7 @@ class LeaderTasks:
     async def _repeat_ignored_rule(self) -> None:
         """Commit the retention rule that the group learned before it reached level 6.
 
-        A new group does that if one of its replicas is down when it joins. A restart may erase this memory of
+        A new group does that if its level is held back when it joins. A restart may erase this memory of
         the rule. Then `status` reports the group, and `admin raise-level` sends the rule again.
         """
         while (rule := self._machine.change_log.ignored_rule) is not None:

@@ -1,0 +1,186 @@
+"""A new group reaches its feature level with a majority, but never past a member that is known to be older."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+from unittest import mock
+
+import pytest
+
+from shardkv import BadRequest
+from shardkv.observe.migrations import _advice
+from shardkv.server.group import GroupServer
+from shardkv.server.migration.options import DEFAULT_OPTIONS
+from shardkv.shardctrler import oldest_member
+from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.oldest_member import OldestMember
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.features import LEVEL, NEW_GROUP_LEVEL
+from shardkv.wire.status import ReplicaStatus
+from tests.server.test_retained_changes import retain
+from tests.sim import loop
+from tests.sim.disk import SimDisk
+from tests.sim.world import Process, World, in_world
+
+SILENT = None
+
+
+@contextmanager
+def reporting(server: type, method: str, levels: dict[str, int | None]) -> Iterator[None]:
+    """Make the replicas at these addresses report these levels, or reject their status call if SILENT."""
+    on_status = server.HANDLERS[method]
+
+    async def handler(self, payload: bytes) -> bytes:
+        address = self.replica.core.membership.addresses.get(self.replica.id)
+        if address not in levels:
+            return await on_status(self, payload)
+        if levels[address] is SILENT:
+            return reject(Code.STOPPED, "")
+        status = self.status() | ReplicaStatus(knows_level=levels[address], oldest_member_level=None)
+        return ok_reply(status.encode())
+
+    with mock.patch.dict(server.HANDLERS, {method: handler}):
+        yield
+
+
+def replicas_reporting(levels: dict[str, int | None]):
+    return reporting(GroupServer, "kv.status", levels)
+
+
+async def levels_of(world: World, gid: int, seconds: float = 8.0) -> set[int]:
+    await asyncio.sleep(seconds)
+    return {process.group.machine.level for process in world.of(gid) if process.server}
+
+
+async def start_without_last_replica(world: World, gid: int) -> Process:
+    await world.start_group(gid)
+    world.kill(absent := world.of(gid)[-1])
+    return absent
+
+
+async def history(world: World) -> list[bytes]:
+    return [change.value async for change in world.clerk().history("a/", since=0, allow_gaps=True)]
+
+
+def test_a_new_group_is_known_to_support_the_newest_level() -> None:
+    """A release that adds a level needs another mark for its groups, or they need all replicas for it."""
+    assert NEW_GROUP_LEVEL == LEVEL
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_new_group_gets_its_shard_and_its_history_with_a_replica_down(is_frozen: bool) -> None:
+    @in_world(groups=(1,), controllers=1, shards=1)
+    async def scenario(world: World) -> None:
+        await retain(world, b"a/")
+        await world.clerk().put("a/1", "before")
+        await world.start_group(2)
+        absent = world.of(2)[-1]
+        if is_frozen:
+            world.network.partition([absent.address], list(world.processes.keys() - {absent.address}))
+        else:
+            world.kill(absent)
+        await world.join(2)
+        assert await history(world) == [b"before"], "the call waits for the new group's level"
+        await world.move((await world.config()).lookup(b"a/").id, 2)
+        await asyncio.sleep(3)
+        await world.clerk().put("a/1", "after")
+        for process in world.of(2)[:-1]:
+            assert process.group.machine.level == LEVEL
+        assert (await world.leader(2)).group.machine.change_log.size_bytes
+        assert await history(world) == [b"before", b"after"]
+
+    scenario()
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_founder_of_an_older_release_may_start_last(world: World) -> None:
+    with replicas_reporting({"g1-3:1": LEVEL - 1}):
+        late = await start_without_last_replica(world, 1)
+        assert await levels_of(world, 1) == {0}, "no member is skipped before the group joins"
+        await world.start(late)
+        assert await levels_of(world, 1) == {LEVEL - 1}
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_new_group_stops_at_the_level_of_an_older_member_even_after_that_is_gone(world: World) -> None:
+    with replicas_reporting({"g1-2:1": LEVEL - 1}):
+        absent = await start_without_last_replica(world, 1)
+        await world.join(1)
+        assert await levels_of(world, 1) == {LEVEL - 1}
+        world.kill(world.of(1)[1])
+    await world.start(absent)
+    assert await levels_of(world, 1) == {LEVEL - 1}
+    with pytest.raises(BadRequest, match="raise-level"):
+        await history(world)
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_no_member_is_skipped_unless_a_quorum_reports_its_version(world: World) -> None:
+    levels = {"g1-2:1": SILENT, "g1-3:1": SILENT}
+    with replicas_reporting(levels):
+        await world.join(1)
+        assert await levels_of(world, 1) == {0}
+        del levels["g1-2:1"]
+        assert await levels_of(world, 1, 1.5) == {LEVEL}
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_member_that_only_a_follower_has_seen_older_is_not_skipped_after_restarts(world: World) -> None:
+    with replicas_reporting({"g1-3:1": 0}):
+        await world.start_group(1)
+        unaware, witness, older = world.of(1)
+        world.kill(unaware)
+        with mock.patch.object(LevelUpgrader, "is_due", False):  # The older release leads.
+            assert await levels_of(world, 1) == {0}
+        world.kill(older)
+    await world.restart(witness)
+    await world.start(unaware)
+    await world.join(1)
+    assert await levels_of(world, 1) == {0}
+    assert unaware.group.status().oldest_member_level == 0, "the record spreads"
+    await world.start(older)
+    assert await levels_of(world, 1) == {LEVEL}, "it has replied, and is upgraded"
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_stuck_move_and_history_name_the_replicas_that_hold_the_level_back(world: World) -> None:
+    with replicas_reporting({"g2-2:1": 0}):
+        await start_without_last_replica(world, 2)
+        await world.join(2)
+        shard = (await world.config()).lookup(b"a").id
+        await world.move(shard, 2)
+        await asyncio.sleep(DEFAULT_OPTIONS.stuck_seconds + 5)
+        status = (await world.leader(2)).group.status().shards[shard]
+        cause = (
+            "the replica at g2-2:1 runs an older version: upgrade all servers first; "
+            "the replica at g2-3:1 does not reply: start or replace it"
+        )
+        assert status.why == f"the shard needs feature level 1, which this group has not reached: {cause}"
+        overview = mock.Mock(config=await world.config(), login_problems=lambda _: [])
+        assert _advice(overview, shard, 2, status).startswith("The move continues once all replicas of group 2")
+        with pytest.raises(
+            BadRequest, match=f"group 2 is new, and has not reached feature level 6 yet: {cause}"
+        ):
+            await history(world)
+
+
+def test_the_record_of_the_oldest_member_only_falls_and_survives_a_restart() -> None:
+    async def scenario() -> None:
+        disk = SimDisk(Random(1))
+        oldest = OldestMember(disk.open(), 6)
+        await oldest.record(6)
+        assert oldest.level == 6 and not disk.files
+        for level in (5, 4, 5):
+            await oldest.record(level)
+        disk.crash()
+        assert oldest.level == OldestMember(disk.open(), 6).level == 4
+        with mock.patch.object(oldest._directory, "replace", side_effect=OSError("full")):
+            await oldest.record(3)
+        assert oldest.level == 3
+        disk.put(oldest_member.FILE, b"\xff")
+        assert OldestMember(disk.open(), 6).level == 0
+
+    loop.run(scenario(), 100)
