@@ -269,16 +269,18 @@ class Revocation(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., serial: _Optional[str] = ..., issuer: _Optional[str] = ..., user: _Optional[str] = ..., host: _Optional[str] = ...) -> None: ...
 
 class Revoke(_message.Message):
-    __slots__ = ("certificates", "force", "caller", "certified")
+    __slots__ = ("certificates", "force", "caller", "certified", "allows_silent")
     CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     CERTIFIED_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_SILENT_FIELD_NUMBER: _ClassVar[int]
     certificates: _containers.RepeatedCompositeFieldContainer[Revocation]
     force: bool
     caller: bytes
     certified: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, certificates: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., force: bool = ..., caller: _Optional[bytes] = ..., certified: _Optional[_Iterable[str]] = ...) -> None: ...
+    allows_silent: bool
+    def __init__(self, certificates: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., force: bool = ..., caller: _Optional[bytes] = ..., certified: _Optional[_Iterable[str]] = ..., allows_silent: bool = ...) -> None: ...
 
 class AccountsRequest(_message.Message):
     __slots__ = ("since", "wait_ms", "loading_ms", "latest", "member")

@@ -30,6 +30,7 @@ MAX_USERS = 10_000
 MAX_PREFIXES = 64
 MAX_REVOCATIONS = 10_000
 MAX_REVOCATION_BYTES = 2048
+FORCE_ADVICE = ". With --force the command goes on"  # It ends each rejection that `revoke --force` overrides.
 # The history and the audit log use these names for the balancer, the cluster's processes, and callers that have
 # the cluster secret.
 RESERVED_NAMES = ("auto", "node", "operator")
@@ -204,7 +205,7 @@ class Accounts:
             raise AdminRejection(
                 RejectionCode.NO_ADMIN,
                 f"no admin would have a certificate left ({', '.join(sorted(self._admins()))}): create a new "
-                "one with `shardkv certs`, and use it to revoke the old ones. With --force the command goes on",
+                f"one with `shardkv certs`, and use it to revoke the old ones{FORCE_ADVICE}",
             )
         return replace(self, version=self.version + 1, revoked=revoked)
 

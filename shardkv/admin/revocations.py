@@ -14,6 +14,7 @@ from cryptography import x509
 from shardkv.admin.errors import Failed
 from shardkv.process.certificates import RECORDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE
 from shardkv.shardctrler.client import (
     AccessDenied,
     AdminRefused,
@@ -106,25 +107,31 @@ def _canonical_host(host: str) -> str:
 
 async def send_revocations(
     controller: ControllerClient, request: pb.Revoke, tls: Tls | None, timeout: float
-) -> None:
-    """Raises AdminRefused, AccessDenied, BadQuery, ControllerUnavailable."""
+) -> str:
+    """Returns a warning, which may be empty. Raises AdminRefused, AccessDenied, BadQuery,
+    ControllerUnavailable.
+    """
     request.caller = certificate_id(tls.shown() if tls is not None else None)
-    await controller.change(pb.AdminRequest(revoke=request.SerializeToString()), timeout)
+    _, warning = await controller.change(pb.AdminRequest(revoke=request.SerializeToString()), timeout)
+    return warning
 
 
 async def restore_revocations(
     controller: ControllerClient, state: bytes, tls: Tls | None, timeout: float
 ) -> tuple[str, str]:
-    """Add the revocations of an `ExportedState` to the cluster's own. Returns two lines for the operator, which
-    may be empty: what was done, and what was not.
+    """Add the revocations of an `ExportedState` to the cluster's own. Returns two lines for the operator: what
+    was done, and a warning, which may be empty. Raises Failed.
     """
     revoked = pb.Accounts.FromString(pb.ExportedState.FromString(state).accounts).revoked
-    if not revoked:
-        return "", ""
     count = plural(len(revoked), "revocation")
+    # This is not forced, because the new cluster may itself use one of the certificates.
+    request = pb.Revoke(certificates=revoked, allows_silent=True)
     try:
-        await send_revocations(controller, pb.Revoke(certificates=revoked), tls, timeout)
+        warning = await send_revocations(controller, request, tls, timeout)
     except (AdminRefused, AccessDenied, BadQuery, ControllerUnavailable) as error:
-        holders = ", ".join(sorted({each.user or each.host for each in revoked}))
-        return "", f"repeat the backup's {count} ({holders}) with `shardkv admin revoke`, because: {error}"
-    return f"restored {count}", ""
+        reason = str(error).removesuffix(FORCE_ADVICE)
+        raise Failed(
+            f"the cluster stays closed, because the backup's {count} could not be restored: {reason}. "
+            "Once that is solved, repeat the restore"
+        ) from None
+    return f"restored {count}", warning

@@ -65,7 +65,7 @@ class PreflightChecks:
             case "revoke":
                 revoke = pb.Revoke.FromString(request.revoke)
                 ids = {each.id for each in revoke.certificates}
-                await check_revocation(self._server, self._dialer, ids, revoke.force)
+                await check_revocation(self._server, self._dialer, ids, revoke.force, revoke.allows_silent)
         return ""
 
     @property

@@ -10,22 +10,27 @@ from functools import partial
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.raft.replica import all_addresses
-from shardkv.shardctrler.machine import POLICY_LEVEL
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
-from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
 
 async def check_revocation(
-    server: ControllerServer, dialer: Dialer, revoked: Collection[bytes], force: bool
+    server: ControllerServer,
+    dialer: Dialer,
+    revoked: Collection[bytes],
+    force: bool,
+    allows_silent: bool = False,
 ) -> None:
     """Raise AdminRejection if a process is too old to check certificates. Unless `force` is set, also raise it
-    if a replica uses one of the `revoked` certificates, or if a process does not reply.
+    if a replica uses one of the `revoked` certificates, or if a process does not reply. `allows_silent` waives
+    only the last of these.
     """
     machine = server.machine
     controllers = set(all_addresses(server.replica))
@@ -39,7 +44,10 @@ async def check_revocation(
     others |= supervisors | {replica.address for replica in assigned}
     statuses: dict[str, ReplicaStatus | None] = {}
     rejections: dict[str, Rejection] = {}
-    fetch = partial(fetch_status, dialer, timeout=STATUS_TIMEOUT_SECONDS)
+    needs_replies = not (force or allows_silent)
+    # A process that is merely late must not cause a rejection.
+    timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
+    fetch = partial(fetch_status, dialer, timeout=timeout)
 
     async def poll(address: str) -> None:
         kind = "ctl" if address in controllers else "node" if address in supervisors else "kv"
@@ -53,21 +61,19 @@ async def check_revocation(
     await asyncio.gather(*map(poll, needed | others))
     members = {address for each in statuses.values() if each for _, address in each.members.everyone()}
     await asyncio.gather(*map(poll, members - {"", *statuses}))  # The map lacks the learners.
-    remedy = "decommission its node with --wait" if nodes else "replace it"
-    for address, status in sorted(statuses.items()):
-        if status and status.revoked_certificates is None:
+    replies = {address: status for address, status in sorted(statuses.items()) if status}
+    for address, status in replies.items():
+        if status.revoked_certificates is None:
             reason = f"{address} runs a version that does not check revocations: {UPGRADE_FIRST}"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
-        if not status and address in controllers and machine.level < POLICY_LEVEL:
-            reason = f"{address} does not reply, and the first revocation needs every controller"
-            raise AdminRejection(RejectionCode.BAD_REQUEST, f"{reason}: start it, or {remedy}")
-    for address, status in sorted(statuses.items()) if not force else ():
-        if status is None and address in needed:
-            reason = (
-                f"{address} does not reply, so it may be too old or use the certificate: start it, or {remedy}"
-            )
-        elif status and address not in supervisors and bytes.fromhex(status.certificates.id) in revoked:
+    if force:
+        return
+    remedy = "decommission its node with --wait, which needs three other nodes" if nodes else "replace it"
+    for address, status in replies.items():
+        if address not in supervisors and bytes.fromhex(status.certificates.id) in revoked:
             reason = f"the replica at {address} would be locked out: give it a new certificate, or {remedy}"
-        else:
-            continue
-        raise AdminRejection(RejectionCode.UNSAFE, f"{reason}. With --force the command goes on")
+            raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
+    silent = needed - replies.keys()
+    if silent and needs_replies:
+        reason = f"{min(silent)} does not reply, so it may be too old or use the certificate: start it"
+        raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")

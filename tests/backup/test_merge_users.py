@@ -3,10 +3,14 @@
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
+
+from shardkv.admin.errors import Failed
 from shardkv.cli.commands import backup
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import Accounts, Role
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.security.secrets import Verifier
 from tests.shardctrler.test_revocations import request
 from tests.sim.processes import CONTROLLER
@@ -60,5 +64,33 @@ def test_the_cluster_wins_and_revocations_are_united(monkeypatch, capsys) -> Non
         assert merged.quotas.users == {"app": Quota(1), "both": Quota(2)}
         assert merged.quotas.prefixes == {b"a": Quota(1), b"b": Quota(2)}
         assert len(merged.revoked) == 2
+
+    scenario()
+
+
+@pytest.mark.parametrize("is_merging", [False, True])
+def test_no_user_returns_without_the_revocations(is_merging: bool, monkeypatch) -> None:
+    monkeypatch.setattr(backup, "find_tls", lambda: None)
+    monkeypatch.setattr(backup, "encryption_login", lambda: None)
+    saved = Accounts().with_revocations(request(1), "").with_user(user("app", "read-write", "saved"))
+    state = pb.ExportedState(format=1, accounts=saved.encode()).SerializeToString()
+    store, manifest = SimpleNamespace(get_chunk=mock.AsyncMock(return_value=state)), mock.Mock()
+
+    @in_world(groups=(1,), controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        server = (await world.leader(CONTROLLER)).controller
+        rejection = AdminRejection(RejectionCode.UNSAFE, f"it would be locked out{FORCE_ADVICE}")
+        server.guard = guard = mock.AsyncMock(side_effect=rejection)
+        with pytest.raises(Failed, match=r"stays closed.*locked out\. Once that is solved, repeat the restore"):
+            await backup._restore_users(world, store, manifest, is_merging)
+        assert not server.machine.accounts.users
+        sent = pb.Revoke.FromString(guard.call_args.args[0].revoke)
+        assert sent.allows_silent and not sent.force
+
+        server.guard = mock.AsyncMock(return_value="")
+        with mock.patch.object(server, "_allow_revocations", return_value="a controller was skipped"):
+            _, left = await backup._restore_users(world, store, manifest, is_merging)
+        assert "a controller was skipped" in left
+        assert server.machine.accounts.users == saved.users and server.machine.accounts.revoked == saved.revoked
 
     scenario()

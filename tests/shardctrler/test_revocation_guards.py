@@ -9,6 +9,7 @@ import pytest
 
 from shardkv.admin.revocations import read_directory, read_given, select
 from shardkv.process.certificates import Authority
+from shardkv.process.preflight import PreflightChecks
 from shardkv.process.revocation_checks import check_revocation
 from shardkv.server.access.accounts import AccountsFollower
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -44,12 +45,43 @@ def test_a_replica_that_is_silent_or_uses_the_certificate_needs_force() -> None:
             with pytest.raises(AdminRejection, match=cause):
                 await check_revocation(server, dialer, ids, force=False)
             await check_revocation(server, dialer, ids, force=True)
+        # A restore goes on without a silent process, but locks out no replica.
+        silent = SimpleNamespace(call=only_controllers)
+        await check_revocation(server, silent, [], force=False, allows_silent=True)
+        with pytest.raises(
+            AdminRejection, match="would be locked out: give it a new certificate, or replace it"
+        ):
+            await check_revocation(server, silent, [ID], force=False, allows_silent=True)
 
         # A rebuilt map gets the revocations of all groups, not only those of the newest copy.
         reports = [pb.Holdings(accounts=each.encode()) for each in (REVOKING, Accounts(version=5))]
         assert Accounts.decode(server.foreign_groups._newest_users(reports)[0]).revoked == REVOKING.revoked
 
     scenario()
+
+
+@in_world(groups=(1,), controllers=3, replicas=1)
+async def test_a_late_process_prevents_no_revocation_and_a_frozen_one_hardly_delays_a_forced_one(world) -> None:
+    server, clock = (await world.leader(CONTROLLER)).controller, asyncio.get_running_loop().time
+
+    async def call(address, method, payload, timeout):
+        if address == "ctl-3:1":
+            await asyncio.sleep(min(delay, timeout))
+            if delay > timeout:
+                raise Unreachable("it timed out")
+        return ok_reply(ReplicaStatus(revoked_certificates=0).encode())
+
+    async def seconds_to_check(**options) -> float:
+        began, revoke = clock(), request(1, **options).SerializeToString()
+        await PreflightChecks(server, SimpleNamespace(call=call), None).check(pb.AdminRequest(revoke=revoke))
+        return clock() - began
+
+    delay = 3.0
+    assert await seconds_to_check() == pytest.approx(delay, abs=0.1)
+    delay = 60.0
+    assert await seconds_to_check(force=True) < 1.1 and await seconds_to_check(allows_silent=True) < 1.1
+    with pytest.raises(AdminRejection, match=r"ctl-3:1 does not reply.*: start it\. With --force"):
+        await seconds_to_check()
 
 
 def test_a_stored_copy_keeps_its_revocations_when_newer_users_arrive() -> None:

@@ -512,7 +512,8 @@ def restore(
 
     The number of groups and replicas may differ from the original. Until the restore is complete, the cluster
     rejects clients. If the restore is interrupted, run it again: it starts from the beginning. Or delete what
-    it wrote with `shardkv admin abort-restore`.
+    it wrote with `shardkv admin abort-restore`. The backup's revocations are always restored. If the cluster
+    rejects them, the restore fails, and can be repeated.
 
     With --at, the command fails if the archive lacks a log entry that it needs. If the archive ends too early,
     choose an earlier time, or wait for the archiver. If it has a gap, choose a time before the gap, or use a
@@ -623,22 +624,25 @@ async def _warn_of_skipped_users(session: Session, store: Store, manifest: Manif
 async def _restore_users(
     session: Session, store: Store, manifest: Manifest, is_merging: bool
 ) -> tuple[str, str]:
-    """Restore users and quotas. Returns a message about what was restored, and one about what was not."""
+    """Restore revocations, users and quotas. Returns a message about what was restored, and one about what was
+    not. Raises Failed or BackupError if the cluster must stay closed.
+    """
     by_hand = (
         "`shardkv admin user add` and `shardkv admin quota set` create them, and `shardkv admin access enable` "
         "turns access control on"
     )
     if not manifest.controllers:
         return "", f"this backup has no users, quotas and access control: {by_hand}"
-    revoked = unrevoked = ""
+    revoked = warning = ""
     try:
         state = await store.get_chunk(manifest.controllers)
         if ctl.Accounts.FromString(ctl.ExportedState.FromString(state).accounts).revoked:
             # The import is late, because it needs the package cryptography.
             from shardkv.admin.revocations import restore_revocations
 
-            # Revocations come first, so that no user returns with a revoked certificate.
-            revoked, unrevoked = await restore_revocations(
+            # Revocations come first, and their failure ends the restore before it opens the cluster. So no
+            # revoked certificate ever reads the data.
+            revoked, warning = await restore_revocations(
                 session.controller, state, find_tls(), CONTROLLER_TIMEOUT_SECONDS
             )
         add = partial(merge_users, session.controller) if is_merging else session.controller.import_state
@@ -651,7 +655,7 @@ async def _restore_users(
         done, left = "", f"users, quotas and access control were not restored: {error}. By hand, {by_hand}"
     # A merge has its own warning, and a cluster without TLS has no certificates to revoke.
     later = LATER_REVOCATIONS if not is_merging and find_tls() is not None else ""
-    return "; ".join(filter(None, (done, revoked))), "; ".join(filter(None, (left, unrevoked, later)))
+    return "; ".join(filter(None, (done, revoked))), "; ".join(filter(None, (left, warning, later)))
 
 
 @click.command()

@@ -11,7 +11,7 @@ from shardkv.admin.session import Session
 from shardkv.cli.commands.certs import parse_nodes
 from shardkv.cli.common import NonEmptyPath, handle_errors, output_option_with, parsed_with, timeout_option
 from shardkv.cli.options import controllers_option, find_tls
-from shardkv.cli.output import print_fields, print_result
+from shardkv.cli.output import print_fields, print_line, print_result
 from shardkv.cli.session import with_session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import describe_revocation
@@ -60,7 +60,8 @@ def revoke(
     certificates, and accept no new ones. Repeating the command changes nothing.
 
     The command is rejected while a process is too old to check. Unless it is forced, it is also rejected if a
-    process does not reply, if a replica uses one of the certificates, or if no admin would have one left.
+    process does not reply, if a replica uses one of the certificates, or if no admin would have one left. After
+    the first revocation, a controller that was down and is too old stops with an error until it is upgraded.
 
     \b
     Examples:
@@ -106,7 +107,8 @@ def revoke(
             if not (each.is_expired or each.revocation.id.hex() in known)
         }
         request = pb.Revoke(certificates=new, force=force, certified=sorted(kept - {""}))
-        await send_revocations(session.controller, request, tls, timeout)
+        if warning := await send_revocations(session.controller, request, tls, timeout):
+            print_line(f"shardkv: {warning}", err=True)
         return [describe_revocation(each) for each in new]
 
     revoked = with_session(controllers, run)
