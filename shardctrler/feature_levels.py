@@ -15,8 +15,8 @@ every replica keeps polling, because a rollback may also happen while it is a fo
 
 A level never falls. A replica that meets a level above its own stops with an error, so skipping an older member
 costs that replica until it is upgraded, but no data. Releases from before level 1 do not stop, and their state
-diverges from then on. All controllers of a new cluster must support its first level, because that one is set
-without a poll.
+diverges from then on. All controllers of a new cluster must support the level of its first entry, because that
+one is set without a poll.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ class LevelUpgrader:
         self.goal = newest  # No upgrade goes beyond this level.
         self.is_needed = True
         self.founder_level = 0  # The release that founded the group is known to support this level.
-        self.awaits_members = False  # The members may still be starting for the first time, so none is skipped.
+        # Members may still be starting for the first time, so the level does not rise past them by itself.
+        self.awaits_members = False
         self.oldest_member = OldestMember(replica.directory, newest)
         self._last_poll: Poll = {}
         self._task: asyncio.Task[None] | None = None
@@ -83,13 +84,13 @@ class LevelUpgrader:
         return self.is_due and not self.last_obstacles(self.goal)
 
     @property
-    def _assumed_level(self) -> int:
+    def assumed_level(self) -> int:
         """The level that a member is assumed to support if it does not reply."""
         return min(self.founder_level, self.oldest_member.level)
 
     @property
     def _should_poll(self) -> bool:
-        is_watching = self._level() < self._assumed_level and not self._replica.node.stopped
+        is_watching = self._level() < self.assumed_level and not self._replica.node.stopped
         return self.is_due or is_watching
 
     def start_if_due(self) -> None:
@@ -109,14 +110,34 @@ class LevelUpgrader:
 
     def last_obstacles(self, level: int) -> list[str]:
         """Describe what ruled out this level in the last poll of a due upgrade."""
-        return self._obstacles(self._last_poll, level)
+        return self._automatic_obstacles(self._last_poll, level)
 
     async def find_obstacles(self, level: int) -> list[str]:
         """Poll the members once, and describe what rules out this level.
 
         If nothing does, propose the level's entry before the next `await`.
         """
-        return self._obstacles(await self._poll(), level)
+        poll = await self.poll()
+        return self.obstacles(poll, level, may_skip=level <= self.assumed_level)
+
+    async def poll(self) -> Poll:
+        """Poll the current members. If they change meanwhile, poll the new ones."""
+        while True:
+            polled = all_addresses(self._replica)
+            levels = await asyncio.gather(*map(self._supported_level, polled))
+            if polled == all_addresses(self._replica):
+                return dict(zip(polled, levels, strict=True))
+
+    def obstacles(self, poll: Poll, level: int, may_skip: bool) -> list[str]:
+        """Describe the members that rule out this level. With `may_skip`, a minority may be absent."""
+        skips_absent = may_skip and self._has_quorum(poll)
+        found = []
+        for address, supported in poll.items():
+            if supported is None and not skips_absent:
+                found.append(f"the replica at {address} does not reply: start or replace it")
+            elif supported is not None and supported < level:
+                found.append(f"the replica at {address} runs an older version: {UPGRADE_FIRST}")
+        return found
 
     async def stop(self) -> None:
         await cancel_and_wait(self._task)
@@ -124,20 +145,20 @@ class LevelUpgrader:
     async def _keep_polling(self) -> None:
         backoff = MIN_BACKOFF_SECONDS
         while self._should_poll:
-            poll = await self._poll()
+            poll = await self.poll()
             if self.is_due:
                 await self._upgrade(poll)
                 # This comes after the proposal, so that callers also wait for a level below the goal.
                 self._last_poll = poll
             if self._should_poll:
                 await asyncio.sleep(backoff)
-                longest = WATCH_SECONDS if self._level() < self._assumed_level else MAX_BACKOFF_SECONDS
+                longest = WATCH_SECONDS if self._level() < self.assumed_level else MAX_BACKOFF_SECONDS
                 backoff = next_delay(backoff, (MIN_BACKOFF_SECONDS, longest))
 
     async def _upgrade(self, poll: Poll) -> None:
         """Propose the highest level that the poll allows, if there is one."""
         wanted = [level for level in self._entries if self._level() < level <= self.goal]
-        allowed = [level for level in wanted if not self._obstacles(poll, level)]
+        allowed = [level for level in wanted if not self._automatic_obstacles(poll, level)]
         if not allowed:
             return
         try:
@@ -146,28 +167,13 @@ class LevelUpgrader:
         except RaftError as error:
             log.info("left level %d to the next leader: %s", max(allowed), error)
 
-    def _obstacles(self, poll: Poll, level: int) -> list[str]:
-        may_skip = level <= self._assumed_level and not self.awaits_members and self._has_quorum(poll)
-        obstacles = []
-        for address, supported in poll.items():
-            if supported is None and not may_skip:
-                obstacles.append(f"the replica at {address} does not reply: start or replace it")
-            elif supported is not None and supported < level:
-                obstacles.append(f"the replica at {address} runs an older version: {UPGRADE_FIRST}")
-        return obstacles
+    def _automatic_obstacles(self, poll: Poll, level: int) -> list[str]:
+        return self.obstacles(poll, level, may_skip=level <= self.assumed_level and not self.awaits_members)
 
     def _has_quorum(self, poll: Poll) -> bool:
         """Whether a quorum has replied. It keeps the group running if all others turn out to be older."""
         members = self._replica.members.everyone()
         return self._replica.is_quorum({int(node): poll.get(address) is not None for node, address in members})
-
-    async def _poll(self) -> Poll:
-        """Poll the current members. If they change meanwhile, poll the new ones."""
-        while True:
-            polled = all_addresses(self._replica)
-            levels = await asyncio.gather(*map(self._supported_level, polled))
-            if polled == all_addresses(self._replica):
-                return dict(zip(polled, levels, strict=True))
 
     async def _supported_level(self, address: str) -> int | None:
         """A replica's newest level: 0 if its release has no levels, and None if it does not reply."""

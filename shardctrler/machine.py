@@ -33,6 +33,7 @@ from shardkv.shardctrler.codec import (
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation, Shard, ShardId
+from shardkv.wire.kv.features import begins_at_newest_level
 
 MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
 # The approximate limit on the changes in one reply, and thus in one entry of a group's log.
@@ -45,10 +46,12 @@ HISTORY_LEVEL = 1  # Each change of the map records its time and its user.
 DRAIN_LEVEL = 2  # The balancer's state records which moves drained a slow group.
 REBUILD_LEVEL = 3  # The map can be rebuilt from the groups.
 LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shards begin empty elsewhere.
-MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited. Setting the first limit raises the level.
+MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
 NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` has founded the cluster.
-POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule. The first of them raises the level.
-AUTOMATIC_LEVEL = LOSS_LEVEL  # A new cluster begins with this level, and an older one rises to it by itself.
+POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
+# An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
+# LEVEL right after its first entry.
+AUTOMATIC_LEVEL = LOSS_LEVEL
 LEVEL = POLICY_LEVEL  # The highest level that this release supports.
 
 
@@ -185,6 +188,16 @@ class ControllerMachine(InMemoryMachine):
     def has_claims(self) -> bool:
         """Whether any group has ever followed this history."""
         return any(join.incarnation for _, join in self._claims)
+
+    @property
+    def founder_level(self) -> int:
+        """A level that the release which founded the cluster is known to support, or 0.
+
+        The controllers' state does not name that release. But a cluster gets its first groups when it is
+        founded, and the releases that mark their groups' incarnations are those with `POLICY_LEVEL`.
+        """
+        claimed = [join.incarnation for _, join in self._claims if join.incarnation not in (0, ANY_INCARNATION)]
+        return POLICY_LEVEL if claimed and all(map(begins_at_newest_level, claimed)) else 0
 
     # ---- Applying entries
 

@@ -49,7 +49,7 @@ class ForeignGroups:
     """The foreign groups that have called this controller recently."""
 
     # It raises the feature level for revocations. Raises AdminRejection, RaftError.
-    allow_revocations: Callable[[], Awaitable[None]]
+    allow_revocations: Callable[[], Awaitable[object]]
 
     def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
         self._replica, self._machine, self._dialer = replica, machine, dialer
@@ -61,7 +61,7 @@ class ForeignGroups:
         # Returns the encoded change that recovers a cluster's nodes, and its description.
         self.recovered_nodes: Callable[[], tuple[bytes, list[str]]] = lambda: (b"", [])
         # Raises the feature level for a map with a retention rule. Raises AdminRejection.
-        self.allow_retention: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        self.allow_retention: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
 
     async def rejection_reason(self, group: pb.Claim, since: int) -> str:
         """Why a group at configuration `since` must be rejected, or an empty string. Raises RaftError."""

@@ -2,7 +2,7 @@
 
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.machine import POLICY_LEVEL
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
@@ -11,8 +11,6 @@ def test_a_cluster_without_nodes_gets_none_at_the_level_above_theirs() -> None:
     @in_world(groups=(1,), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         server = (await world.leader(CONTROLLER)).controller
-        assert server.machine.level == AUTOMATIC_LEVEL
-        await server._require_level(POLICY_LEVEL, "the feature")
         change = nodes_pb2.NodeChange(nodes=[nodes_pb2.Node(id=1)]).SerializeToString()
         reply = await server.replica.propose(pb.AdminRequest(nodes=change).SerializeToString())
         assert "started by hand" in pb.AdminReply.FromString(reply).message

@@ -18,7 +18,7 @@ from shardkv.process.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, NODES_LEVEL
+from shardkv.shardctrler.machine import LEVEL
 from shardkv.shardctrler.nodes import bookkeeping, placement, planner
 from shardkv.shardctrler.nodes.client import list_nodes, node_history
 from shardkv.shardctrler.nodes.reports import fetch_report
@@ -85,7 +85,7 @@ def test_a_cluster_is_founded_once_with_its_admin_and_only_if_all_nodes_reply():
         assert await found_cluster(dialer, first, CLUSTER, rng) == (record, False)
         machine = (await world.leader(CONTROLLER)).controller.machine
         assert machine.accounts.enabled and machine.accounts.users["root"].verifier == verifier
-        assert (machine.level, machine.auto.mode) == (NODES_LEVEL, "on")
+        assert (machine.level, machine.auto.mode) == (LEVEL, "on")
         with pytest.raises(CannotFound, match="still has or reaches a controller"):
             await recover_cluster(dialer, world.join_addresses)
 
@@ -109,7 +109,7 @@ async def test_a_cluster_that_was_started_by_hand_rejects_nodes(world):
     assert not (await list_nodes(world.controller, 10)).nodes
     with pytest.raises(AdminRefused):
         await world.controller.admin(ctl.AdminRequest(nodes=b""), 10)
-    assert (await world.leader(CONTROLLER)).controller.machine.level == AUTOMATIC_LEVEL
+    assert (await world.leader(CONTROLLER)).controller.machine.level == LEVEL
 
 
 @with_nodes()

@@ -11,9 +11,6 @@ from shardkv.cli.output import print_result
 from shardkv.cli.session import with_session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import MIN_MOVE_RATE
-from shardkv.shardctrler.client import AdminRefused
-from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.wire.upgrades import UPGRADE_FIRST
 
 
 @click.command()
@@ -43,14 +40,7 @@ def move_rate(rate: float | None, controllers: str | None, timeout: float, outpu
             await session.controller.changes((await session.controller.query(None, timeout)).num, 0.0, timeout)
             return session.controller.max_move_rate
         limit = pb.SetMoveRate(bytes_per_second=round(rate * 1e6))
-        try:
-            await session.controller.admin(pb.AdminRequest(set_move_rate=limit), timeout)
-        except AdminRefused as error:
-            if error.kind != RejectionCode.BAD_REQUEST:
-                raise
-            # The rate is valid, so the cause is a controller of an older version. Those do not say so.
-            reason = f"a controller is unreachable, or runs a version without this limit: {UPGRADE_FIRST}"
-            raise AdminRefused(error.kind, reason) from None
+        await session.controller.admin(pb.AdminRequest(set_move_rate=limit), timeout)
         return int(limit.bytes_per_second)
 
     limit = with_session(controllers, run)
