@@ -178,7 +178,7 @@ def restore_chunk(encoded: bytes) -> bytes:
 
 
 def raise_level(level: int) -> bytes:
-    """Raise the group's feature level, once all replicas support it."""
+    """Raise the group's feature level. `shardctrler/feature_levels.py` decides when."""
     return bytes([RAISE_LEVEL, level])
 
 

@@ -1,4 +1,4 @@
-"""A rolling upgrade of nodes from the last release, with TLS, access control, and clerks of both versions."""
+"""A rolling upgrade of nodes from recent releases, with TLS, access control, and clerks of both versions."""
 
 import json
 import os
@@ -106,12 +106,14 @@ def placement(status):
 
 @pytest.mark.processes
 @pytest.mark.timeout(400)
-def test_nodes_are_upgraded_and_rolled_back_under_load(tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("release", ["0.7.1", "0.8"])
+def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_path_factory):
     new = dict(os.environ)
-    old = new | {"PYTHONPATH": str(code_of("0.7.1", tmp_path_factory))}
+    old = new | {"PYTHONPATH": str(code_of(release, tmp_path_factory))}
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
-        assert "--cache-mb" not in nodes.run(old, "node", "--help").stdout, "the old code is not in use"
+        helps = [nodes.run(version, "restore", "--help").stdout for version in (old, new)]
+        assert helps[0] != helps[1], "the old code is not in use"
         nodes.run(old, "certs", "pki", "--node", "127.0.0.1")
         nodes.run(old, "certs", "pki", "--client", "--name", "root")
         for n in range(3):
