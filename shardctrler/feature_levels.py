@@ -39,7 +39,7 @@ log = logger_with_aliases(__name__, "shardkv.shardctrler.levels")
 STATUS_TIMEOUT_SECONDS = 2.0  # The timeout of a status call to a replica.
 MAX_BACKOFF_SECONDS = 5.0  # The maximum backoff between two polls of the replicas.
 MIN_BACKOFF_SECONDS = 0.3  # The initial backoff.
-WATCH_SECONDS = 1.0  # The maximum backoff while watching for a rollback. No release runs for a shorter time.
+WATCH_SECONDS = 1.0  # The maximum backoff while watching for a rollback, so that a brief one is seen too.
 
 # The newest level that each member supports, by its address. It is None for a member that does not reply.
 Poll = Mapping[str, int | None]

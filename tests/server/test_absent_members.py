@@ -20,6 +20,7 @@ from shardkv.shardctrler.oldest_member import OldestMember
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL, NEW_GROUP_LEVEL
 from shardkv.wire.status import ReplicaStatus
+from tests.server.test_group_levels import request_level
 from tests.server.test_retained_changes import retain
 from tests.sim import loop
 from tests.sim.disk import SimDisk
@@ -102,6 +103,13 @@ async def test_a_founder_of_an_older_release_may_start_last(world: World) -> Non
         assert await levels_of(world, 1) == {0}, "no member is skipped before the group joins"
         await world.start(late)
         assert await levels_of(world, 1) == {LEVEL - 1}
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_an_operator_need_not_wait_for_the_absent_replica_of_a_new_group(world: World) -> None:
+    await start_without_last_replica(world, 1)
+    assert await levels_of(world, 1, 3.0) == {0}
+    assert await request_level(await world.leader(1)) == (Code.OK, "0")
 
 
 @in_world(groups=(), controllers=1, shards=1)

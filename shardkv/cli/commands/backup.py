@@ -512,8 +512,8 @@ def restore(
 
     The number of groups and replicas may differ from the original. Until the restore is complete, the cluster
     rejects clients. If the restore is interrupted, run it again: it starts from the beginning. Or delete what
-    it wrote with `shardkv admin abort-restore`. The backup's revocations are always restored. If the cluster
-    rejects them, the restore fails, and can be repeated.
+    it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
+    fails before it adds a user or admits a client, and can be repeated.
 
     With --at, the command fails if the archive lacks a log entry that it needs. If the archive ends too early,
     choose an earlier time, or wait for the archiver. If it has a gap, choose a time before the gap, or use a
