@@ -18,6 +18,7 @@ from typing import Any
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.server.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
+from shardkv.server.access.login_advice import login_advice
 from shardkv.server.access.nodes import node_denial
 from shardkv.server.access.payloads import (
     forbids,
@@ -30,7 +31,13 @@ from shardkv.server.access.payloads import (
     snapshot_request,
 )
 from shardkv.server.access.quotas import QuotaEnforcer
-from shardkv.server.access.unary import STREAM_METHODS, UNCHARGED_REQUESTS, operations_of, permission_for
+from shardkv.server.access.unary import (
+    STREAM_METHODS,
+    UNCHARGED_REQUESTS,
+    UNREADABLE_LOGIN,
+    operations_of,
+    permission_for,
+)
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
@@ -41,7 +48,6 @@ from shardkv.wire.calls import (
     NOT_CONFIRMED,
     USERS_NOT_LOADED,
     WITHOUT_SIZES,
-    WRONG_LOGIN,
     Code,
     Permission,
     reject,
@@ -287,6 +293,8 @@ class AccessControl:
     @staticmethod
     def _user(accounts: Accounts, caller: Caller) -> User | None:
         """The user as whom the caller has authenticated, if those credentials are still valid."""
+        if caller.unreadable_login:
+            return None
         user = accounts.users.get(caller.user) if caller.user else None
         if user is None or (caller.verifier is not None and caller.verifier != user.verifier):
             return None
@@ -519,6 +527,9 @@ class AccessControl:
 
     def grpc_caller(self, login: Login | None, address: str, certified: str = "") -> Caller:
         """Identify the caller by the login in its metadata, or else by its certificate."""
+        if login is UNREADABLE_LOGIN:
+            # The certificate still names the caller in the audit log, and while access control is off.
+            return Caller(address, user=certified, unreadable_login=True)
         if login is None and certified:
             return Caller(address, user=certified)
         return self._authenticate_token(self._accounts(), address, login)
@@ -572,24 +583,3 @@ def _admit_within(prefixes: tuple[bytes, ...], session_owner: str, frame: bytes)
     if prefixes and not only_touches(frame, prefixes):
         return None
     return with_user_sessions(frame, session_owner)
-
-
-LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit log.
-    "main": "use `--user` and `--token-file`, or `login=` in a program",
-    "grpc": "send the metadata `authorization: Bearer NAME:TOKEN`",
-    "page": "enter a user name and its token",
-}
-
-
-def login_advice(caller: Caller, permission: Permission, listener: str) -> str:
-    """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
-    if caller.wrong_login or caller.verifier is not None:
-        return WRONG_LOGIN
-    if caller.user:
-        return (
-            f"this cluster has no user {caller.user!r}, which is the name in the certificate: log in with a "
-            "token, or ask an admin to add the user (`shardkv admin user add`)"
-        )
-    if permission is Permission.OPERATOR:
-        return "use the cluster's secret (`--secret-file`), or log in as an admin (`--user` and `--token-file`)"
-    return f"this cluster needs a login: {LOGIN_HINTS[listener]}"
