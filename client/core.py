@@ -227,7 +227,7 @@ class ClerkCore:
 
         Raises AccessDenied, BadQuery or ControllerUnavailable.
         """
-        await self._controller.changes(self.config_num(), 0.0, timeout, limit=1)
+        await self._controller.changes(self.config_num(), 0.0, timeout, limit=1, is_firm=True)
 
     def check_process(self) -> None:  # Hot path: runs per operation.
         if forks.generation != self._forks:
@@ -726,7 +726,7 @@ class ClerkCore:
         """End the caller's wait, and add the writes that need no longer wait to `unparked`."""
         in_flight = operation.sent and self._is_write(operation)
         if in_flight and operation.waiter is not DETACHED:
-            reason = operation.reason or "no reply in time"
+            reason = operation.reason or self._describe_silence(operation)
             text = (
                 f"{self._describe(operation)}: the write was sent, but it is unknown whether it was done: "
                 f"{reason}"
@@ -737,6 +737,12 @@ class ClerkCore:
             reason = f"{self._describe(operation)}: {operation.reason}"
             log.warning("gave up on a write of unknown outcome after %g s: %s", ABANDON_SECONDS, reason)
         self._end(operation, self._timeout_error(operation), unparked)
+
+    def _describe_silence(self, write: Operation) -> str:
+        """The reason for a write whose first attempt has no reply. It went to the presumed leader."""
+        route = self._router.peek(write.key)
+        leader = "" if route is None else self._router.leader(route[1], self._rng).address
+        return f"no reply in time from the presumed leader {leader}" if leader else "no reply in time"
 
     def _withdraw(self, operation: Operation) -> None:
         """Withdraw the frames that still wait for a connection to the operation's group.

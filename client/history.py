@@ -23,7 +23,6 @@ from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
-from shardkv.wire.util.backoff import delay_after, with_jitter
 
 LAST_ENTRY = (1 << 64) - 1  # The page after this entry is empty.
 
@@ -101,7 +100,7 @@ class HistoryPager:
     ) -> list[_GroupLog]:
         """The logs of all groups, by the latest shard map. The clerk's cached map may lack a group."""
         try:
-            config = await controller.query(None, deadline - calls.now())
+            config = await controller.query(None, deadline - calls.now(), is_firm=True)
         except AccessDenied as error:
             raise PermissionDenied(str(error)) from None
         except (BadQuery, ControllerUnavailable) as error:
@@ -146,18 +145,15 @@ async def _gather(calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list
 
 
 async def _call(calls: GroupCalls, gid: Gid, payload: bytes, deadline: float) -> bytes:
-    failures = 0
+    retries = calls.retries(deadline)
     while True:
         try:
             return await calls.call_leader(gid, "kv.history", payload, deadline)
         except SnapshotsUnsupported:  # `GroupCalls` raises this for any call that the server does not know.
             raise BadRequest(f"group {gid} has no history: {NO_VERSIONS_REASON}") from None
         except Retriable as error:
-            failures += 1
-            backoff = with_jitter(delay_after(failures, calls.options.backoff_seconds), calls.rng)
-            if calls.now() + backoff >= deadline:
+            if not await retries.pause(error.retry_after):
                 raise error.as_timeout("the history was not read") from None
-            await asyncio.sleep(backoff)
 
 
 def _time(wall_ms: int) -> datetime:

@@ -4,6 +4,9 @@ It finds the leader as a Raft client does (Raft thesis §6.2): the first call go
 redirects it. Calls are retried at other replicas, with jittered exponential backoff, until there is a reply or
 the timeout passes. Attempts are hedged: a slow replica may still reply while the next one is tried. Admin
 requests carry a session and a sequence number, so retries are deduplicated.
+
+Timeouts are stall timeouts (`wire/rpc/attempts.py`), unless a call is *firm*. Otherwise a process that polls
+with a short timeout would never get a large shard map over a narrow link.
 """
 
 from __future__ import annotations
@@ -11,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
-from functools import partial
+from contextlib import closing, suppress
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -30,18 +33,21 @@ from shardkv.wire.calls import (
     Dialer,
     Reason,
     Rejection,
-    StartCall,
     Unreachable,
     parse_reply,
 )
+from shardkv.wire.rpc import attempts
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
-from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of, start_call_of
+from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of
 from shardkv.wire.rpc.resolver import timeout_text
+from shardkv.wire.rpc.retries import Retries
+from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, sealed_verifier, unseal_strictly
 from shardkv.wire.util.address import LeaderTracker, split_address
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.tasks import cancel
 from shardkv.wire.util.text import plural
 
 if TYPE_CHECKING:
@@ -110,35 +116,55 @@ def no_result_text(has_replied: bool) -> str:
 class _HedgedRequest:
     """A hedged request. A controller that is busy or far away may still reply after the next one was tried."""
 
-    def __init__(self, ask: StartCall, method: str, payload: bytes, deadline: float) -> None:
-        self._send, self._method, self._payload, self._deadline = ask, method, payload, deadline
-        self._in_flight: set[str] = set()
-        self._replies: asyncio.Queue[tuple[str, bytes | Unreachable]] = asyncio.Queue()
+    def __init__(self, dialer: Dialer, method: str, payload: bytes, deadline: float, is_firm: bool) -> None:
+        """Unless the deadline `is_firm`, a transfer that is in progress then may finish."""
+        self._dialer, self._method, self._payload = dialer, method, payload
+        self._loop = asyncio.get_running_loop()
+        self.deadline = deadline
+        self._firm_deadline = deadline if is_firm else inf
+        self._in_flight: dict[str, asyncio.Task[bytes | Unreachable]] = {}
 
     async def send(self, address: str, timeout: float) -> tuple[str, bytes]:
         """Send the request to `address`, unless it is in flight there. Returns the first reply of any
         controller, and its address.
 
-        Raises Unreachable if this controller is down, or if there is no reply within `timeout` seconds.
+        Raises Unreachable if this controller is down, or after `timeout` seconds without a reply or a transfer.
+        A hedge during a transfer would only make two large replies share the link.
         """
         if address not in self._in_flight:
-            self._in_flight.add(address)
-            left = self._deadline - asyncio.get_running_loop().time()
-            self._send(address, self._method, self._payload, left, partial(self._on_reply, address))
-        try:
-            async with asyncio.timeout(timeout):
-                while True:
-                    sender, reply = await self._replies.get()
-                    if not isinstance(reply, Unreachable):
-                        return sender, reply
-                    if sender == address:
-                        raise reply
-        except TimeoutError:
-            raise Unreachable(f"{address}: {timeout_text(address)} within {timeout:.3g} s") from None
+            self._in_flight[address] = self._loop.create_task(self._attempt(address))
+        began, wait = self._loop.time(), timeout
+        while wait > 0:
+            done, _ = await asyncio.wait(
+                self._in_flight.values(), timeout=wait, return_when=asyncio.FIRST_COMPLETED
+            )
+            for sender in [sender for sender, task in self._in_flight.items() if task in done]:
+                reply = self._in_flight.pop(sender).result()
+                if not isinstance(reply, Unreachable):
+                    return sender, reply
+                if sender == address:
+                    raise reply
+            wait = self._remaining(began, timeout)
+        raise Unreachable(f"{address}: {timeout_text(address)} within {timeout:.3g} s")
 
-    def _on_reply(self, address: str, reply: bytes | Unreachable) -> None:
-        self._in_flight.discard(address)
-        self._replies.put_nowait((address, reply))
+    def _remaining(self, began: float, timeout: float) -> float:
+        """What is left of a stall timeout that has started at `began`."""
+        since_transfers = [attempts.seconds_since_transfer(self._dialer, each) for each in self._in_flight]
+        remaining = timeout - min(self._loop.time() - began, *since_transfers)
+        return remaining if remaining > TIMER_SLACK_SECONDS else 0.0
+
+    async def _attempt(self, address: str) -> bytes | Unreachable:
+        remaining = self.deadline - self._loop.time()
+        try:
+            return await attempts.attempt(
+                self._dialer, address, self._method, self._payload, remaining, self._firm_deadline
+            )
+        except Unreachable as error:
+            return error
+
+    def close(self) -> None:
+        """Abandon the attempts that are still in flight."""
+        cancel(*self._in_flight.values())
 
 
 class ControllerClient:
@@ -154,7 +180,7 @@ class ControllerClient:
         self._dialer, self._discover_at = dialer, 0.0
         # Controllers that have failed since the last reply. One call may be too short to try all of them.
         self._failed: set[str] = set()
-        self._send, self._rtt, self._rng = start_call_of(dialer), rtt_lookup_of(dialer), rng
+        self._rtt, self._rng = rtt_lookup_of(dialer), rng
         # Only a current reply decides the cluster. A controller that is left from an earlier one has no quorum.
         self._adopt_founding = adopt_founding_of(dialer)
         self._leader = LeaderTracker(rng.choice(self._addresses), rng)
@@ -225,7 +251,7 @@ class ControllerClient:
         """Send a numbered request, and reissue it if it has expired. Returns the last reply."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        backoff = 0.0  # A new client's first request always expires, so the first retry is immediate.
+        retries, is_first = Retries(began + timeout, BACKOFF_SECONDS, self._rng), True
         while True:
             request.issued_ms = self.clock_ms
             body, is_outcome_unknown = await self._call_with_retries(
@@ -239,12 +265,10 @@ class ControllerClient:
             # retry is unsafe.
             if reply.refusal != RejectionCode.SESSION_EXPIRED or (is_outcome_unknown and request.issued_ms):
                 return reply
-            if backoff:
-                delay = with_jitter(backoff, self._rng)
-                if loop.time() + delay >= began + timeout:
-                    return reply
-                await asyncio.sleep(delay)
-            backoff = next_delay(backoff, BACKOFF_SECONDS) or BACKOFF_SECONDS[0]
+            # A new client's first request always expires, so the first retry is immediate.
+            if not is_first and not await retries.pause():
+                return reply
+            is_first = False
 
     async def claim(self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float) -> int:
         """Claim a join for an incarnation of a group (`machine.py::Claims`).
@@ -259,12 +283,12 @@ class ControllerClient:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
         return reply.num
 
-    async def query(self, num: int | None, timeout: float) -> Config:
+    async def query(self, num: int | None, timeout: float, *, is_firm: bool = False) -> Config:
         """Configuration `num`, or the latest, linearizably. Raises BadQuery, ControllerUnavailable."""
         request = pb.QueryRequest(latest=num is None, num=num or 0)
         # Replaying an old configuration takes long, and another controller would have to start over.
         attempt = ATTEMPT_SECONDS if num is None else timeout
-        body = await self.call("ctl.query", request, timeout, attempt)
+        body = await self.call("ctl.query", request, timeout, attempt, is_firm=is_firm)
         self._adopt_founding(self._leader.address)
         return config_from_pb(pb.Config.FromString(body))
 
@@ -284,7 +308,9 @@ class ControllerClient:
         claims = pb.Config.FromString(body).claims
         return {(claim.gid, claim.joined) for claim in claims if claim.lost}
 
-    async def changes(self, since: int, wait: float, timeout: float, limit: int = 0) -> list[Change]:
+    async def changes(
+        self, since: int, wait: float, timeout: float, limit: int = 0, *, is_firm: bool = False
+    ) -> list[Change]:
         """Long-poll for the changes after configuration `since`, waiting up to `wait` seconds for the first.
 
         Raises ControllerUnavailable if no controller replies within another `timeout` seconds plus the network
@@ -293,7 +319,7 @@ class ControllerClient:
         request = pb.ChangesRequest(since=since, wait_ms=int(wait * 1000), limit=limit, member=self.member())
         if request.member.gid:
             request.known_move_rate = self.max_move_rate
-        return [change_from_pb(change) for change in await self._changes(request, wait, timeout)]
+        return [change_from_pb(change) for change in await self._changes(request, wait, timeout, is_firm)]
 
     async def history(self, since: int, timeout: float) -> list[pb.Change]:
         """A page of the changes after configuration `since`, with their times. Admins also get the users.
@@ -303,9 +329,15 @@ class ControllerClient:
         request = pb.ChangesRequest(since=since, for_people=True, with_users=True)
         return await self._changes(request, 0.0, timeout)
 
-    async def _changes(self, request: pb.ChangesRequest, wait: float, timeout: float) -> list[pb.Change]:
+    async def _changes(
+        self, request: pb.ChangesRequest, wait: float, timeout: float, is_firm: bool = False
+    ) -> list[pb.Change]:
         body = await self.call(
-            "ctl.changes", request, timeout + self._network_delay + wait, ATTEMPT_SECONDS + wait
+            "ctl.changes",
+            request,
+            timeout + self._network_delay + wait,
+            ATTEMPT_SECONDS + wait,
+            is_firm=is_firm,
         )
         reply = pb.ChangesReply.FromString(body)
         self._clock.observe(reply.clock_ms)
@@ -494,9 +526,13 @@ class ControllerClient:
         attempt: float = ATTEMPT_SECONDS,
         *,
         is_change: bool = False,
+        is_firm: bool = False,
     ) -> bytes:
         """Make an idempotent call, and return the body of its reply. Raises the same errors as `report`."""
-        return (await self._call_with_retries(method, request, timeout, attempt, is_change=is_change))[0]
+        body, _ = await self._call_with_retries(
+            method, request, timeout, attempt, is_change=is_change, is_firm=is_firm
+        )
+        return body
 
     async def _call_with_retries(
         self,
@@ -507,6 +543,7 @@ class ControllerClient:
         spent: float = 0.0,
         *,
         is_change: bool,
+        is_firm: bool = False,
     ) -> tuple[bytes, bool]:
         """Call with retries. Returns the reply, and whether an earlier attempt may have been applied too.
 
@@ -514,9 +551,17 @@ class ControllerClient:
         part of the timeout that earlier calls have used. With `is_change`, a timeout's message says whether the
         request may still take effect.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + (timeout - spent)
-        hedged = _HedgedRequest(self._send, method, request.SerializeToString(), deadline)
+        deadline = asyncio.get_running_loop().time() + (timeout - spent)
+        with closing(
+            _HedgedRequest(self._dialer, method, request.SerializeToString(), deadline, is_firm)
+        ) as hedged:
+            return await self._try_controllers(hedged, timeout, attempt, is_change)
+
+    async def _try_controllers(
+        self, hedged: _HedgedRequest, timeout: float, attempt: float, is_change: bool
+    ) -> tuple[bytes, bool]:
+        """The retry loop of `_call_with_retries`."""
+        loop, deadline = asyncio.get_running_loop(), hedged.deadline
         backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
         replied: set[str] = set()  # The controllers whose entry in `tried` is a rejection.
         denied: set[Candidate] = set()

@@ -18,7 +18,7 @@ from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceede
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     WAITER_BYTES,
@@ -29,6 +29,8 @@ from shardkv.wire.kv.lock_queue import (
     pack_request,
     unpack_reply,
 )
+from shardkv.wire.rpc.retries import CallResult, Retries
+from shardkv.wire.util.backoff import BackoffBounds
 from shardkv.wire.util.tasks import resolve
 
 
@@ -38,7 +40,9 @@ class QueueOptions:
 
     poll_seconds: float = 3.0  # The length of a long poll.
     leave_seconds: float = 2.0  # The timeout of the message with which a waiter leaves.
-    retry_seconds: float = 0.02  # The pause after no replica of the group has served a call.
+    # The backoff after no replica of the group has served a call. It stays short, because a new leader does not
+    # wait long for the waiters to regain their places.
+    backoff_seconds: BackoffBounds = (0.02, 0.05)
     # A server runs only 512 calls of a connection at a time, and renewals must get through. So a clerk has at
     # most this many long polls. Further waiters ask at the interval below, which keeps their places.
     max_long_polls: int = 128
@@ -103,15 +107,14 @@ class Place:
         client, deadline = self._client, self._loop.time() + wait + timeout
         if client.router.config is None:
             await client.probe(self._first_key, deadline)
+        retries = Retries(deadline, OPTIONS.backoff_seconds, client.rng)
         while True:
             result = await self._request_from_group(action, wait, deadline)
             if isinstance(result, QueueReply):
                 return result
-            pause = max(result.retry_after, OPTIONS.retry_seconds)
-            if self._loop.time() + pause >= deadline:
+            if not await retries.pause(result.retry_after):
                 text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
                 raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
-            await asyncio.sleep(pause)
             await client.probe(self._first_key, deadline)
 
     async def wait(self, timeout: float) -> QueueReply:
@@ -174,28 +177,28 @@ class Place:
                 address = untried[0] if leader.choose_among(addresses) in tried else leader.address
             tried.add(address)
             untried = [other for other in untried if other != address]
-            code, body = await self._call(address, action, wait, deadline)
+            result = await self._call(address, action, wait, deadline)
+            code = result.code
             if code is Code.OK:
                 if address in addresses:
                     leader.on_reply(address)
-                return self._on_reply(unpack_reply(body), action, gid)
-            text = body.decode(errors="replace")
-            rejection = Rejection.parse(code, text)
+                return self._on_reply(unpack_reply(result.body), action, gid)
             if code is Code.DENIED:
                 # The attempt to take the lock then raises the same error as any other write of the key.
                 self.has_queue = False
                 return QueueReply(Outcome.FIRST)
             if code is Code.BUSY:
-                return rejection
+                return result.rejection
+            rejection = Rejection(result.reason)
             if code is not Code.BAD_REQUEST:
-                leader.on_failure(address, addresses, text if text in addresses else "")
-            if rejection.reason is Reason.UNKNOWN_METHOD:
+                client.router.on_call_failed(gid, address, result.leader, client.rng)
+            if result.rejection.reason is Reason.UNKNOWN_METHOD:
                 outdated.add(address)
             elif code is Code.BAD_REQUEST:
-                raise BadRequest(f"{quoted(self._lock[0])}: {text}")
+                raise BadRequest(f"{quoted(self._lock[0])}: {result.text}")
             elif code is Code.NOT_LEADER:
-                address = named_leader = text
-                rejection = Rejection(f"group {gid} has no leader that replies")
+                address = named_leader = result.leader
+                rejection = Rejection(f"group {gid} has no leader that replies: {result.reason}")
                 if address and address not in tried and not untried:
                     untried.append(address)
         if outdated and (not named_leader or named_leader in outdated):
@@ -213,8 +216,11 @@ class Place:
             return Rejection(f"group {gid} does not serve the lock")
         return reply
 
-    async def _call(self, address: str, action: Action, wait: float, deadline: float) -> tuple[Code, bytes]:
-        """Send one request. The lack of a reply counts as `Code.RETRY`. Raises ClerkClosed."""
+    async def _call(self, address: str, action: Action, wait: float, deadline: float) -> CallResult:
+        """Send one request, which may take until the deadline. Raises ClerkClosed.
+
+        It needs no stall timeout. It is sent without a task, so that no LEAVE can overtake it.
+        """
         self._check_open()
         future = self._reply = self._loop.create_future()
         payload = pack_request(QueueRequest(action, self._id, *self._lock, int(1000 * wait), self._ticket))
@@ -226,12 +232,11 @@ class Place:
             max(0.0, deadline - self._loop.time()),
             partial(resolve, future),
         )
-        reply = await future
+        result = CallResult.of(address, await future)
         self._check_open()
-        code, body = (Code.RETRY, str(reply).encode()) if isinstance(reply, Unreachable) else parse_reply(reply)
-        if code is not Code.OK:
+        if result.code is not Code.OK:
             self._address = ""
-        return code, body
+        return result
 
     def _check_open(self) -> None:
         if self._client.is_closed:

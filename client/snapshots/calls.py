@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -21,7 +22,8 @@ from shardkv.client.errors import (
 )
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer, Reason, Rejection
+from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import BackoffBounds
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -32,7 +34,7 @@ class SnapshotOptions:
     """The tuning values of read snapshots at a clerk."""
 
     backoff_seconds: BackoffBounds = (0.005, 0.25)
-    call_seconds: float = 2.0  # After this long without a reply, the next replica is tried.
+    call_seconds: float = 2.0  # After this long without progress, the next replica is tried.
     # A leader holds a barrier for this long, plus `hold_rtts` times the duration of the slowest probe.
     min_hold_seconds: float = 0.1
     hold_rtts: float = 3.0
@@ -74,7 +76,7 @@ class GroupCalls:
     """Calls the replicas of groups, and owns the background tasks of one clerk's snapshots."""
 
     def __init__(self, dialer: Dialer, router: Router, rng: Random, options: SnapshotOptions) -> None:
-        self._dialer, self.router, self.rng, self.options = dialer, router, rng, options
+        self._caller, self.router, self.rng, self.options = ReplicaCaller(dialer), router, rng, options
         self.now = asyncio.get_running_loop().time
         self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, which keeps simulations repeatable.
         self.is_closed = False
@@ -100,6 +102,9 @@ class GroupCalls:
         self.is_closed = True
         await cancel_and_wait(*self._tasks)
 
+    def retries(self, deadline: float) -> Retries:
+        return Retries(deadline, self.options.backoff_seconds, self.rng)
+
     def leader_of(self, gid: Gid) -> str:
         """The replica that most likely leads the group. Raises Retriable if the group is unknown."""
         addresses = self.router.addresses(gid)
@@ -110,45 +115,44 @@ class GroupCalls:
     async def call_leader(self, gid: Gid, method: str, payload: bytes, deadline: float) -> bytes:
         """Call a group's leader, following redirects. Raises Retriable or ShardKVError."""
         for _ in self.router.addresses(gid):
-            try:
-                return await self.call(gid, self.leader_of(gid), method, payload, self._timeout(deadline))
-            except Redirected:
-                continue
-        return await self.call(gid, self.leader_of(gid), method, payload, self._timeout(deadline))
+            with suppress(Redirected):
+                return await self.call(gid, self.leader_of(gid), method, payload, deadline)
+        return await self.call(gid, self.leader_of(gid), method, payload, deadline)
 
-    def _timeout(self, deadline: float) -> float:
-        return min(self.options.call_seconds, deadline - self.now())
+    async def call(
+        self, gid: Gid, address: str, method: str, payload: bytes, deadline: float, min_seconds: float = 0.0
+    ) -> bytes:
+        """Call one replica, and return the body of its reply. Raises Retriable or ShardKVError.
 
-    async def call(self, gid: Gid, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        """Call one replica, and return the body of its reply. Raises Retriable or ShardKVError."""
+        `min_seconds` raises the stall timeout, for a call that may keep the replica busy for long.
+        """
         self.check_open()
-        try:
-            code, body = parse_reply(await self._dialer.call(address, method, payload, max(timeout, 0.001)))
-        except (Unreachable, ValueError) as error:
-            self._on_failure(gid, address)
-            kind = Redirected if isinstance(error, Unreachable) and not error.was_sent else Retriable
-            raise kind(f"group {gid} does not answer: {error}") from None
-        if code is Code.OK:
-            return body
-        rejection = Rejection.parse(code, text := body.decode(errors="replace"))
-        match code:
+        stall_seconds, replicas = max(self.options.call_seconds, min_seconds), self.router.addresses(gid)
+        result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
+        if result.code is Code.OK:
+            return result.body
+        if result.error is not None:
+            self._on_failure(gid, result)
+            kind = Retriable if result.error.was_sent else Redirected
+            raise kind(f"group {gid} does not answer: {result.reason}")
+        match result.code:
             case Code.DENIED:
-                raise PermissionDenied(text)
+                raise PermissionDenied(result.text)
             case Code.OUT_OF_SPACE:
-                raise OutOfSpace(f"group {gid}: {text}")
-            case Code.BAD_REQUEST if rejection.reason is Reason.UNKNOWN_METHOD:
+                raise OutOfSpace(f"group {gid}: {result.text}")
+            case Code.BAD_REQUEST if result.rejection.reason is Reason.UNKNOWN_METHOD:
                 raise SnapshotsUnsupported(f"{address} runs a version without snapshots: {UPGRADE_FIRST}")
             case Code.BAD_REQUEST:
-                raise BadRequest(f"{address} rejected the request: {text}")
+                raise BadRequest(f"{address} rejected the request: {result.text}")
             case Code.BUSY:
-                raise Retriable(f"group {gid}: {text}", rejection)
+                raise Retriable(f"group {gid}: {result.text}", result.rejection)
             case Code.NOT_LEADER:
-                self._on_failure(gid, address, text)
-                raise Redirected(f"group {gid} has no leader that replies")
-        self._on_failure(gid, address)
-        raise Retriable(f"group {gid}: {address}: {code.name} {text}")
+                self._on_failure(gid, result)
+                raise Redirected(f"group {gid} has no leader that replies: {result.reason}")
+        self._on_failure(gid, result)
+        raise Retriable(f"group {gid}: {result.reason}")
 
-    def _on_failure(self, gid: Gid, address: str, leader: str = "") -> None:
-        self.router.on_call_failed(gid, address, leader, self.rng)
-        if leader not in self.router.addresses(gid) and not self.is_closed:
+    def _on_failure(self, gid: Gid, result: CallResult) -> None:
+        self.router.on_call_failed(gid, result.address, result.leader, self.rng)
+        if result.leader not in self.router.addresses(gid) and not self.is_closed:
             self.router.refresh()  # The group's members may have been replaced.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Sized
 from functools import partial
-from itertools import count
 from math import inf
 from random import Random
 from weakref import ref
@@ -34,7 +33,6 @@ from shardkv.wire.kv.snapshots import (
     Action,
     SnapshotRequest,
 )
-from shardkv.wire.util.backoff import delay_after, with_jitter
 
 FRAME_KEYS = 1000  # One frame has at most this many gets, which a replica serves in about the time of a page.
 Result = tuple[int, bytes]  # The status and the value of one operation.
@@ -129,7 +127,7 @@ class SnapshotClient:
         calls, payload = self._calls, SnapshotRequest(Action.REFRESH, handle.id).pack()
         for gid in sorted({part.gid for part in handle.parts}):
             for address in calls.router.addresses(gid):
-                calls.spawn(calls.call(gid, address, CONTROL_METHOD, payload, REFRESH_SECONDS))
+                calls.spawn(calls.call(gid, address, CONTROL_METHOD, payload, calls.now() + REFRESH_SECONDS))
 
     def _mark_refreshed(self, id: bytes) -> None:
         """Record a refresh, and forget the snapshots that were never closed and have expired."""
@@ -185,16 +183,17 @@ class SnapshotClient:
         keys, values = [key for _, key, _ in requests], [value for _, _, value in requests]
         section = frames.pack_section(0, handle.id, part.log_index, kinds, (), keys, values)
         frame = frames.pack_frame(READ, 0, 0, [section], version=frames.version_for(kinds))
-        for rounds in count():
+        retries = calls.retries(deadline)
+        while True:
             addresses = self._replicas(part.gid)
             for address in addresses:
                 remaining = deadline - calls.now()
                 if address in gone or remaining <= 0:
                     continue
-                # A page may take long on a slow link, so each replica gets its share of a long timeout.
-                timeout = min(remaining, max(calls.options.call_seconds, remaining / len(addresses)))
+                # A replica may take long to read a page, so each gets its share of a long timeout.
+                share = remaining / len(addresses)
                 try:
-                    body = await calls.call(part.gid, address, READ_METHOD, frame, timeout)
+                    body = await calls.call(part.gid, address, READ_METHOD, frame, deadline, share)
                     results = _results(body, kinds[0])
                     if address != addresses[0]:
                         self._substitutes[part.gid] = address
@@ -205,20 +204,14 @@ class SnapshotClient:
                     failure = error
                     if error.retry_after:
                         break  # Trying the other replicas would multiply a quota.
-            delay = with_jitter(delay_after(rounds, calls.options.backoff_seconds), calls.rng)
-            delay = max(delay, failure.retry_after)
-            is_late, lost = calls.now() + delay >= deadline, len(gone.intersection(addresses))
-            gives_up = (is_late or rounds >= calls.options.expiry_rounds) and not failure.retry_after
-            if (addresses and lost == len(addresses)) or (gives_up and 2 * lost >= len(addresses)):
-                raise SnapshotExpired(
-                    f"group {part.gid} no longer has the snapshot: it was closed, was idle for "
-                    f"{IDLE_SECONDS:g} s or held too much disk space, or the replicas have restarted. Take a "
-                    "new one"
-                )
-            if is_late:
-                break
-            await asyncio.sleep(delay)
-        raise failure.as_timeout("the snapshot was not read")
+            lost = len(gone.intersection(addresses))
+            if addresses and lost == len(addresses):
+                raise _expired(part.gid)
+            may_be_expired = 2 * lost >= len(addresses) and not failure.retry_after
+            if may_be_expired and retries.count >= calls.options.expiry_rounds:
+                raise _expired(part.gid)
+            if not await retries.pause(failure.retry_after):
+                raise _expired(part.gid) if may_be_expired else failure.as_timeout("the snapshot was not read")
 
     def _replicas(self, gid: Gid) -> list[str]:
         """A group's replicas, beginning with the substitute, or else with the leader."""
@@ -228,6 +221,13 @@ class SnapshotClient:
             return []
         first = self._substitutes.get(gid) or self._calls.leader_of(gid)
         return sorted(addresses, key=lambda address: address != first)
+
+
+def _expired(gid: Gid) -> SnapshotExpired:
+    return SnapshotExpired(
+        f"group {gid} no longer has the snapshot: it was closed, was idle for {IDLE_SECONDS:g} s or held too "
+        "much disk space, or the replicas have restarted. Take a new one"
+    )
 
 
 def _results(body: bytes, kind: int) -> list[Result]:

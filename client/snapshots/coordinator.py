@@ -39,7 +39,6 @@ from shardkv.wire.kv.snapshots import (
     SnapshotRequest,
 )
 from shardkv.wire.upgrades import UPGRADE_FIRST
-from shardkv.wire.util.backoff import delay_after, with_jitter
 
 REASONS = {
     Outcome.PREPARED: "a transaction over several groups holds keys in the range",
@@ -78,7 +77,8 @@ class SnapshotCoordinator:
 
     async def take(self, ranges: KeyRanges | None) -> SnapshotHandle:
         """Take a snapshot of `ranges`, or of all that the user may read. Raises ShardKVError."""
-        is_whole_scope, failures, failure = ranges is None, 0, None
+        is_whole_scope, failure = ranges is None, None
+        retries = self._calls.retries(self._deadline)
         while True:
             try:
                 if ranges is None:
@@ -91,11 +91,8 @@ class SnapshotCoordinator:
                 failure = failure if failure and self._calls.now() >= self._deadline else error
             finally:
                 self._abort()
-            backoff = with_jitter(delay_after(failures, self._options.backoff_seconds), self._calls.rng)
-            delay, failures = max(backoff, failure.retry_after), failures + 1
-            if self._calls.now() + delay >= self._deadline:
+            if not await retries.pause(failure.retry_after):
                 raise failure.as_timeout("no snapshot was taken")
-            await asyncio.sleep(delay)
 
     def _abort(self) -> None:
         """Release what a failed attempt has left in the groups, in the background."""

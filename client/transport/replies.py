@@ -47,6 +47,7 @@ from shardkv.wire.kv.frames import (
     Status,
     busy_seconds,
 )
+from shardkv.wire.rpc.retries import describe_redirect
 from shardkv.wire.upgrades import NO_VERSIONS_REASON, NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 
@@ -250,7 +251,7 @@ class ReplyHandler:
         match code:
             case Code.NOT_LEADER if text in addresses and text != address:
                 self._replicas.on_leader_hint(text, by=address)
-                self.retry(operations, f"{address}: not the leader", immediately=True)
+                self.retry(operations, describe_redirect(address, text), immediately=True)
             case Code.BAD_REQUEST if rejection.reason is Reason.NO_SHORT_TTLS:
                 self.ttl_rounding.on_rejected(self._clock())
                 self.retry(operations, f"{address} does not support TTLs under 1 s", immediately=True)

@@ -28,7 +28,7 @@ from shardkv.client.errors import ShardKVError
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.covers import pack_footprint
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
-from shardkv.wire.calls import Code, StartCall, Unreachable, parse_reply
+from shardkv.wire.calls import Code, StartCall, Unreachable
 from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.reservations import (
     METHOD,
@@ -44,6 +44,7 @@ from shardkv.wire.kv.reservations import (
     unpack_reply,
 )
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.rpc.retries import CallResult, Retries
 from shardkv.wire.util.tasks import resolve
 
 MAX_KEYS = 64  # A transaction with more keys, or more ranges, is wide.
@@ -51,7 +52,7 @@ MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
 # A server runs only 512 calls of a connection at a time. So further transactions wait inside the clerk.
 MAX_RESERVATIONS = 256
 MAX_RESERVATIONS_PER_KEY = 32  # The callers of one very hot key leave room for the others.
-RETRY_SECONDS = 0.02  # The pause after a replica has not replied as a leader.
+BACKOFF_SECONDS = (0.02, 0.05)  # The backoff after a replica has not replied as a leader.
 RECHECK_SECONDS = 30.0  # A group that has rejected a reservation is not asked again for this long.
 
 
@@ -273,6 +274,7 @@ class Reservation:
         if self.footprint.whole is not None:
             client.wide_writes = client.wide_writes | {self: frozenset(self._writes)}
         unreachable: list[Gid] = []
+        retries = Retries(inf, BACKOFF_SECONDS, client.rng)  # The caller cancels the wait.
         parts = self._parts()
         while parts and not (self.has_left or client.is_closed):
             if any(self._loop.time() < client.rejects_until.get(gid, 0.0) for gid in parts):
@@ -295,7 +297,7 @@ class Reservation:
             was_unreachable, unreachable = unreachable, [gid for gid in requested if outcomes[gid] is None]
             if unreachable and was_unreachable:
                 client.router.refresh()
-                await asyncio.sleep(RETRY_SECONDS)
+                await retries.pause()
             if unreachable or self.footprint.whole is None:  # Splitting a wide footprint is costly.
                 parts = self._parts()
         return False
@@ -317,7 +319,10 @@ class Reservation:
         return {gid: pack_footprint(*shares[gid], is_wide) for gid in sorted(shares.keys() - {NO_GROUP})}
 
     async def _request(self, action: Action, parts: dict[Gid, bytes]) -> dict[Gid, Outcome | None]:
-        """Send a request to each group at once. The outcome is None if no leader has replied."""
+        """Send a request to each group at once. The outcome is None if no leader has replied.
+
+        The timeout is fixed: a later reply would announce a turn that has run out already.
+        """
         client, self._replies = self._client, []
         for gid, packed in parts.items():
             if not (addresses := client.router.addresses(gid)):
@@ -332,12 +337,13 @@ class Reservation:
         client = self._client
         if self.has_left:
             return Outcome.DROPPED
-        code, body = (Code.RETRY, b"") if isinstance(reply, Unreachable) else parse_reply(reply)
+        result = CallResult.of(self._addresses.get(gid, ""), reply)
+        code = result.code
         if code is Code.OK:
-            outcome, ticket = unpack_reply(body)
+            outcome, ticket = unpack_reply(result.body)
             self._ticket = max(self._ticket, ticket)
             return outcome
-        address = self._addresses.pop(gid)
+        del self._addresses[gid]
         if code is Code.BUSY:
             return Outcome.DROPPED
         if code is Code.DENIED and self.footprint.whole is not None:
@@ -347,8 +353,7 @@ class Reservation:
             client.rejects_until[gid] = self._loop.time() + RECHECK_SECONDS
             self.is_rejected = True
             return Outcome.DROPPED
-        leader = body.decode(errors="replace") if code is Code.NOT_LEADER else ""
-        client.router.on_call_failed(gid, address, leader, client.rng)
+        client.router.on_call_failed(gid, result.address, result.leader, client.rng)
         return None
 
 

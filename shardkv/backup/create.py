@@ -61,8 +61,6 @@ READY_TIMEOUT_SECONDS = 60.0
 MAX_CONCURRENT_UPLOADS = 4
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
-# If a majority has sent its digests, a backup stops waiting for a replica that is unreachable for this long.
-UNREACHABLE_SECONDS = 2.0
 LOG_CHUNK_BYTES = 4 << 20  # A chunk of log entries ends once their data reaches this size.
 
 
@@ -260,10 +258,12 @@ class Backup:
         except ExceptionGroup as failed:
             raise failed.exceptions[0] from None  # This error caused the other tasks to be cancelled.
         finally:
-            for view in views.values():
-                await view.close()
-                await consistency_check.release_check(self._dialer, view.check.members, view.check.id)
+            await asyncio.gather(*map(self._release, views.values()))
         return manifest
+
+    async def _release(self, view: GroupView) -> None:
+        await view.close()
+        await consistency_check.release_check(self._dialer, view.check.members, view.check.id)
 
     async def _wait_until_ready(self) -> Config:
         """Wait until a backup can begin, and return the latest configuration. Raises BackupError.
@@ -370,36 +370,20 @@ class Backup:
 
     async def _copy_and_confirm(self, gid: int, view: GroupView, group_backup: GroupBackup) -> None:
         """Copy a view, and compare it with the members' digests at the same entry. Raises BackupError."""
-        loop = asyncio.get_running_loop()
-        last_seen = dict.fromkeys(view.check.members, loop.time())
+        polls = consistency_check.DigestPolls(self._dialer, view.check)
 
-        def poll(address: str) -> asyncio.Task[consistency_check.ReplicaDigests]:
-            def note(pairs: int) -> None:
-                last_seen[address] = loop.time()
+        def may_skip(address: str) -> bool:
+            # The source's digest is required, and its replies may be queued behind the pages.
+            return polls.is_absent(address) or (address != view.address and polls.is_silent(address))
 
-            return asyncio.create_task(
-                consistency_check.poll_digests(
-                    self._dialer, address, view.check, consistency_check.STALL_TIMEOUT_SECONDS, note
-                )
-            )
-
-        polls = {address: poll(address) for address in last_seen}
         try:
             digester = Digester(view.check.ranges)
             await self._copy(view, group_backup, digester)
-            if not all(task.done() for task in polls.values()):
+            if not polls.is_done:
                 self._on_note(f"group {gid}: all data is read; waiting until the replicas confirm it")
-            while waiting := {address: task for address, task in polls.items() if not task.done()}:
-                unreachable = all(loop.time() - last_seen[address] > UNREACHABLE_SECONDS for address in waiting)
-                if unreachable and 2 * len(waiting) < len(polls):
-                    break  # The others are a majority.
-                await asyncio.wait(waiting.values(), timeout=0.1)
-            replies = {
-                address: task.result() if task.done() else consistency_check.ReplicaDigests(failure="no reply")
-                for address, task in polls.items()
-            }
+            replies = await polls.results(may_skip)
         finally:
-            await cancel_and_wait(*polls.values())
+            await polls.close()
         digests, metadata = digester.shard_digests(), digester.remainder()
         group_backup.ranges = [ShardDigest.of(*found) for found in zip(view.check.ranges, digests, strict=True)]
         group_backup.rest_pairs, group_backup.rest_digest = metadata.pairs, metadata.value.hex()

@@ -39,12 +39,12 @@ from shardkv.state.values import HEADER_BYTES, has_header
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
+from shardkv.wire.rpc.retries import ReplicaCaller, Retries
 from shardkv.wire.upgrades import NO_VERSIONS_REASON, UPGRADE_FIRST
 from shardkv.wire.util.address import LeaderTracker
-from shardkv.wire.util.backoff import next_delay
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class RestoreOptions:
     table_pairs: int = 32768
     # This many tables may be in flight to one group.
     max_tables_in_flight: int = 3
-    # The timeouts of one attempt. Three times as many bytes are in flight with tables as with pages.
+    # The stall timeouts of one attempt. Three times as many bytes are in flight with tables as with pages.
     call_timeout_seconds: float = 10.0
     table_timeout_seconds: float = 30.0
     # A step fails if no leader replies within this time.
@@ -576,8 +576,8 @@ class GroupClient:
     def __init__(self, dialer: Dialer, gid: Gid, addresses: Sequence[str]) -> None:
         assert addresses, "a group must have an address"
         self.gid, self.table_sizer = gid, TableSizer()
-        self._dialer, self._addresses = dialer, tuple(addresses)
-        self._leader = LeaderTracker(addresses[0], Random())
+        self._caller, self._addresses, self._rng = ReplicaCaller(dialer), tuple(addresses), Random(gid)
+        self._leader = LeaderTracker(addresses[0], self._rng)
 
     def __str__(self) -> str:
         return f"group {self.gid}"
@@ -595,29 +595,24 @@ class GroupClient:
         return await self._call_leader("kv.restore_chunk", chunk, timeout)
 
     async def _call_leader(self, method: str, payload: bytes, timeout: float) -> Reply:
-        loop = asyncio.get_running_loop()
-        deadline, backoff = loop.time() + OPTIONS.leader_timeout_seconds, OPTIONS.backoff_seconds[0]
+        deadline = asyncio.get_running_loop().time() + OPTIONS.leader_timeout_seconds
+        retries = Retries(deadline, OPTIONS.backoff_seconds, self._rng)
         while True:
-            address = self._leader.address
-            try:
-                code, body = parse_reply(await self._dialer.call(address, method, payload, timeout))
-                if code is Code.OK:
-                    reply = Reply.FromString(body)
-                    self._leader.on_reply(address)
-                    return reply
-                reason = f"{address}: {code.name} {body.decode(errors='replace')}".strip()
-            except (Unreachable, ValueError, DecodeError) as error:
-                code, body, reason = Code.STOPPED, b"", str(error)
-            if code is Code.DENIED:
-                raise AccessDenied(body.decode(errors="replace"))
-            if code in (Code.BAD_REQUEST, Code.OUT_OF_SPACE):
-                raise BackupError(f"{self} rejects the restore: {reason}")
-            if loop.time() > deadline:
+            result = await self._caller.call_leader(self._leader, self._addresses, method, payload, timeout)
+            match result.code:
+                case Code.OK:
+                    try:
+                        return Reply.FromString(result.body)
+                    except DecodeError as error:
+                        self._leader.on_failure(result.address, self._addresses)
+                        reason = f"{result.address}: {error}"
+                case Code.DENIED:
+                    raise AccessDenied(result.text)
+                case Code.BAD_REQUEST | Code.OUT_OF_SPACE:
+                    raise BackupError(f"{self} rejects the restore: {result.reason}")
+                case _:
+                    reason = result.reason
+            if not await retries.pause():
                 raise BackupError(
                     f"{self} has not replied for {OPTIONS.leader_timeout_seconds:.0f} s: {reason}"
                 )
-            if code is not Code.BUSY:
-                hint = body.decode(errors="replace") if code is Code.NOT_LEADER else ""
-                self._leader.on_failure(address, self._addresses, hint)
-            await asyncio.sleep(backoff)
-            backoff = next_delay(backoff, OPTIONS.backoff_seconds)

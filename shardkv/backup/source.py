@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Collection, Sequence
+from math import inf
 from random import Random
 
 from google.protobuf.message import DecodeError
@@ -15,10 +16,11 @@ from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, rel
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.rpc.attempts import attempt, is_connected
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.util.limits import TokenBucket
 
-# The timeout of one call.
+# The stall timeout of one call.
 CALL_TIMEOUT_SECONDS = 10.0
 CLOCK_TIMEOUT_SECONDS = 2.0  # The timeout for reading a clock. A later reply would be useless.
 MAX_INDEX = (1 << 63) - 1  # This index is above the end of every log.
@@ -48,12 +50,12 @@ class Compacted(BackupError):
 async def wall_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[int]:
     """Read the wall clocks of a group's reachable replicas, in ms. Raises AccessDenied."""
     request = pb.LogRequest(after=MAX_INDEX).SerializeToString()
+    deadline = asyncio.get_running_loop().time() + CLOCK_TIMEOUT_SECONDS
 
     async def read(address: str) -> int:
         try:
-            return pb.LogReply.FromString(
-                await call_replica(dialer, address, "kv.log", request, CLOCK_TIMEOUT_SECONDS)
-            ).now_ms
+            body = await call_replica(dialer, address, "kv.log", request, deadline=deadline, replicas=addresses)
+            return pb.LogReply.FromString(body).now_ms
         except (SourceLost, DecodeError):
             return 0
 
@@ -76,11 +78,17 @@ class Throttle:
 
 
 async def call_replica(
-    dialer: Dialer, address: str, method: str, payload: bytes, timeout: float = CALL_TIMEOUT_SECONDS
+    dialer: Dialer,
+    address: str,
+    method: str,
+    payload: bytes,
+    timeout: float = CALL_TIMEOUT_SECONDS,
+    deadline: float = inf,
+    replicas: Sequence[str] = (),
 ) -> bytes:
-    """Call one replica, and return the body of its reply. Raises SourceLost, AccessDenied."""
+    """Make one `attempt` at a replica, and return the body of its reply. Raises SourceLost, AccessDenied."""
     try:
-        code, body = parse_reply(await dialer.call(address, method, payload, timeout))
+        code, body = parse_reply(await attempt(dialer, address, method, payload, timeout, deadline, replicas))
     except (Unreachable, ValueError) as error:
         raise CallLost(str(error)) from None
     if code is Code.DENIED:
@@ -91,9 +99,14 @@ async def call_replica(
 
 
 def sort_by_rtt(dialer: Dialer, addresses: Sequence[str]) -> list[str]:
-    """Sort replicas by RTT. Replicas at about the same distance keep their order."""
+    """Sort replicas by RTT. Replicas at about the same distance keep their order.
+
+    Those without a connection come last, because each call to a dead or frozen machine takes seconds.
+    """
     rtt = rtt_lookup_of(dialer)
-    return sorted(addresses, key=lambda address: rtt(address) // RTT_STEP_SECONDS)
+    return sorted(
+        addresses, key=lambda address: (not is_connected(dialer, address), rtt(address) // RTT_STEP_SECONDS)
+    )
 
 
 class GroupView:
@@ -119,12 +132,12 @@ class GroupView:
     async def _page(self, cursor: bytes) -> pb.ViewReply:
         """Read one page, with retries, because the view survives a lost connection. Raises SourceLost."""
         request = pb.ViewRequest(id=self.id, cursor=cursor)
-        for attempt in range(PAGE_RETRIES + 1):
+        for retries in range(PAGE_RETRIES + 1):
             try:
                 reply = await _request_view(self._dialer, self.address, request)
                 break
             except CallLost:
-                if attempt == PAGE_RETRIES:
+                if retries == PAGE_RETRIES:
                     raise
                 await asyncio.sleep(RETRY_SECONDS)
         if (reply.applied_index, reply.applied_term) != (self.index, self.term):
@@ -180,7 +193,8 @@ async def read_log(
 ) -> pb.LogReply:
     """Read the entries that a group has applied after an index, from any replica that has them.
 
-    Raises BackupError, Compacted.
+    No replica is skipped, because a slow one may have the only log that is not compacted. Raises BackupError,
+    Compacted.
     """
     request = pb.LogRequest(after=after, wait_ms=int(wait * 1000), barrier=barrier).SerializeToString()
     reason, bases = "no replica is known", list[int]()

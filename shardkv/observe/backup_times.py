@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.rpc.attempts import attempt
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -69,7 +70,9 @@ async def report_backup(dialer: Dialer, controllers: Sequence[str], kind: str, u
 
     async def call(address: str) -> None:
         try:
-            await dialer.call(address, "ctl.backed_up", payload, REPORT_TIMEOUT_SECONDS)
+            await attempt(
+                dialer, address, "ctl.backed_up", payload, REPORT_TIMEOUT_SECONDS, replicas=controllers
+            )
         except Unreachable as error:
             log.debug("cannot reach %s to report the %s: %s", address, kind, error)
 

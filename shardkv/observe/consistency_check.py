@@ -3,7 +3,7 @@ CockroachDB's consistency checker. The replicas keep serving clients.
 
 The leader starts a check by appending an entry to its log. This module then polls every member until it returns
 its digests, reports that it will never have them, or makes no progress for too long. A replica without digests
-counts as *not compared*, and never as equal.
+counts as *not compared*, and never as equal. A minority that cannot be reached is not awaited for that long.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import blake2b
 from random import Random
 from typing import Any
@@ -21,17 +22,23 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state.digests import Digest, ShardRange
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.rpc.attempts import is_absent
 from shardkv.wire.rpc.candidates import Candidate, candidates_of
+from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
 
-# The timeout of one call.
+# The stall timeout of one call.
 CALL_TIMEOUT_SECONDS = 5.0
 START_TIMEOUT_SECONDS = 15.0  # The time allowed for finding a leader that starts the check.
+BACKOFF_SECONDS = (0.02, 0.2)  # The backoff between two attempts to start the check.
 POLL_INTERVAL_SECONDS = 0.1  # The interval between two polls of a replica.
 STALL_TIMEOUT_SECONDS = 30.0  # A replica that makes no progress for this long is not compared.
+# A replica that has not replied for this long counts as silent. A distant one has connected by then.
+SILENT_SECONDS = 2.0
 CONTROLLERS = 0  # The group number of the controller.
 
 
@@ -120,19 +127,6 @@ def find_outliers(digests: dict[str, Digest]) -> list[str]:
     )
 
 
-async def _request(
-    dialer: Dialer, address: str, request: pb.CheckRequest, timeout: float = CALL_TIMEOUT_SECONDS
-) -> tuple[Code, bytes]:
-    """Send one check request. Raises Unreachable, AccessDenied."""
-    try:
-        code, body = parse_reply(await dialer.call(address, "kv.check", request.SerializeToString(), timeout))
-    except ValueError as error:
-        raise Unreachable(f"{address}: {error}") from None
-    if code is Code.DENIED:
-        raise AccessDenied(body.decode(errors="replace"))
-    return code, body
-
-
 def _key_range(shard: pb.RangeDigest) -> ShardRange:
     return ShardRange(shard.shard, shard.start, shard.end)
 
@@ -143,31 +137,38 @@ async def start_check(
     """Start a check at the leader of the group with these `addresses`. Raises CheckNotStarted, AccessDenied."""
     if not addresses:
         raise CheckNotStarted("no replica is known")
-    loop = asyncio.get_running_loop()
-    deadline, leader = loop.time() + timeout, LeaderTracker(addresses[0], Random(0))
+    deadline, rng = asyncio.get_running_loop().time() + timeout, Random(0)
+    caller, leader = ReplicaCaller(dialer), LeaderTracker(addresses[0], rng)
+    retries = Retries(deadline, BACKOFF_SECONDS, rng)
+    request = pb.CheckRequest().SerializeToString()
     while True:
-        address, leader_hint = leader.address, ""
-        remaining = max(deadline - loop.time(), POLL_INTERVAL_SECONDS)
-        try:
-            code, body = await _request(
-                dialer, address, pb.CheckRequest(), min(CALL_TIMEOUT_SECONDS, remaining)
-            )
-            if code is Code.OK:
-                reply = pb.CheckReply.FromString(body)
-                if reply.index:
-                    ranges = tuple(map(_key_range, reply.shards))
-                    return StartedCheck(reply.id, reply.index, reply.config_num, ranges, tuple(reply.members))
-                reason = f"{address}: {reply.why}"
-            else:
-                text = body.decode(errors="replace")
-                leader_hint = text if code is Code.NOT_LEADER else ""
-                reason = f"{address}: {code.name} {text}".strip()
-        except (Unreachable, DecodeError) as error:
-            reason = str(error) if isinstance(error, Unreachable) else f"{address}: {error}"
-        leader.on_failure(address, addresses, leader_hint)
-        if loop.time() > deadline:
+        remaining = max(deadline - asyncio.get_running_loop().time(), POLL_INTERVAL_SECONDS)
+        stall_seconds = min(CALL_TIMEOUT_SECONDS, remaining)
+        result = await caller.call_leader(leader, addresses, "kv.check", request, stall_seconds)
+        reply = _parse(result)
+        if isinstance(reply, str):
+            reason = reply
+        elif reply.index:
+            ranges = tuple(map(_key_range, reply.shards))
+            return StartedCheck(reply.id, reply.index, reply.config_num, ranges, tuple(reply.members))
+        else:
+            reason = f"{result.address}: {reply.why}"
+        if result.code is Code.OK:  # The replica has replied, but another may be of more use.
+            leader.on_failure(result.address, addresses)
+        if not await retries.pause():
             raise CheckNotStarted(reason)
-        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _parse(result: CallResult) -> pb.CheckReply | str:
+    """The reply to a check request, or the reason why there is none. Raises AccessDenied."""
+    if result.code is Code.DENIED:
+        raise AccessDenied(result.text)
+    if result.code is not Code.OK:
+        return result.reason
+    try:
+        return pb.CheckReply.FromString(result.body)
+    except DecodeError as error:
+        return f"{result.address}: {error}"
 
 
 async def poll_digests(
@@ -180,39 +181,87 @@ async def poll_digests(
     """Poll one replica until it has its digests, or stalls for `stall_timeout` seconds. Raises AccessDenied."""
     loop = asyncio.get_running_loop()
     last_progress, last_progress_at = (-1, -1), loop.time()
-    reason = "no reply"
-    request = pb.CheckRequest(id=started.id)
+    caller, request = ReplicaCaller(dialer), pb.CheckRequest(id=started.id).SerializeToString()
     while True:
-        try:
-            code, body = await _request(dialer, address, request)
-            if code is Code.OK:
-                reply = pb.CheckReply.FromString(body)
-                on_progress(reply.pairs)
-                if reply.state == pb.COMPLETE:
-                    return _digests_from(reply, started)
-                behind = reply.applied_index < started.index
-                if reply.state == pb.GONE and not behind:
-                    return ReplicaDigests(failure=reply.why)
-                reason = (
-                    f"{plural(started.index - reply.applied_index, 'entry', 'entries')} behind"
-                    if behind
-                    else "still computing"
-                )
-                if (reply.applied_index if behind else 0, reply.pairs) != last_progress:
-                    last_progress, last_progress_at = (
-                        (reply.applied_index if behind else 0, reply.pairs),
-                        loop.time(),
-                    )
-            elif code is Code.NOT_LEADER:
-                # The replica has lost the state that it had at that entry.
-                return ReplicaDigests(failure="its state was corrupt, and the other replicas are repairing it")
-            else:
-                reason = f"{code.name} {body.decode(errors='replace')}".strip()
-        except (Unreachable, DecodeError) as error:
-            reason = f"no reply: {error}"
+        result = await caller.call(address, "kv.check", request, CALL_TIMEOUT_SECONDS)
+        if result.code is Code.NOT_LEADER:  # The replica has lost the state that it had at that entry.
+            return ReplicaDigests(failure="its state was corrupt, and the other replicas are repairing it")
+        reply = _parse(result)
+        if isinstance(reply, str):
+            reason = _describe_failure(result, reply)
+        else:
+            on_progress(reply.pairs)
+            if reply.state == pb.COMPLETE:
+                return _digests_from(reply, started)
+            behind = reply.applied_index < started.index
+            if reply.state == pb.GONE and not behind:
+                return ReplicaDigests(failure=reply.why)
+            reason = (
+                f"{plural(started.index - reply.applied_index, 'entry', 'entries')} behind"
+                if behind
+                else "still computing"
+            )
+            progress = reply.applied_index if behind else 0, reply.pairs
+            if progress != last_progress:
+                last_progress, last_progress_at = progress, loop.time()
         if loop.time() - last_progress_at > stall_timeout:
             return ReplicaDigests(failure=reason)
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _describe_failure(result: CallResult, reason: str) -> str:
+    """Word the reason of a failed call for a list that has the replica's address already."""
+    return f"no reply: {reason}" if result.error is not None else reason.removeprefix(f"{result.address}: ")
+
+
+class DigestPolls:
+    """Polls all members of a check in the background. The caller must `close` it."""
+
+    def __init__(
+        self,
+        dialer: Dialer,
+        started: StartedCheck,
+        stall_timeout: float = STALL_TIMEOUT_SECONDS,
+        on_progress: Callable[[str, int], None] = lambda address, pairs: None,
+    ) -> None:
+        self._dialer, self._members, self._on_progress = dialer, started.members, on_progress
+        self._now = asyncio.get_running_loop().time
+        self._replied_at = dict.fromkeys(started.members, self._now())
+        self._polls = {
+            address: asyncio.create_task(
+                poll_digests(dialer, address, started, stall_timeout, partial(self._on_reply, address))
+            )
+            for address in started.members
+        }
+
+    def _on_reply(self, address: str, pairs: int) -> None:
+        self._replied_at[address] = self._now()
+        self._on_progress(address, pairs)
+
+    @property
+    def is_done(self) -> bool:
+        return all(poll.done() for poll in self._polls.values())
+
+    def is_silent(self, address: str) -> bool:
+        return self._now() - self._replied_at[address] > SILENT_SECONDS
+
+    def is_absent(self, address: str) -> bool:
+        """See `attempts.is_absent`."""
+        return is_absent(self._dialer, address, self._members)
+
+    async def results(self, may_skip: Callable[[str], bool]) -> dict[str, ReplicaDigests]:
+        """Wait for all members, except for a minority for which `may_skip` is true. Raises AccessDenied."""
+        while waiting := {address: poll for address, poll in self._polls.items() if not poll.done()}:
+            if 2 * len(waiting) < len(self._polls) and all(map(may_skip, waiting)):
+                break
+            await asyncio.wait(waiting.values(), timeout=POLL_INTERVAL_SECONDS)
+        return {
+            address: poll.result() if poll.done() else ReplicaDigests(failure="no reply")
+            for address, poll in self._polls.items()
+        }
+
+    async def close(self) -> None:
+        await cancel_and_wait(*self._polls.values())
 
 
 def _digests_from(reply: pb.CheckReply, started: StartedCheck) -> ReplicaDigests:
@@ -231,14 +280,13 @@ def _digests_from(reply: pb.CheckReply, started: StartedCheck) -> ReplicaDigests
 
 async def release_check(dialer: Dialer, addresses: Sequence[str], id: bytes) -> None:
     """Release a check at all replicas. A replica that misses the call releases it later by itself."""
-
-    async def release(address: str) -> None:
-        try:
-            await _request(dialer, address, pb.CheckRequest(id=id, close=True))
-        except (Unreachable, AccessDenied):
-            pass
-
-    await asyncio.gather(*map(release, addresses))
+    caller, request = ReplicaCaller(dialer), pb.CheckRequest(id=id, close=True).SerializeToString()
+    await asyncio.gather(
+        *(
+            caller.call(each, "kv.check", request, CALL_TIMEOUT_SECONDS, replicas=addresses)
+            for each in addresses
+        )
+    )
 
 
 async def check_group(
@@ -251,18 +299,13 @@ async def check_group(
 ) -> GroupCheck:
     """Compare all members of a group. Raises CheckNotStarted, AccessDenied."""
     started = await start_check(dialer, addresses, start_timeout)
-    result = GroupCheck(gid, started)
-
-    async def poll(address: str) -> None:
-        result.replicas[address] = await poll_digests(
-            dialer, address, started, stall_timeout, lambda pairs: on_progress(address, pairs)
-        )
-
+    polls = DigestPolls(dialer, started, stall_timeout, on_progress)
     try:
-        await asyncio.gather(*map(poll, started.members))
+        replicas = await polls.results(lambda address: polls.is_silent(address) and polls.is_absent(address))
     finally:
+        await polls.close()
         await release_check(dialer, started.members, started.id)
-    return result
+    return GroupCheck(gid, started, replicas)
 
 
 async def check_controllers(
@@ -274,23 +317,25 @@ async def check_controllers(
     state, until there is an index for which all have returned one. Raises CheckNotStarted, AccessDenied.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + stall_timeout
+    began, caller = loop.time(), ReplicaCaller(dialer)
     seen: dict[str, dict[int, Digest]] = {}
     members: list[str] = list(addresses)
     reasons: dict[str, str] = {}
     while True:
-        for address, reply in zip(
-            members, await asyncio.gather(*(_fetch_controller_digest(dialer, a) for a in members)), strict=True
-        ):
+        replies = await asyncio.gather(*(_fetch_controller_digest(caller, each, members) for each in members))
+        for address, reply in zip(members, replies, strict=True):
             if isinstance(reply, str):
                 reasons[address] = reply
                 continue
             reasons.pop(address, None)
             seen.setdefault(address, {})[reply["index"]] = Digest(0, bytes.fromhex(reply["digest"]))
             members = reply["members"] or members
-        compared = [seen.get(address, {}) for address in members]
+        awaited = members
+        if loop.time() - began > SILENT_SECONDS:
+            awaited = [address for address in members if not is_absent(dialer, address, members)]
+        compared = [seen.get(address, {}) for address in awaited]
         common = set.intersection(*map(set, compared)) if compared else set()
-        if common or loop.time() > deadline:
+        if common or loop.time() - began > stall_timeout:
             break
         if not seen:  # A name may have led to a machine that knows no live controller.
             members = [*addresses, *(each for address in addresses for each in candidates_of(dialer, address))]
@@ -311,18 +356,19 @@ async def check_controllers(
     return result
 
 
-async def _fetch_controller_digest(dialer: Dialer, address: str) -> dict[str, Any] | str:
+async def _fetch_controller_digest(
+    caller: ReplicaCaller, address: str, members: Sequence[str]
+) -> dict[str, Any] | str:
     """Fetch a controller's state digest, or return the reason why there is none. Raises AccessDenied."""
+    result = await caller.call(address, "ctl.check", b"", CALL_TIMEOUT_SECONDS, replicas=members)
+    if result.leader:  # A node's own port redirects to a controller, whose reply has the members.
+        result = await caller.call(result.leader, "ctl.check", b"", CALL_TIMEOUT_SECONDS)
+    if result.code is Code.DENIED and not isinstance(address, Candidate):
+        raise AccessDenied(result.text)
+    if result.code is not Code.OK:
+        return _describe_failure(result, result.reason)
     try:
-        code, body = parse_reply(await dialer.call(address, "ctl.check", b"", CALL_TIMEOUT_SECONDS))
-        if code is Code.NOT_LEADER:  # A node's own port redirects to a controller, whose reply has the members.
-            code, body = parse_reply(await dialer.call(body.decode(), "ctl.check", b"", CALL_TIMEOUT_SECONDS))
-        if code is Code.OK:
-            reply: dict[str, Any] = parse_json(body)
-            return reply if isinstance(reply, dict) else "no valid reply"
-    except (Unreachable, ValueError) as error:
+        reply: dict[str, Any] = parse_json(result.body)
+    except ValueError as error:
         return f"no reply: {error}"
-    text = body.decode(errors="replace")
-    if code is Code.DENIED and not isinstance(address, Candidate):
-        raise AccessDenied(text)
-    return f"{code.name} {text}".strip()
+    return reply if isinstance(reply, dict) else "no valid reply"

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from random import Random
 
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
+from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
+from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(__name__, "shardkv.server.neighbours", "shardkv.migration")
 
-# The timeout of one call to another group or to the controllers.
+# The stall timeout of one call to another group or to the controllers.
 CALL_SECONDS = 2.0
 
 
@@ -20,7 +21,7 @@ class PeerClient:
     """Calls other groups, one attempt at a time. The caller retries."""
 
     def __init__(self, dialer: Dialer, rng: Random) -> None:
-        self._dialer, self._rng = dialer, rng
+        self._caller, self._rng = ReplicaCaller(dialer), rng
         self._leaders: dict[Gid, LeaderTracker] = {}
         # The groups that rejected this process's login in the last call.
         self.rejecting_login: set[Gid] = set()
@@ -31,24 +32,18 @@ class PeerClient:
 
     async def call(self, gid: Gid, addresses: Sequence[str], method: str, payload: bytes) -> bytes | None:
         """Call another group, and return the reply's body. After a failure this returns None, and the next call
-        goes to another replica.
+        goes to another replica, unless this one was only busy.
         """
         leader = self._leader(gid, addresses)
-        address = leader.address
-        try:
-            code, body = parse_reply(await self._dialer.call(address, method, payload, CALL_SECONDS))
-        except (Unreachable, ValueError) as error:
-            log.debug("%s of group %d: %s", method, gid, error)
-            code, body = Code.DENIED if isinstance(error, HandshakeFailed) else Code.STOPPED, b""
-        if code is Code.DENIED:
+        result = await self._caller.call_leader(leader, addresses, method, payload, CALL_SECONDS)
+        if result.code is Code.DENIED or isinstance(result.error, HandshakeFailed):
             self.rejecting_login.add(gid)
         else:
             self.rejecting_login.discard(gid)
-        if code is Code.OK:
-            leader.on_reply(address)
-            return body
-        leader.on_failure(address, addresses, body.decode(errors="replace") if code is Code.NOT_LEADER else "")
-        return None
+        if result.code is not Code.OK:
+            log.debug("%s of group %d: %s", method, gid, result.reason)
+            return None
+        return result.body
 
     def try_another(self, gid: Gid, addresses: Sequence[str]) -> None:
         """Send the next call to another replica, because the one that replied may lag behind."""

@@ -19,6 +19,7 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from random import Random
 
 from shardkv.raft.bypass import Bypasses
@@ -32,7 +33,7 @@ from shardkv.wire.rpc.stream import (
     PING_SECONDS,
     SMALL_PAYLOAD_BYTES,
 )
-from tests.sim.loop import Host
+from tests.sim.loop import Host, world_time
 
 # A call fails after this long without any sign of life.
 SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
@@ -82,6 +83,10 @@ class SimNetwork:
         # Busy links and processes are free again at these times.
         self._free_at: dict[tuple[str, str] | str, float] = {}
         self._last_arrival: dict[tuple[str, str], float] = {}  # This keeps each narrow link in order.
+        # The last large message on each narrow link arrives at this world time.
+        self._transfer_ends_at: dict[tuple[str, str], float] = {}
+        # The (caller, server) pairs whose last call has had a reply, and so has left an open stream.
+        self._streams: set[tuple[str, str]] = set()
         self._closed_streams: Counter[tuple[str, str]] = Counter()  # Receivers have closed this many, by link.
         self.sent: Counter[str] = Counter()  # This counts messages and bytes, by kind.
         # This gives the extra delay of each message in seconds, by its source and target.
@@ -176,6 +181,8 @@ class SimNetwork:
             if crossing:
                 delay = self._in_order(link, delay + self._queue(link, crossing))
             if not vanishes and link not in self.blocked_links:
+                if crossing and size > SMALL_PAYLOAD_BYTES:
+                    self._transfer_ends_at[link] = world_time() + delay
                 if arriving is not None:
                     self._report_arrival(link, arriving, delay - crossing, delay)
                 asyncio.get_running_loop().call_later(
@@ -258,6 +265,25 @@ class SimNetwork:
             source, target, arrive, size=size, arriving=arriving if size > SMALL_PAYLOAD_BYTES else None
         )
 
+    def is_connected(self, source: str, target: str) -> bool:
+        """See `ObservingDialer`. A stream to a silent process lasts until a call on it fails."""
+        if target not in self._processes or not self.may_connect(source, target):
+            return False
+        return (source, target) in self._streams or not self._is_silent(source, target)
+
+    def seconds_since_transfer(self, source: str, target: str) -> float:
+        """See `ObservingDialer`."""
+        ends_at = max(self._transfer_ends_at.get(link, -inf) for link in ((source, target), (target, source)))
+        return max(0.0, world_time() - ends_at)
+
+    def _is_silent(self, source: str, target: str) -> bool:
+        process = self._processes.get(target)
+        return process is not None and (
+            process.host.paused
+            or (source, target) in self.blocked_links
+            or (target, source) in self.blocked_links
+        )
+
     async def call(self, source: str, target: str, method: str, payload: bytes, timeout: float) -> bytes:
         if not self.may_connect(source, target):
             await asyncio.sleep(min(timeout, SILENT_SECONDS))
@@ -267,6 +293,8 @@ class SimNetwork:
 
         def fail(reason: str, has_left: bool = True) -> None:
             if not answer.done():
+                if self._is_silent(source, target):
+                    self._streams.discard((source, target))
                 answer.set_exception(Unreachable(f"{target}: {reason}", has_left))
 
         def broke() -> None:
@@ -275,6 +303,7 @@ class SimNetwork:
         def reply(payload: bytes) -> None:
             if not answer.done():
                 self.on_arrival(f"answer to {method}", target, source, payload)
+                self._streams.add((source, target))
                 answer.set_result(payload)
 
         async def serve(process: _Process, number: int) -> None:
@@ -306,12 +335,8 @@ class SimNetwork:
         def look() -> None:
             """Detect whether the other end is gone, as a stream does with its keepalive pings."""
             nonlocal silent_since, timer
-            now, process = loop.time(), self._processes.get(target)
-            if process is None or not (
-                process.host.paused
-                or (source, target) in self.blocked_links
-                or (target, source) in self.blocked_links
-            ):
+            now = loop.time()
+            if not self._is_silent(source, target):
                 silent_since = now
             if now >= deadline:
                 fail(f"no reply within {timeout:.3g} s")
@@ -352,6 +377,12 @@ class SimDialer:
 
     def rtt(self, address: str) -> float:
         return 2 * self._network.distance(self._address, address)
+
+    def is_connected(self, address: str) -> bool:
+        return self._network.is_connected(self._address, address)
+
+    def seconds_since_transfer(self, address: str) -> float:
+        return self._network.seconds_since_transfer(self._address, address)
 
     async def close(self) -> None: ...
 

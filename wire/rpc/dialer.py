@@ -16,6 +16,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from socket import gaierror
 from typing import Any, Protocol, runtime_checkable
 
@@ -84,6 +85,7 @@ class _ClientStream(Stream):
         self._welcomed = False
         self._dialled_at, self._hello_sent_at = self._loop.time(), 0.0
         self._channel = Channel()
+        self._progress_reported_at = -inf  # When the server last reported that a record of ours is arriving.
         self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: it may use TLS"
         self.failure_type = Unreachable  # The type of error that calls get if the stream ends now.
         self.ip = ""  # The IP address that is dialled, once the host is resolved.
@@ -97,6 +99,20 @@ class _ClientStream(Stream):
     @property
     def is_welcomed(self) -> bool:
         return self._welcomed
+
+    def seconds_since_transfer(self) -> float:
+        """How long ago a large record was last in transit. If it stops, the keepalive ends the stream."""
+        if not self._welcomed:
+            return inf
+        is_receiving, is_sending = len(self._parser) > 0, self._paused
+        # The buffers of the kernel or of a proxy may have all of a request long before the server has it.
+        return 0.0 if is_receiving or is_sending else self._loop.time() - self._progress_reported_at
+
+    def _on_pong(self) -> None:
+        if self._unanswered_pings:
+            self._unanswered_pings -= 1
+        else:
+            self._progress_reported_at = self._loop.time()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The connect time is an upper bound on the RTT.
@@ -135,6 +151,8 @@ class _ClientStream(Stream):
                     self._connection.on_message(payload or b"")
                 elif kind == PING:
                     was_pinged = True
+                elif kind == PONG:
+                    self._on_pong()
             if was_pinged:  # Send one pong, even if many pings have piled up during a stall of this process.
                 self.send_record(PONG, 0, "", b"")
         except HandshakeRejected as error:
@@ -272,6 +290,16 @@ class Connection:
             self._open()
         return self.rtt_seconds
 
+    def is_connected(self) -> bool:
+        """Whether the stream has completed its handshake. If there is none, dial."""
+        stream = self._open()
+        return stream is not None and stream.is_welcomed
+
+    def seconds_since_transfer(self) -> float:
+        """How long ago a large record was last in transit, also on a stream with an old login."""
+        streams = [stream for stream in (self._stream, *self._replaced) if stream is not None]
+        return min((stream.seconds_since_transfer() for stream in streams), default=inf)
+
     def candidates(self) -> Sequence[Candidate]:
         """Return the host's IP addresses if the last lookup found several, and start another lookup.
 
@@ -348,6 +376,9 @@ class Connection:
         number = self.start_call(method, payload, timeout, done)
         try:
             return await future
+        except asyncio.CancelledError:
+            self._withdraw(number)
+            raise
         finally:
             self._forget(number)
 
@@ -370,11 +401,13 @@ class Connection:
             timer.cancel()
         return done
 
+    def _withdraw(self, number: int) -> bool:
+        """Remove a call from the send queue. Returns False if it has already been sent."""
+        return any(stream.withdraw(number) for stream in (self._stream, *self._replaced) if stream is not None)
+
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
-        was_sent = not any(
-            candidate.withdraw(number) for candidate in (stream, *self._replaced) if candidate is not None
-        )
+        was_sent = not self._withdraw(number)
         self.complete_call(
             number,
             Unreachable(f"{self.address}: {timeout_text(self.address)} within {timeout:.3g} s", was_sent),
@@ -672,6 +705,14 @@ class TcpDialer:
     def rtt(self, address: str) -> float:
         """See `RttLookup`."""
         return self._connection(address).rtt()
+
+    def is_connected(self, address: str) -> bool:
+        """See `attempts.ObservingDialer`."""
+        return self._connection(address).is_connected()
+
+    def seconds_since_transfer(self, address: str) -> float:
+        """See `attempts.ObservingDialer`."""
+        return self._connection(address).seconds_since_transfer()
 
     def candidates(self, address: str) -> Sequence[Candidate]:
         """See `Connection.candidates`."""

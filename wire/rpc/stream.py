@@ -351,6 +351,7 @@ class Stream(asyncio.Protocol):
         self.queued_bytes = 0
         # The bytes that the peer's kernel had acknowledged at the last check, or 0 if no ping was due then.
         self._acked_bytes = 0
+        self._unanswered_pings = 0  # The client uses this to recognize a pong that it has not requested.
         self.keepalive = Keepalive(self._loop.time())
         self._keepalive_timer: asyncio.TimerHandle | None = None
 
@@ -455,6 +456,7 @@ class Stream(asyncio.Protocol):
             self._on_pong_overdue()
         # Under backpressure, the queued data already serves as a ping.
         if is_ping_due and not self._paused and self._welcomed:
+            self._unanswered_pings += 1
             self.send_record(PING, 0, "", b"")
         elif len(self._parser):
             self._send_unasked_pong()

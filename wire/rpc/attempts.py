@@ -1,0 +1,130 @@
+"""One attempt of a call, under a stall timeout: a limit that counts only the time in which nothing progresses.
+
+With a fixed timeout per attempt, a large request or reply never crosses a narrow link, because each attempt
+starts from scratch. So the limit starts again while the stream carries a large record in either direction. That
+includes the records of other calls, since this one may be queued behind them.
+
+The limit is not what detects a dead or frozen machine. A stream does that with its pings (`stream.py`), but
+needs 1.5 s or more for every call. So a caller that can do without one replica skips it much sooner if it is
+*absent*: there is no stream to it, although there are streams to a majority of its group.
+
+`retries.py` has the policy for repeated attempts. Puts and gets use neither module: a frame waits as long as
+its callers do (`client/transport/batcher.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from math import inf
+from typing import Protocol, runtime_checkable
+
+from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.rpc.dialer import rtt_lookup_of
+from shardkv.wire.rpc.resolver import timeout_text
+from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
+from shardkv.wire.util.tasks import cancel
+
+# An attempt checks at this interval whether its replica is absent. A skipped replica is still being dialled, so
+# a distant one is only delayed.
+SKIP_SECONDS = 0.25
+# No attempt takes longer, whatever the stream carries. The largest record takes 9 minutes at 1 Mbit/s.
+MAX_ATTEMPT_SECONDS = 900.0
+
+
+class Stalled(Unreachable):
+    """An attempt has reached its stall timeout."""
+
+
+@runtime_checkable
+class ObservingDialer(Protocol):
+    """A `Dialer` that reports the state of its streams. With any other, a stall timeout is a fixed one."""
+
+    def is_connected(self, address: str) -> bool:
+        """Whether a stream to `address` has completed its handshake. If there is none, one is dialled."""
+
+    def seconds_since_transfer(self, address: str) -> float:
+        """How long ago a large record was last in transit to or from `address`. It may be infinite."""
+
+
+def is_connected(dialer: Dialer, address: str) -> bool:
+    """See `ObservingDialer`."""
+    return not isinstance(dialer, ObservingDialer) or dialer.is_connected(address)
+
+
+def seconds_since_transfer(dialer: Dialer, address: str) -> float:
+    """See `ObservingDialer`."""
+    return dialer.seconds_since_transfer(address) if isinstance(dialer, ObservingDialer) else inf
+
+
+def is_absent(dialer: Dialer, address: str, replicas: Collection[str]) -> bool:
+    """Whether the dialer has no stream to `address`, although it has streams to a majority of `replicas`."""
+    if is_connected(dialer, address):
+        return False
+    connected = sum(is_connected(dialer, replica) for replica in replicas)
+    return 2 * connected > len(replicas)
+
+
+async def attempt(
+    dialer: Dialer,
+    address: str,
+    method: str,
+    payload: bytes,
+    stall_seconds: float,
+    deadline: float = inf,
+    replicas: Collection[str] = (),
+) -> bytes:
+    """Call once, and return the reply. Raises Unreachable, which is `Stalled` after the stall timeout.
+
+    The RTT is added to `stall_seconds`. `deadline` is a time of the event loop, and is never extended. If the
+    `replicas` of its group are given, an absent replica is skipped.
+    """
+    loop = asyncio.get_running_loop()
+    timeout = min(deadline - loop.time(), stall_seconds + MAX_ATTEMPT_SECONDS)
+    watchdog = _Watchdog(dialer, address, stall_seconds, replicas)
+    try:
+        async with watchdog.interruption:
+            return await dialer.call(address, method, payload, max(timeout, 0.001))
+    except TimeoutError:
+        if watchdog.error is None:
+            raise
+        raise watchdog.error from None
+    finally:
+        watchdog.stop()
+
+
+class _Watchdog:
+    """Interrupts an attempt that has stalled, or whose replica is absent."""
+
+    def __init__(self, dialer: Dialer, address: str, stall_seconds: float, replicas: Collection[str]) -> None:
+        self._dialer, self._address, self._replicas = dialer, address, replicas
+        self._loop = asyncio.get_running_loop()
+        self._stall_seconds = stall_seconds
+        self._began = self._loop.time()
+        self._stall_timer = self._loop.call_later(stall_seconds, self._check_progress)
+        self._absence_timer = self._loop.call_later(SKIP_SECONDS, self._check_absence) if replicas else None
+        self.interruption = asyncio.timeout(None)
+        self.error: Unreachable | None = None  # The reason for the interruption.
+
+    def _check_progress(self) -> None:
+        limit = self._stall_seconds + rtt_lookup_of(self._dialer)(self._address)
+        stalled_for = min(self._loop.time() - self._began, seconds_since_transfer(self._dialer, self._address))
+        if limit - stalled_for > TIMER_SLACK_SECONDS:
+            self._stall_timer = self._loop.call_later(limit - stalled_for, self._check_progress)
+        else:
+            self._interrupt(Stalled(f"{self._address}: {timeout_text(self._address)} within {limit:.3g} s"))
+
+    def _check_absence(self) -> None:
+        if is_absent(self._dialer, self._address, self._replicas):
+            self._interrupt(Unreachable(f"{self._address}: cannot connect: {timeout_text(self._address)}"))
+        elif not is_connected(self._dialer, self._address):
+            self._absence_timer = self._loop.call_later(SKIP_SECONDS, self._check_absence)
+
+    def _interrupt(self, error: Unreachable) -> None:
+        """The error counts the request as sent, because it may still leave before the caller's task runs."""
+        self.stop()
+        self.error = error
+        self.interruption.reschedule(self._loop.time())
+
+    def stop(self) -> None:
+        cancel(self._stall_timer, self._absence_timer)
