@@ -28,11 +28,12 @@ from shardkv.shardctrler.recovery.rebuild import describe_rebuild, plan
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
+from shardkv.wire.rpc.attempts import attempt
 from shardkv.wire.security.sealing import Sealing, no_sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
 
-CALL_TIMEOUT_SECONDS = 2.0  # The timeout of a call to a replica of a group.
+CALL_TIMEOUT_SECONDS = 2.0  # The stall timeout of a call to a replica of a group.
 FORGET_SECONDS = 60.0  # A foreign group is forgotten this long after its last request.
 # A new controller waits this long for groups before it rebuilds the map. Groups poll all controllers in turn,
 # several times a second.
@@ -211,7 +212,7 @@ async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holding
     reason, rejection = "no address is known", ""
     for address in addresses:
         try:
-            code, body = parse_reply(await dialer.call(address, "kv.holdings", b"", CALL_TIMEOUT_SECONDS))
+            code, body = parse_reply(await attempt(dialer, address, "kv.holdings", b"", CALL_TIMEOUT_SECONDS))
             if code is Code.OK:
                 return pb.Holdings.FromString(body)
             reason = body.decode(errors="replace") or code.name

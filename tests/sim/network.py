@@ -39,6 +39,7 @@ from tests.sim.loop import Host, world_time
 SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
 # A Raft message with this method takes the link's other stream, and so waits behind no other message.
 BYPASS = "raft bypass"
+PACKET_BYTES = 1500  # A larger message arrives in pieces, so its receiver sees that it is in transit.
 Note = Callable[[str, str, str, bytes], None]
 
 
@@ -181,7 +182,7 @@ class SimNetwork:
             if crossing:
                 delay = self._in_order(link, delay + self._queue(link, crossing))
             if not vanishes and link not in self.blocked_links:
-                if crossing and size > SMALL_PAYLOAD_BYTES:
+                if crossing and size > PACKET_BYTES:
                     self._transfer_ends_at[link] = world_time() + delay
                 if arriving is not None:
                     self._report_arrival(link, arriving, delay - crossing, delay)

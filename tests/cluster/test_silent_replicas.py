@@ -1,0 +1,188 @@
+"""A frozen or unreachable replica delays a backup, a check or a restore only briefly, and errors name it."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from shardkv import ShardKVError
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup.create import Backup
+from shardkv.backup.source import read_log, wall_clocks
+from shardkv.observe.backup_times import report_backup
+from shardkv.observe.consistency_check import SILENT_SECONDS, check_controllers, check_group, start_check
+from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.rpc.attempts import SKIP_SECONDS
+from tests.backup.in_memory import InMemory
+from tests.backup.restoring import NEW, restore
+from tests.cluster.test_distance import seconds_of
+from tests.dialling import Scripted
+from tests.sim.loop import run, world_time
+from tests.sim.network import SimDialer
+from tests.sim.world import World, in_world
+
+one_group = in_world(groups=(1,), controllers=1, shards=1)
+
+
+@pytest.fixture(autouse=True)
+def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inline(work, *arguments):
+        return work(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+
+
+async def with_a_follower_first(world: World, gid: int = 1) -> list[str]:
+    leader = (await world.leader(gid)).address
+    return sorted((process.address for process in world.of(gid)), key=lambda address: address == leader)
+
+
+async def with_a_frozen_first(world: World, gid: int = 1) -> list[str]:
+    addresses = await with_a_follower_first(world, gid)
+    world.processes[addresses[0]].host.pause()
+    return addresses
+
+
+class Delaying(SimDialer):
+    """A dialer whose polls for digests take `seconds` longer at the addresses for which `is_slow` is true."""
+
+    def __init__(self, world: World, seconds: float, is_slow) -> None:
+        super().__init__(world.network, "operator:1")
+        self._seconds, self._is_slow, self.source = seconds, is_slow, ""
+
+    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        if method == "kv.view":
+            self.source = address
+        if method == "kv.check" and self._is_slow(address):
+            request = pb.CheckRequest.FromString(payload)
+            await asyncio.sleep(self._seconds if request.id and not request.close else 0)
+        return await super().call(address, method, payload, timeout)
+
+
+# ---- Backups and restores
+
+
+@in_world(controllers=1, shards=2)
+async def test_a_frozen_machine_delays_a_backup_by_one_status_timeout_and_a_few_skips(world: World) -> None:
+    for process in world.processes.values():
+        process.skew_ms = 0  # Otherwise the backup would wait for the slowest clock.
+    for gid in (1, 2):
+        world.of(gid)[0].host.pause()
+    await asyncio.sleep(3)
+    backup = Backup(world.controller, SimDialer(world.network, "backup:1"), InMemory(), Random(1))
+    assert await seconds_of(backup.create()) < STATUS_TIMEOUT_SECONDS + 5 * SKIP_SECONDS
+    assert [len(each.replicas) for each in backup.confirmed.values()] == [2, 2] and not backup.warnings
+
+
+@one_group
+async def test_a_backup_waits_for_the_digest_of_its_source_but_not_for_another_silent_replica(
+    world: World,
+) -> None:
+    async def confirmations(seconds, is_slow):
+        dialer = Delaying(world, seconds, lambda address: is_slow(address, dialer.source))
+        notes = []
+        backup = Backup(world.controller, dialer, InMemory(), Random(1), on_note=notes.append)
+        await backup.create()
+        assert notes == ["group 1: all data is read; waiting until the replicas confirm it"]
+        return len(backup.confirmed[1].replicas)
+
+    def is_one_other(address, source):
+        return address == min(process.address for process in world.of(1) if process.address != source)
+
+    assert await confirmations(2 * SILENT_SECONDS, lambda address, source: address == source) == 3
+    assert await confirmations(2 * SILENT_SECONDS, is_one_other) == 2
+    assert await confirmations(SILENT_SECONDS / 4, is_one_other) == 3
+    assert await confirmations(2 * SILENT_SECONDS, lambda address, source: address != source) >= 2
+
+
+@one_group
+async def test_an_archiver_does_not_wait_for_a_frozen_first_replica(world: World) -> None:
+    addresses, dialer = await with_a_frozen_first(world), SimDialer(world.network, "archiver:1")
+    assert await seconds_of(read_log(dialer, addresses, 0, 0.0, barrier=True)) < 0.1
+    assert await seconds_of(wall_clocks(dialer, addresses)) == pytest.approx(SKIP_SECONDS)
+    assert await seconds_of(report_backup(dialer, addresses, "archive", 1)) == pytest.approx(SKIP_SECONDS)
+
+
+def test_a_late_reading_of_a_clock_is_not_used() -> None:
+    async def script(address, method, payload):
+        await asyncio.sleep(float(address))
+        return ok_reply(pb.LogReply(now_ms=1).SerializeToString())
+
+    class Timed(Scripted):
+        async def call(self, address, method, payload, timeout):
+            return await super().call(address, method, payload, timeout) if float(address) < timeout else b""
+
+    assert run(wall_clocks(Timed(script), ["1.9", "2.1"])) == [1]
+
+
+@one_group
+async def test_a_restore_skips_a_frozen_first_replica(world: World) -> None:
+    world.of(1)[0].host.pause()
+    await asyncio.sleep(3)
+    assert await seconds_of(restore(world, pairs=NEW[:3], dialer=SimDialer(world.network, "restore:1"))) < 0.5
+
+
+@one_group
+async def test_a_restore_goes_on_at_another_replica_after_a_malformed_reply(world: World) -> None:
+    addresses = [process.address for process in world.of(1)]
+    garbled = Scripted(lambda *call: ok_reply(b"\xff") if len(garbled.asked) == 1 else None, world._dialer)
+    await restore(world, pairs=NEW[:3], dialer=garbled)
+    assert garbled.asked[:2] == addresses[:2]
+
+
+# ---- Checks
+
+
+@one_group
+async def test_a_check_waits_only_briefly_for_a_frozen_replica(world: World) -> None:
+    addresses, began = await with_a_frozen_first(world), world_time()
+    found = await check_group(SimDialer(world.network, "check:1"), 1, addresses)
+    assert list(found.not_compared) == addresses[:1] and not found.agrees
+    assert SILENT_SECONDS < world_time() - began < SILENT_SECONDS + 1
+
+
+@one_group
+async def test_a_check_waits_for_a_slow_replica_that_is_connected(world: World) -> None:
+    addresses = await with_a_follower_first(world)
+    dialer = Delaying(world, 2 * SILENT_SECONDS, lambda address: address == addresses[0])
+    assert (await check_group(dialer, 1, addresses)).agrees
+
+
+@in_world(groups=())
+async def test_a_check_of_the_controllers_waits_only_briefly_for_a_frozen_one(world: World) -> None:
+    addresses = await with_a_frozen_first(world, 0)
+    began, dialer = world_time(), SimDialer(world.network, "check:1")
+    assert list((await check_controllers(dialer, addresses)).not_compared) == addresses[:1]
+    assert world_time() - began < SILENT_SECONDS + 0.5
+    asyncio.get_running_loop().call_later(SILENT_SECONDS / 2, world.processes[addresses[0]].host.resume)
+    assert (await check_controllers(dialer, addresses)).agrees
+
+
+@pytest.mark.parametrize("useless", [ok_reply(b""), ok_reply(b"\xff"), reject(Code.RETRY)])
+def test_a_check_starts_at_the_next_replica_after_a_useless_reply(useless: bytes) -> None:
+    started = ok_reply(pb.CheckReply(index=7).SerializeToString())
+    dialer = Scripted(lambda address, *call: useless if address == "a:1" else started)
+    assert run(start_check(dialer, ["a:1", "b:1", "c:1"])).index == 7 and dialer.asked == ["a:1", "b:1"]
+
+
+# ---- A clerk that is cut off from the leader alone
+
+
+@one_group
+async def test_a_clerk_that_is_cut_off_from_the_leader_reads_and_its_errors_name_the_leader(
+    world: World,
+) -> None:
+    clerk, leader = world.clerk(), (await world.leader(1)).address
+    await clerk.put("k", "v")
+    world.network.isolate("clerk-0:1", [leader])
+    # The first timeout passes during the first attempt, and the others after failures and redirects.
+    for timeout in (0.5, 2.0, 3.1):
+        with pytest.raises(ShardKVError, match=f"leader {leader}|{leader}: "):
+            await clerk.put(f"k{timeout}", "w", timeout=timeout)
+    assert await clerk.get("k") == b"v"
+    with pytest.raises(ShardKVError, match=leader):
+        async with clerk.snapshot(timeout=2.0):
+            pass
