@@ -738,11 +738,13 @@ class ClerkCore:
             log.warning("gave up on a write of unknown outcome after %g s: %s", ABANDON_SECONDS, reason)
         self._end(operation, self._timeout_error(operation), unparked)
 
-    def _describe_silence(self, write: Operation) -> str:
-        """The reason for a write whose first attempt has no reply. It went to the presumed leader."""
-        route = self._router.peek(write.key)
-        leader = "" if route is None else self._router.leader(route[1], self._rng).address
-        return f"no reply in time from the presumed leader {leader}" if leader else "no reply in time"
+    def _describe_silence(self, operation: Operation) -> str:
+        """The reason for an operation that has had no reply. The clerk may be cut off from the leader alone."""
+        route = self._router.peek(operation.key)
+        if route is None or not operation.sent:
+            return "no reply in time"
+        leader = self._router.leader(route[1], self._rng).address
+        return f"no reply in time (the presumed leader is {leader})" if leader else "no reply in time"
 
     def _withdraw(self, operation: Operation) -> None:
         """Withdraw the frames that still wait for a connection to the operation's group.
@@ -755,7 +757,7 @@ class ClerkCore:
 
     def _timeout_error(self, operation: Operation) -> ShardKVError:
         """Build the error for an operation that timed out, from the reason of its last failure."""
-        reason = operation.reason or (str(self._router.error) if self._router.error else "no reply in time")
+        reason = operation.reason or str(self._router.error or self._describe_silence(operation))
         if not operation.reason and self._is_write(operation) and operation.has_unfinished_predecessor():
             reason = "an earlier write of this clerk has to end first"
         if self._router.config is None:

@@ -1,6 +1,6 @@
 """Replica selection: picks the replica that gets a batcher's next frame.
 
-Writes and most reads go to the leader. A clerk starts with a random replica, and follows the leader hints in
+Writes and most reads go to the leader. A clerk starts with a guess, and follows the leader hints in
 rejections. Its batchers share that guess (`Router.leader`). Reads that any replica may serve go to all
 replicas, round-robin.
 

@@ -17,7 +17,7 @@ from random import Random
 
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, Shard, ShardId
-from shardkv.wire.util.address import LeaderTracker
+from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 REFRESH_SECONDS = 0.02  # The minimum interval between two refreshes of the shard map.
@@ -107,8 +107,17 @@ class Router:
         that a leader has become unreachable.
         """
         if gid not in self._leaders:
-            self._leaders[gid] = LeaderTracker("", rng)
+            self._leaders[gid] = LeaderTracker(self._first_guess(gid), rng)
         return self._leaders[gid]
+
+    def _first_guess(self, gid: Gid) -> str:
+        """The group's replica on the machine of the controller that has replied, or "" for a random one.
+
+        That machine is alive. A frozen one would cost a new clerk seconds for each group that it begins there.
+        """
+        host = host_of(self._controller.last_address)
+        on_host = [address for address in self.addresses(gid) if host_of(address) == host]
+        return on_host[0] if len(on_host) == 1 else ""
 
     def on_call_failed(self, gid: Gid, address: str, hint: str, rng: Random) -> None:
         """Choose another presumed leader. A `hint` counts only if it names a known replica of the group."""

@@ -193,15 +193,18 @@ async def read_log(
 ) -> pb.LogReply:
     """Read the entries that a group has applied after an index, from any replica that has them.
 
-    No replica is skipped, because a slow one may have the only log that is not compacted. Raises BackupError,
-    Compacted.
+    Raises BackupError, Compacted.
     """
     request = pb.LogRequest(after=after, wait_ms=int(wait * 1000), barrier=barrier).SerializeToString()
     reason, bases = "no replica is known", list[int]()
+    # A replica that is slow to connect may have the only log with these entries, so it must not be skipped.
+    skippable = addresses if after == MAX_INDEX else ()
     for address in sort_by_rtt(dialer, addresses):
         try:
             reply = pb.LogReply.FromString(
-                await call_replica(dialer, address, "kv.log", request, CALL_TIMEOUT_SECONDS + wait)
+                await call_replica(
+                    dialer, address, "kv.log", request, CALL_TIMEOUT_SECONDS + wait, replicas=skippable
+                )
             )
         except (SourceLost, DecodeError) as error:
             reason = str(error)

@@ -177,6 +177,7 @@ async def poll_digests(
     started: StartedCheck,
     stall_timeout: float = STALL_TIMEOUT_SECONDS,
     on_progress: Callable[[int], None] = lambda pairs: None,
+    on_failure: Callable[[str], None] = lambda reason: None,
 ) -> ReplicaDigests:
     """Poll one replica until it has its digests, or stalls for `stall_timeout` seconds. Raises AccessDenied."""
     loop = asyncio.get_running_loop()
@@ -189,6 +190,7 @@ async def poll_digests(
         reply = _parse(result)
         if isinstance(reply, str):
             reason = _describe_failure(result, reply)
+            on_failure(reason)
         else:
             on_progress(reply.pairs)
             if reply.state == pb.COMPLETE:
@@ -227,12 +229,15 @@ class DigestPolls:
         self._dialer, self._members, self._on_progress = dialer, started.members, on_progress
         self._now = asyncio.get_running_loop().time
         self._replied_at = dict.fromkeys(started.members, self._now())
-        self._polls = {
-            address: asyncio.create_task(
-                poll_digests(dialer, address, started, stall_timeout, partial(self._on_reply, address))
-            )
-            for address in started.members
-        }
+        self._failures = dict.fromkeys(started.members, "no reply")  # Why the last failed call has failed.
+        self._polls: dict[str, asyncio.Task[ReplicaDigests]] = {}
+        for address in started.members:
+            on_reply, on_failure = partial(self._on_reply, address), partial(self._on_failure, address)
+            poll = poll_digests(dialer, address, started, stall_timeout, on_reply, on_failure)
+            self._polls[address] = asyncio.create_task(poll)
+
+    def _on_failure(self, address: str, reason: str) -> None:
+        self._failures[address] = reason
 
     def _on_reply(self, address: str, pairs: int) -> None:
         self._replied_at[address] = self._now()
@@ -256,7 +261,7 @@ class DigestPolls:
                 break
             await asyncio.wait(waiting.values(), timeout=POLL_INTERVAL_SECONDS)
         return {
-            address: poll.result() if poll.done() else ReplicaDigests(failure="no reply")
+            address: poll.result() if poll.done() else ReplicaDigests(failure=self._failures[address])
             for address, poll in self._polls.items()
         }
 

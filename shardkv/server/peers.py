@@ -7,6 +7,7 @@ from random import Random
 
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
+from shardkv.wire.rpc.attempts import is_absent
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -21,7 +22,7 @@ class PeerClient:
     """Calls other groups, one attempt at a time. The caller retries."""
 
     def __init__(self, dialer: Dialer, rng: Random) -> None:
-        self._caller, self._rng = ReplicaCaller(dialer), rng
+        self._dialer, self._caller, self._rng = dialer, ReplicaCaller(dialer), rng
         self._leaders: dict[Gid, LeaderTracker] = {}
         # The groups that rejected this process's login in the last call.
         self.rejecting_login: set[Gid] = set()
@@ -49,6 +50,9 @@ class PeerClient:
         """Send the next call to another replica, because the one that replied may lag behind."""
         leader = self._leader(gid, addresses)
         leader.on_failure(leader.address, addresses)
+        # A failure at an absent replica would make the status report that the whole group does not answer.
+        if is_absent(self._dialer, leader.address, addresses):
+            leader.on_failure(leader.address, addresses)
 
     def _leader(self, gid: Gid, addresses: Sequence[str]) -> LeaderTracker:
         if gid not in self._leaders:

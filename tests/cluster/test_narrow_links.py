@@ -105,11 +105,10 @@ async def test_a_large_status_and_large_holdings_arrive(world: World) -> None:
         key = b"%02d" % number + bytes(900)
         await world.split((await world.config()).lookup(key).id, key)
     await world.settle()
-    narrow(world, "admin:1", 5 * RATE)
-    address, began = world.of(1)[0].address, world_time()
-    assert len((await fetch_status(world._dialer, address, "kv.status", 0.1)).shards) == 13
-    assert world_time() - began > 0.1
     narrow(world, "admin:1")
+    address, began = world.of(1)[0].address, world_time()
+    assert len((await fetch_status(world._dialer, address, "kv.status", 1.0)).shards) == 13
+    assert world_time() - began > 1
     began = world_time()
     assert isinstance(await fetch_holdings(world._dialer, [address]), pb.Holdings) and world_time() - began > 2
 
@@ -133,7 +132,9 @@ async def test_a_large_shard_map_is_requested_once_and_only_a_firm_timeout_ends_
         await client.changes(0, 0.0, 2.0, is_firm=True)
     with pytest.raises(Unavailable, match="the shard map was not loaded"):
         [change async for change in clerk.history("doc/", since=0)]
-    assert world_time() - began == pytest.approx(6)
+    with pytest.raises(ControllerUnavailable):
+        await clerk._core.ping_controllers(2.0)
+    assert world_time() - began == pytest.approx(8)
 
 
 def test_a_hedge_follows_a_silent_controller_and_the_loser_is_cancelled() -> None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import ShardKVError
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.create import Backup
-from shardkv.backup.source import read_log, wall_clocks
+from shardkv.backup.source import MAX_INDEX, read_log, wall_clocks
+from shardkv.client.transport.router import Router
 from shardkv.observe.backup_times import report_backup
 from shardkv.observe.consistency_check import SILENT_SECONDS, check_controllers, check_group, start_check
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
-from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.server.peers import PeerClient
+from shardkv.wire.calls import WITHOUT_SIZES, Code, ok_reply, reject
 from shardkv.wire.rpc.attempts import SKIP_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
@@ -106,6 +110,22 @@ async def test_an_archiver_does_not_wait_for_a_frozen_first_replica(world: World
     assert await seconds_of(report_backup(dialer, addresses, "archive", 1)) == pytest.approx(SKIP_SECONDS)
 
 
+@pytest.mark.parametrize(("after", "index"), [(MAX_INDEX, 2), (0, 1)])
+def test_a_replica_that_is_slow_to_connect_is_skipped_unless_entries_are_read(after: int, index: int) -> None:
+    class Cold(Scripted):
+        def is_connected(self, address):
+            return world_time() > 0 and address != "1"
+
+        def seconds_since_transfer(self, address):
+            return inf
+
+    async def script(address, method, payload):
+        await asyncio.sleep(1 if address == "1" else 0)
+        return ok_reply(pb.LogReply(applied_index=int(address)).SerializeToString())
+
+    assert run(read_log(Cold(script), ["1", "2", "3"], after, 0.0)).applied_index == index
+
+
 def test_a_late_reading_of_a_clock_is_not_used() -> None:
     async def script(address, method, payload):
         await asyncio.sleep(float(address))
@@ -140,7 +160,7 @@ async def test_a_restore_goes_on_at_another_replica_after_a_malformed_reply(worl
 async def test_a_check_waits_only_briefly_for_a_frozen_replica(world: World) -> None:
     addresses, began = await with_a_frozen_first(world), world_time()
     found = await check_group(SimDialer(world.network, "check:1"), 1, addresses)
-    assert list(found.not_compared) == addresses[:1] and not found.agrees
+    assert found.not_compared == {addresses[0]: f"no reply: {addresses[0]}: it has stopped replying"}
     assert SILENT_SECONDS < world_time() - began < SILENT_SECONDS + 1
 
 
@@ -168,6 +188,29 @@ def test_a_check_starts_at_the_next_replica_after_a_useless_reply(useless: bytes
     assert run(start_check(dialer, ["a:1", "b:1", "c:1"])).index == 7 and dialer.asked == ["a:1", "b:1"]
 
 
+# ---- Peers and new clerks
+
+
+@one_group
+async def test_a_group_that_polls_the_replicas_of_another_leaves_out_a_frozen_one(world: World) -> None:
+    addresses, asked = await with_a_frozen_first(world), set()
+    world.network.on_arrival = lambda what, source, target, payload: asked.add((source, target))
+    peers = PeerClient(SimDialer(world.network, "peer:1"), Random(1))
+    for _ in range(4):
+        peers.try_another(1, addresses)
+        assert await peers.call(1, addresses, "kv.status", WITHOUT_SIZES) is not None
+    assert {target for source, target in asked if source == "peer:1"} == set(addresses[1:])
+
+
+@pytest.mark.parametrize(
+    ("addresses", "guess"), [(("a:2", "b:2", "c:2"), "b:2"), (("b:2", "b:3"), ""), (("a:2", "c:2"), "")]
+)
+def test_a_new_clerk_begins_on_the_machine_of_the_controller_that_has_replied(addresses, guess) -> None:
+    router = Router(SimpleNamespace(last_address="b:1"))
+    router.learn_addresses(1, addresses)
+    assert router.leader(1, Random(1)).address == guess
+
+
 # ---- A clerk that is cut off from the leader alone
 
 
@@ -180,9 +223,19 @@ async def test_a_clerk_that_is_cut_off_from_the_leader_reads_and_its_errors_name
     world.network.isolate("clerk-0:1", [leader])
     # The first timeout passes during the first attempt, and the others after failures and redirects.
     for timeout in (0.5, 2.0, 3.1):
-        with pytest.raises(ShardKVError, match=f"leader {leader}|{leader}: "):
+        with pytest.raises(ShardKVError, match=leader):
             await clerk.put(f"k{timeout}", "w", timeout=timeout)
     assert await clerk.get("k") == b"v"
     with pytest.raises(ShardKVError, match=leader):
         async with clerk.snapshot(timeout=2.0):
+            pass
+
+
+@one_group
+async def test_a_waiter_that_is_cut_off_from_the_leader_names_it(world: World) -> None:
+    clerk, leader = world.clerk(2.0), (await world.leader(1)).address
+    await clerk.put("k", "v")
+    world.network.isolate("clerk-0:1", [leader])
+    with pytest.raises(ShardKVError, match=leader):
+        async with clerk.lock("lock"):
             pass

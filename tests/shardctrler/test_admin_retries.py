@@ -59,6 +59,20 @@ def test_a_request_that_keeps_expiring_backs_off_and_reports_the_rejection():
     assert 2 < len(dialer.asked) < 20
 
 
+def test_only_the_first_expired_request_is_repeated_at_once():
+    times = []
+
+    def script(*call):
+        times.append(asyncio.get_running_loop().time())
+        return ok_reply(pb.AdminReply(refusal="SessionExpired" * (len(times) < 3)).SerializeToString())
+
+    async def send():
+        await ControllerClient(["c:1"], Scripted(script), Random(1)).admin(pb.AdminRequest(), 2)
+
+    run(send())
+    assert times[0] == times[1] < times[2]
+
+
 def test_a_request_that_has_timed_out_is_acknowledged_by_the_next():
     marks = {}
 

@@ -203,6 +203,16 @@ async def test_a_silent_replica_is_skipped_once_a_majority_is_connected(dialer, 
 
 
 @on_cables
+async def test_an_attempt_is_interrupted_once_if_it_stalls_while_it_is_skipped(dialer, replicas):
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context))
+    replicas[A].plugged = False
+    call = attempt(dialer, A, "echo", b"", 2 * SKIP_SECONDS, replicas=(A, B, C))
+    await seconds_until_failure(call, Stalled, "within 0.5 s")
+    assert not errors
+
+
+@on_cables
 async def test_no_replica_is_skipped_unless_more_than_half_are_connected(dialer, replicas):
     replicas[A].plugged = replicas[D].plugged = False
     call = attempt(dialer, A, "echo", b"", 5.0, replicas=(A, B, C, D))
