@@ -247,8 +247,8 @@ class DigestPolls:
     def is_done(self) -> bool:
         return all(poll.done() for poll in self._polls.values())
 
-    def is_silent(self, address: str) -> bool:
-        return self._now() - self._replied_at[address] > SILENT_SECONDS
+    def is_silent(self, address: str, seconds: float = SILENT_SECONDS) -> bool:
+        return self._now() - self._replied_at[address] > seconds
 
     def is_absent(self, address: str) -> bool:
         """See `attempts.is_absent`."""
@@ -301,12 +301,18 @@ async def check_group(
     stall_timeout: float = STALL_TIMEOUT_SECONDS,
     on_progress: Callable[[str, int], None] = lambda address, pairs: None,
     start_timeout: float = START_TIMEOUT_SECONDS,
+    absent_timeout: float = SILENT_SECONDS,
 ) -> GroupCheck:
-    """Compare all members of a group. Raises CheckNotStarted, AccessDenied."""
+    """Compare all members of a group. Raises CheckNotStarted, AccessDenied.
+
+    A minority to which there is no connection is awaited only for `absent_timeout` seconds.
+    """
     started = await start_check(dialer, addresses, start_timeout)
     polls = DigestPolls(dialer, started, stall_timeout, on_progress)
     try:
-        replicas = await polls.results(lambda address: polls.is_silent(address) and polls.is_absent(address))
+        replicas = await polls.results(
+            lambda address: polls.is_silent(address, absent_timeout) and polls.is_absent(address)
+        )
     finally:
         await polls.close()
         await release_check(dialer, started.members, started.id)
@@ -314,7 +320,10 @@ async def check_group(
 
 
 async def check_controllers(
-    dialer: Dialer, addresses: Sequence[str], stall_timeout: float = STALL_TIMEOUT_SECONDS
+    dialer: Dialer,
+    addresses: Sequence[str],
+    stall_timeout: float = STALL_TIMEOUT_SECONDS,
+    absent_timeout: float = SILENT_SECONDS,
 ) -> GroupCheck:
     """Compare the controller's replicas at a common applied index.
 
@@ -336,7 +345,7 @@ async def check_controllers(
             seen.setdefault(address, {})[reply["index"]] = Digest(0, bytes.fromhex(reply["digest"]))
             members = reply["members"] or members
         awaited = members
-        if loop.time() - began > SILENT_SECONDS:
+        if loop.time() - began > absent_timeout:
             awaited = [address for address in members if not is_absent(dialer, address, members)]
         compared = [seen.get(address, {}) for address in awaited]
         common = set.intersection(*map(set, compared)) if compared else set()

@@ -162,6 +162,8 @@ async def test_a_check_waits_only_briefly_for_a_frozen_replica(world: World) -> 
     found = await check_group(SimDialer(world.network, "check:1"), 1, addresses)
     assert found.not_compared == {addresses[0]: f"no reply: {addresses[0]}: it has stopped replying"}
     assert SILENT_SECONDS < world_time() - began < SILENT_SECONDS + 1
+    asyncio.get_running_loop().call_later(2 * SILENT_SECONDS, world.processes[addresses[0]].host.resume)
+    assert (await check_group(SimDialer(world.network, "check:1"), 1, addresses, absent_timeout=10)).agrees
 
 
 @one_group
