@@ -643,7 +643,9 @@ class ClerkCore:
         Raises AccessDenied or ControllerUnavailable.
         """
         config = self._router.config
-        return config if config is not None and config.groups else await self._controller.query(None, timeout)
+        if config is not None and config.groups:
+            return config
+        return await self._controller.query(None, timeout, is_firm=True)
 
     async def _wait_for_map(self, timeout: float) -> None:
         """Wait for the first shard map, in a call that is not an operation. Raises ShardKVError."""

@@ -174,9 +174,7 @@ class LimitLearner:
 
     async def _fetch_all(self, addresses: Sequence[str], deadline: float) -> list[Limits]:
         """Return the limits that the replicas report. An unreachable replica delays the result only briefly."""
-        tasks = [
-            self._loop.create_task(self._fetch(address, deadline - self._loop.time())) for address in addresses
-        ]
+        tasks = [self._loop.create_task(self._fetch(address, deadline)) for address in addresses]
         try:
             for reply in asyncio.as_completed(tasks):
                 if await reply is not None:
@@ -186,11 +184,13 @@ class LimitLearner:
         finally:
             cancel(*tasks)
 
-    async def _fetch(self, address: str, timeout: float) -> Limits | None:
+    async def _fetch(self, address: str, deadline: float) -> Limits | None:
         from shardkv.wire.rpc.status import request_status  # Few clients need it, so they load it late.
 
+        timeout = deadline - self._loop.time()
         try:
-            limits = (await request_status(self._dialer, address, "kv.status", timeout, WITHOUT_SIZES)).limits
+            status = await request_status(self._dialer, address, "kv.status", timeout, WITHOUT_SIZES, deadline)
         except (Unreachable, ValueError):
             return None
+        limits = status.limits
         return Limits(limits.key_bytes, limits.value_bytes, limits.frame_bytes) if limits else DEFAULT_LIMITS

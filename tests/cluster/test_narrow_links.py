@@ -56,6 +56,21 @@ async def test_history_lists_a_large_deletion_within_its_timeout_and_not_beyond(
 
 
 @small_world
+async def test_a_transfer_of_another_call_does_not_extend_the_timeout_for_the_limits(world: World) -> None:
+    await world.clerk().put("doc/1", VALUE)
+    clerk = world.clerk()
+    await clerk.get("other")
+    narrow(world, "clerk-1:1", 10 * RATE)
+    reading = asyncio.ensure_future(clerk.get("doc/1", timeout=10))
+    await asyncio.sleep(0.5)
+    began = world_time()
+    with pytest.raises(Unavailable, match="cannot learn the size limits"):
+        await clerk.limits(timeout=1)
+    assert world_time() - began == pytest.approx(1)
+    assert await reading == VALUE
+
+
+@small_world
 async def test_a_watch_gets_a_large_change(world: World) -> None:
     writer, watcher = world.clerk(), world.clerk()
     token = await synced_token(watcher, "doc/")
