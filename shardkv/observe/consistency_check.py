@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
+from math import inf
 from random import Random
 from typing import Any
 
@@ -335,7 +336,15 @@ async def check_controllers(
     seen: dict[str, dict[int, Digest]] = {}
     members: list[str] = list(addresses)
     reasons: dict[str, str] = {}
+    first_called_at: dict[str, float] = {}  # A member that a reply has named needs its own time to connect.
+
+    def may_skip(address: str) -> bool:
+        waited = loop.time() - first_called_at.get(address, inf)
+        return waited > absent_timeout and is_absent(dialer, address, members)
+
     while True:
+        for address in members:
+            first_called_at.setdefault(address, loop.time())
         replies = await asyncio.gather(*(_fetch_controller_digest(caller, each, members) for each in members))
         for address, reply in zip(members, replies, strict=True):
             if isinstance(reply, str):
@@ -344,10 +353,7 @@ async def check_controllers(
             reasons.pop(address, None)
             seen.setdefault(address, {})[reply["index"]] = Digest(0, bytes.fromhex(reply["digest"]))
             members = reply["members"] or members
-        awaited = members
-        if loop.time() - began > absent_timeout:
-            awaited = [address for address in members if not is_absent(dialer, address, members)]
-        compared = [seen.get(address, {}) for address in awaited]
+        compared = [seen.get(address, {}) for address in members if not may_skip(address)]
         common = set.intersection(*map(set, compared)) if compared else set()
         if common or loop.time() - began > stall_timeout:
             break

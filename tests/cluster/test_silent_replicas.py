@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from math import inf
 from random import Random
 from types import SimpleNamespace
@@ -181,6 +182,28 @@ async def test_a_check_of_the_controllers_waits_only_briefly_for_a_frozen_one(wo
     assert world_time() - began < SILENT_SECONDS + 0.5
     asyncio.get_running_loop().call_later(SILENT_SECONDS / 2, world.processes[addresses[0]].host.resume)
     assert (await check_controllers(dialer, addresses)).agrees
+
+
+def test_a_check_waits_for_a_distant_controller_that_it_has_learned_of_late() -> None:
+    members, dialled_at = ["a:1", "b:1", "far:1"], {}
+
+    class Dialling(Scripted):
+        def is_connected(self, address):
+            return address != "far:1" or world_time() >= dialled_at.setdefault(address, world_time()) + 1
+
+        def seconds_since_transfer(self, address):
+            return inf
+
+    async def script(address, method, payload):
+        if address == "node:1":
+            await asyncio.sleep(SILENT_SECONDS + 0.1)
+            return reject(Code.NOT_LEADER, "a:1")
+        while not dialer.is_connected(address):
+            await asyncio.sleep(0.05)
+        return ok_reply(json.dumps({"index": 7, "digest": "00", "members": members}).encode())
+
+    dialer = Dialling(script)
+    assert run(check_controllers(dialer, ["node:1"])).not_compared == {}
 
 
 @pytest.mark.parametrize("useless", [ok_reply(b""), ok_reply(b"\xff"), reject(Code.RETRY)])
