@@ -272,6 +272,17 @@ def test_the_stall_timeout_doubles_for_one_call_at_one_replica_until_it_succeeds
     run(main())
 
 
+def test_concurrent_stalls_double_the_stall_timeout_only_once():
+    async def main():
+        caller = ReplicaCaller(Scripted(lambda *call: asyncio.Future()))
+        for expected in (1, 2, 4):
+            began = now()
+            await asyncio.gather(*(caller.call(A, "get", b"", 1.0) for _ in range(8)))
+            assert now() - began == pytest.approx(expected)
+
+    run(main())
+
+
 @pytest.mark.parametrize(
     ("reply", "following", "reason"),
     [

@@ -92,14 +92,15 @@ class ReplicaCaller:
         replicas: Collection[str] = (),
     ) -> CallResult:
         """Make one attempt at one replica. See `attempt` for the arguments."""
-        factor = min(2 ** self._stalls[address, method], MAX_STALL_FACTOR)
+        stalls = self._stalls[address, method]
+        factor = min(2**stalls, MAX_STALL_FACTOR)
         try:
             reply = await attempt(
                 self._dialer, address, method, payload, factor * stall_seconds, deadline, replicas
             )
         except Unreachable as error:
-            if isinstance(error, Stalled):
-                self._stalls[address, method] += 1
+            if isinstance(error, Stalled):  # Attempts that stall together count once.
+                self._stalls[address, method] = stalls + 1
             return CallResult.of(address, error)
         result = CallResult.of(address, reply)
         if result.code is Code.OK:
