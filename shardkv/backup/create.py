@@ -373,8 +373,11 @@ class Backup:
         polls = consistency_check.DigestPolls(self._dialer, view.check)
 
         def may_skip(address: str) -> bool:
-            # The source's digest is required, and its replies may be queued behind the pages.
-            return polls.is_absent(address) or (address != view.address and polls.is_silent(address))
+            if address == view.address:
+                # The source's digest is required. Its replies may be queued behind the pages, or its stream may
+                # have just broken.
+                return polls.is_silent(address) and polls.is_absent(address)
+            return polls.is_silent(address) or polls.is_absent(address)
 
         try:
             digester = Digester(view.check.ranges)

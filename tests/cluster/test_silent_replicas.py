@@ -104,6 +104,18 @@ async def test_a_backup_waits_for_the_digest_of_its_source_but_not_for_another_s
 
 
 @one_group
+async def test_a_backup_does_not_start_again_while_it_reconnects_to_its_source(world: World) -> None:
+    class Reconnecting(Delaying):
+        def is_connected(self, address):
+            return address != self.source
+
+    dialer, notes = Reconnecting(world, SILENT_SECONDS / 4, lambda address: address == dialer.source), []
+    backup = Backup(world.controller, dialer, InMemory(), Random(1), on_note=notes.append)
+    await backup.create()
+    assert len(notes) == 1 and len(backup.confirmed[1].replicas) == 3
+
+
+@one_group
 async def test_an_archiver_does_not_wait_for_a_frozen_first_replica(world: World) -> None:
     addresses, dialer = await with_a_frozen_first(world), SimDialer(world.network, "archiver:1")
     assert await seconds_of(read_log(dialer, addresses, 0, 0.0, barrier=True)) < 0.1
