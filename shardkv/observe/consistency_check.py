@@ -143,9 +143,9 @@ async def start_check(
     retries = Retries(deadline, BACKOFF_SECONDS, rng)
     request = pb.CheckRequest().SerializeToString()
     while True:
-        remaining = max(deadline - asyncio.get_running_loop().time(), POLL_INTERVAL_SECONDS)
-        stall_seconds = min(CALL_TIMEOUT_SECONDS, remaining)
-        result = await caller.call_leader(leader, addresses, "kv.check", request, stall_seconds)
+        result = await caller.call_leader(
+            leader, addresses, "kv.check", request, CALL_TIMEOUT_SECONDS, deadline
+        )
         reply = _parse(result)
         if isinstance(reply, str):
             reason = reply

@@ -16,10 +16,16 @@ from shardkv.backup.create import Backup
 from shardkv.backup.source import MAX_INDEX, read_log, wall_clocks
 from shardkv.client.transport.router import Router
 from shardkv.observe.backup_times import report_backup
-from shardkv.observe.consistency_check import SILENT_SECONDS, check_controllers, check_group, start_check
+from shardkv.observe.consistency_check import (
+    SILENT_SECONDS,
+    CheckNotStarted,
+    check_controllers,
+    check_group,
+    start_check,
+)
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.server.peers import PeerClient
-from shardkv.wire.calls import WITHOUT_SIZES, Code, ok_reply, reject
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.attempts import SKIP_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
@@ -223,6 +229,20 @@ def test_a_check_starts_at_the_next_replica_after_a_useless_reply(useless: bytes
     started = ok_reply(pb.CheckReply(index=7).SerializeToString())
     dialer = Scripted(lambda address, *call: useless if address == "a:1" else started)
     assert run(start_check(dialer, ["a:1", "b:1", "c:1"])).index == 7 and dialer.asked == ["a:1", "b:1"]
+
+
+def test_later_attempts_to_start_a_check_do_not_exceed_its_timeout() -> None:
+    class Hanging:
+        async def call(self, address, method, payload, timeout):
+            await asyncio.sleep(timeout)
+            raise Unreachable(f"{address}: no reply")
+
+    async def main():
+        with pytest.raises(CheckNotStarted, match="no reply"):
+            await start_check(Hanging(), ["a:1"], 20.0)
+        assert world_time() == pytest.approx(20)
+
+    run(main())
 
 
 # ---- Peers and new clerks
