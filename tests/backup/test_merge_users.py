@@ -1,11 +1,13 @@
 """A restore into a cluster with users: `--merge-users` adds what it lacks, and changes nothing that it has."""
 
+import asyncio
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from shardkv.admin.errors import Failed
+from shardkv.backup.manifest import BackupError, Damaged
 from shardkv.cli.commands import backup
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
@@ -94,3 +96,19 @@ def test_no_user_returns_without_the_revocations(is_merging: bool, monkeypatch) 
         assert server.machine.accounts.users == saved.users and server.machine.accounts.revoked == saved.revoked
 
     scenario()
+
+
+def restore_unreadable_users(error: BackupError, is_merging: bool) -> tuple[str, str]:
+    store = SimpleNamespace(get_chunk=mock.AsyncMock(side_effect=error))
+    return asyncio.run(backup._restore_users(None, store, mock.Mock(), is_merging))
+
+
+@pytest.mark.parametrize(("kind", "is_merging"), [(BackupError, False), (BackupError, True), (Damaged, True)])
+def test_a_restore_fails_if_it_cannot_read_which_certificates_are_revoked(kind, is_merging: bool) -> None:
+    with pytest.raises(BackupError, match=r"not read: no chunk\. Repeat the restore"):
+        restore_unreadable_users(kind("no chunk"), is_merging)
+
+
+def test_corrupt_users_do_not_keep_a_plain_restore_from_its_keys() -> None:
+    _, warning = restore_unreadable_users(Damaged("no chunk"), is_merging=False)
+    assert "revocations and access control were not restored: no chunk" in warning

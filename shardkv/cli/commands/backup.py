@@ -636,6 +636,13 @@ async def _restore_users(
     revoked = warning = ""
     try:
         state = await store.get_chunk(manifest.controllers)
+    except BackupError as error:
+        if isinstance(error, Damaged) and not is_merging:  # No repetition can help, and the keys are intact.
+            return "", (
+                f"users, quotas, revocations and access control were not restored: {error}. By hand, {by_hand}"
+            )
+        raise BackupError(f"the users and revocations were not read: {error}. Repeat the restore") from None
+    try:
         if ctl.Accounts.FromString(ctl.ExportedState.FromString(state).accounts).revoked:
             # The import is late, because it needs the package cryptography.
             from shardkv.admin.revocations import restore_revocations
