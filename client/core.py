@@ -227,7 +227,7 @@ class ClerkCore:
 
         Raises AccessDenied, BadQuery or ControllerUnavailable.
         """
-        await self._controller.changes(self.config_num(), 0.0, timeout, limit=1)
+        await self._controller.changes(self.config_num(), 0.0, timeout, limit=1, is_firm=True)
 
     def check_process(self) -> None:  # Hot path: runs per operation.
         if forks.generation != self._forks:
@@ -643,7 +643,9 @@ class ClerkCore:
         Raises AccessDenied or ControllerUnavailable.
         """
         config = self._router.config
-        return config if config is not None and config.groups else await self._controller.query(None, timeout)
+        if config is not None and config.groups:
+            return config
+        return await self._controller.query(None, timeout, is_firm=True)
 
     async def _wait_for_map(self, timeout: float) -> None:
         """Wait for the first shard map, in a call that is not an operation. Raises ShardKVError."""
@@ -726,7 +728,7 @@ class ClerkCore:
         """End the caller's wait, and add the writes that need no longer wait to `unparked`."""
         in_flight = operation.sent and self._is_write(operation)
         if in_flight and operation.waiter is not DETACHED:
-            reason = operation.reason or "no reply in time"
+            reason = operation.reason or self._describe_silence(operation)
             text = (
                 f"{self._describe(operation)}: the write was sent, but it is unknown whether it was done: "
                 f"{reason}"
@@ -737,6 +739,14 @@ class ClerkCore:
             reason = f"{self._describe(operation)}: {operation.reason}"
             log.warning("gave up on a write of unknown outcome after %g s: %s", ABANDON_SECONDS, reason)
         self._end(operation, self._timeout_error(operation), unparked)
+
+    def _describe_silence(self, operation: Operation) -> str:
+        """The reason for an operation that has had no reply. The clerk may be cut off from the leader alone."""
+        route = self._router.peek(operation.key)
+        if route is None or not operation.sent:
+            return "no reply in time"
+        leader = self._router.leader(route[1], self._rng).address
+        return f"no reply in time (the presumed leader is {leader})" if leader else "no reply in time"
 
     def _withdraw(self, operation: Operation) -> None:
         """Withdraw the frames that still wait for a connection to the operation's group.
@@ -749,7 +759,7 @@ class ClerkCore:
 
     def _timeout_error(self, operation: Operation) -> ShardKVError:
         """Build the error for an operation that timed out, from the reason of its last failure."""
-        reason = operation.reason or (str(self._router.error) if self._router.error else "no reply in time")
+        reason = operation.reason or str(self._router.error or self._describe_silence(operation))
         if not operation.reason and self._is_write(operation) and operation.has_unfinished_predecessor():
             reason = "an earlier write of this clerk has to end first"
         if self._router.config is None:
