@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import contextmanager
-from functools import wraps
 from random import Random
 
 from shardkv.raft.errors import Stopped
@@ -14,21 +13,10 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from tests.sim.disk import SimDisk
 from tests.sim.engine import SimEngine
-from tests.sim.loop import run
 from tests.sim.slow_reads import ReadSpeed
 from tests.state.one_machine import CREATED, entry, learn, member
 
 SLOW_READ_SECONDS = 0.05  # After two such reads, the prefetcher offloads for ten seconds.
-
-
-def in_virtual_time(scenario):
-    """Turn an async function into a test, which may have parameters and fixtures."""
-
-    @wraps(scenario)
-    def test(*arguments, **named):
-        run(scenario(*arguments, **named), limit=1_000_000.0)
-
-    return test
 
 
 class OneReplica:

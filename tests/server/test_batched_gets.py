@@ -12,14 +12,8 @@ from shardkv.server.reads.batched_gets import COLD_GROUP_GETS, MAX_LOADING_GROUP
 from shardkv.server.reads.reader import Reader
 from shardkv.wire.kv.frames import GET, Limits
 from shardkv.wire.rpc.fairness import FairSlots
-from tests.server.one_replica import (
-    SLOW_READ_SECONDS,
-    OneReplica,
-    in_virtual_time,
-    read_frame,
-    read_section,
-    sections_in,
-)
+from tests.server.one_replica import SLOW_READ_SECONDS, OneReplica, read_frame, read_section, sections_in
+from tests.sim.virtual_time import in_virtual_time
 
 KEYS = [b"k%03d" % number for number in range((MAX_LOADING_GROUPS + 2) * COLD_GROUP_GETS)]
 

@@ -19,11 +19,11 @@ from tests.server.one_replica import (
     SLOW_READ_SECONDS,
     OneReplica,
     count_yields,
-    in_virtual_time,
     read_frame,
     read_section,
     sections_in,
 )
+from tests.sim.virtual_time import in_virtual_time
 
 KEYS = [b"k%04d" % number for number in range(3 * SLICE_PAIRS)]
 PAIRS = [(key, b"v") for key in KEYS]

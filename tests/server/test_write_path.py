@@ -27,9 +27,10 @@ from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, 
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
-from tests.server.one_replica import OneReplica, in_virtual_time, sections_in
+from tests.server.one_replica import OneReplica, sections_in
 from tests.server.test_versions import frame_of
 from tests.sim.loop import world_time
+from tests.sim.virtual_time import in_virtual_time
 
 SESSION, OTHER_SESSION = b"s" * 16, b"o" * 16
 

@@ -12,6 +12,6 @@ def in_virtual_time(test):
 
     @wraps(test)
     def run_test(**arguments):
-        run(test(**arguments))
+        run(test(**arguments), limit=1_000_000.0)  # Some tests let days pass.
 
     return run_test
