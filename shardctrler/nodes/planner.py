@@ -291,11 +291,14 @@ class _Round:
         """Give up one of the new groups that wait for a slot, if another of them can use what it frees."""
         if len(self._stuck) < 2:
             return
-        last, broken = self._stuck[-1]
+        *earlier, (last, broken) = self._stuck
         freed = [site for site in last.others(broken) if not site.obstacle and site.load <= site.slots]
+        # A successor needs another node than the voter that it replaces, but may share its host or zone.
         if any(
-            group is not last and site.can_store(group.size) and not conflict(site, group.others(0), REPLICAS)
-            for group, _ in self._stuck
+            site is not group.voters[number]
+            and site.can_store(group.size)
+            and not conflict(site, group.others(number), REPLICAS)
+            for group, number in earlier
             for site in freed
         ):
             last.is_busy = True
