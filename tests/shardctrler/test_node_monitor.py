@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.monitor import Monitor
+from shardkv.shardctrler.nodes.monitor import OWN_PORT, WHOLE_GROUP, Callee, Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.retention import UNARCHIVED
 from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.nodes.survey import Survey
 from shardkv.shardctrler.shard_map import Config
@@ -91,3 +92,126 @@ def test_the_port_of_a_probe_is_not_given_to_another_replica():
     probe = abandon(model, 4, is_probe=True)
     survey = Survey(model.table, model.config, model.config.groups, model.observe(), OPTIONS)
     assert survey.sites[4].used_addresses == {probe.address}
+
+
+def test_a_follower_is_not_stalled_if_its_leader_is_too_old_to_report_its_progress():
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    report = pb.GroupReport(gid=1, members=[{"replica": 4, "is_reached": True}])
+    for now in (0.0, DEAD):
+        monitor.record_reports({1: report}, table, Config(), (), now)
+    assert not monitor.observe(table, now).down_seconds
+
+
+@pytest.mark.parametrize(
+    ("archived_index", "seconds", "reason"),
+    [
+        (0, OPTIONS.departed_seconds, "an archiver may still read its log"),
+        (8, OPTIONS.archiver_seconds, UNARCHIVED),
+    ],
+)
+def test_a_departed_group_waits_for_an_archiver_only_for_a_limited_time(archived_index, seconds, reason):
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    report = pb.GroupReport(gid=1, applied_index=9, archived_index=archived_index)
+    for now, expected in ((0, reason), (seconds - 1, reason), (seconds, "")):
+        monitor.record_reports({1: report}, table, Config(), {1}, now)
+        assert monitor.observe(table, now).departed == {1: expected}
+
+
+# ---- The calls to nodes and to their new replicas
+
+SUPERVISOR, REPLICA = Callee(1, "n1:7400"), Callee(1, "n1:7404", 1, 4)
+
+
+class OneNode:
+    """A monitor of node 1, which has the new replica 4 of group 1."""
+
+    def __init__(self):
+        self.replica = State(gid=1, replica=4, node=1, address=REPLICA.address, state="JOINING", incarnation=1)
+        self.table = NodeTable(nodes={1: pb.Node(id=1, address=SUPERVISOR.address)}, replicas={4: self.replica})
+        self.monitor = Monitor(0.0, OPTIONS)
+
+    def due(self, now, known_groups=(1,)):
+        """The first and the repeated calls that are due after a heartbeat."""
+        self.monitor.record_heartbeat(pb.Heartbeat(node=self.table.nodes[1]), now)
+        return self.monitor.due_calls(self.table, known_groups, now)
+
+    def observe(self, now):
+        return self.monitor.observe(self.table, now)
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_joined", "is_called"),
+    [
+        ({}, True, True),
+        ({"incarnation": 0}, True, False),
+        ({"node": 2}, True, False),
+        ({"state": State.MEMBER}, False, True),
+        ({"state": State.MEMBER}, True, False),
+        ({"state": State.MEMBER, "gid": 0}, False, False),
+        ({"state": State.KEPT}, True, False),
+        ({"state": State.KEPT, "is_probe": True}, True, True),
+    ],
+)
+def test_only_new_replicas_that_should_be_running_are_called(fields, has_joined, is_called):
+    node = OneNode()
+    node.table.replicas[4] = changed(node.replica, **fields)
+    assert node.due(0, {1} if has_joined else ()) == ([SUPERVISOR, *[REPLICA] * is_called], [])
+
+
+def test_a_failed_call_is_repeated_at_once_and_a_successful_one_after_a_while():
+    node = OneNode()
+    node.due(0)
+    node.monitor.record_call(SUPERVISOR, 0, 0), node.monitor.record_call(REPLICA, 0, None)
+    assert node.due(0) == node.due(OPTIONS.unreachable_seconds) == ([], [REPLICA])
+    assert node.due(OPTIONS.unreachable_seconds + 1) == ([], [SUPERVISOR, REPLICA])
+
+
+def test_a_new_leader_plans_only_after_it_has_called_each_registered_node():
+    node = OneNode()
+    node.due(0)
+    assert not node.monitor.is_complete(node.table, 0) and node.monitor.is_complete(NodeTable(), 0)
+    node.monitor.record_call(SUPERVISOR, 0, None)
+    assert node.monitor.is_complete(node.table, 0)
+
+
+def test_silence_counts_from_the_first_failed_call_to_the_last_heartbeat():
+    node = OneNode()
+    node.due(0)
+    assert node.observe(0).unanswered_seconds == {(1, OWN_PORT): 0, (1, 4): 0}
+    for now in (1, 2, 3):
+        node.due(now)
+        node.monitor.record_call(SUPERVISOR, now, 0), node.monitor.record_call(REPLICA, now, None)
+    assert node.observe(9).unanswered_seconds == {(1, 4): 2} and not node.observe(9).levels
+    node.monitor.record_call(REPLICA, 9, 5)
+    assert not node.observe(9).unanswered_seconds and node.observe(9).levels == {4: 5}
+
+
+def test_a_call_that_ends_after_its_replica_was_promoted_is_ignored():
+    node = OneNode()
+    node.due(0)
+    node.replica.state = State.MEMBER
+    node.due(1)
+    node.monitor.record_call(REPLICA, 0, None)
+    assert (1, 4) not in node.observe(1).unanswered_seconds
+
+
+@pytest.mark.parametrize(
+    ("callee", "levels", "is_reset"),
+    [
+        (REPLICA, [None, 1], True),
+        (REPLICA, [None, None], False),
+        (REPLICA, [1], False),
+        (REPLICA, [1, None, 1], False),
+        (SUPERVISOR, [None, 0], False),
+    ],
+)
+def test_a_group_gets_the_full_time_to_elect_a_leader_after_the_late_start_of_a_replica(
+    callee, levels, is_reset
+):
+    node, timer = OneNode(), (callee.gid, WHOLE_GROUP)
+    node.due(0)
+    node.monitor.record_reports({callee.gid: None}, node.table, Config(), (), 0)
+    for level in levels:
+        node.monitor.record_call(callee, 1, level)
+    node.monitor.record_reports({callee.gid: None}, node.table, Config(), (), 5)
+    assert node.observe(5).down_seconds == {timer: 0 if is_reset else 5}

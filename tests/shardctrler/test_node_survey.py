@@ -1,0 +1,177 @@
+"""Tests which nodes the planner counts as unusable, what it keeps on them, and why it finds no target."""
+
+import pytest
+
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.state import as_order
+from tests.shardctrler.node_scenes import DEAD, LEVEL, START, Scene, State
+
+OPEN_PORTS = "so it gets no replicas: open its ports 7400 and 7401 to 7500 for the other nodes"
+
+
+def one_group(nodes=4):
+    scene = Scene(*[1] * nodes, groups=1)
+    scene.add_group(1, 1, 2, 3)
+    return scene
+
+
+def is_target(scene, node=4):
+    return any(site.node.id == node for site in scene.survey().targets.sites)
+
+
+# ---- Unusable nodes
+
+
+def test_a_node_is_no_target_before_it_replies_and_is_reported_once_a_call_has_timed_out():
+    scene = one_group()
+    assert is_target(scene)
+    scene.close_port(4, OPTIONS.call_seconds - 0.5)
+    assert not is_target(scene) and not scene.survey().closed_ports
+    scene.close_port(4, OPTIONS.call_seconds)
+    assert scene.survey().closed_ports == {4: f"does not reply to calls at port 7400, {OPEN_PORTS}"}
+
+
+def test_a_node_that_is_being_decommissioned_needs_no_open_ports():
+    scene = one_group()
+    scene.close_port(4)
+    scene.decommission(4)
+    assert not scene.survey().closed_ports
+
+
+def test_a_node_is_no_target_while_a_new_replica_on_it_is_overdue():
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=11)
+    scene.ignore_calls(14, START - 1)
+    assert is_target(scene)
+    scene.ignore_calls(14, START)
+    advice = f"{OPEN_PORTS}, unless its new replicas are only slow to start"
+    assert scene.survey().closed_ports == {4: f"does not reply to calls at port 7414, {advice}"}
+    assert not is_target(scene)
+
+
+def with_probe():
+    """Replica 14 was abandoned on node 4, and has never replied."""
+    scene = one_group()
+    scene.add_replica(1, 4, State.KEPT, is_probe=True)
+    return scene
+
+
+def test_a_probe_keeps_others_off_its_node_until_it_replies_and_then_stops():
+    scene = with_probe()
+    scene.ignore_calls(14, DEAD)
+    assert not is_target(scene) and as_order(scene.planned(14)).state == State.UNDECIDED
+    scene.seen.levels[14] = LEVEL
+    assert is_target(scene) and as_order(scene.planned(14)).state == State.KEPT
+
+
+def test_a_probe_without_its_directory_says_nothing_about_its_node():
+    scene = with_probe()
+    scene.local[14].is_missing = True
+    assert is_target(scene) and not scene.planned(14).is_probe
+
+
+def test_a_probe_that_its_node_has_not_created_yet_keeps_others_off():
+    scene = with_probe()
+    del scene.seen.heartbeats[4].replicas[:]
+    scene.seen.heartbeats[4].settings.next_replica = 14
+    assert not is_target(scene)
+
+
+def test_a_node_whose_probe_keeps_failing_is_tried_again_after_a_backoff():
+    scene = with_probe()
+    scene.local[14].failure = "address in use"
+    scene.ignore_calls(14, 2 * START - 1)
+    assert scene.survey().closed_ports[4].endswith("a new replica keeps failing: address in use")
+    scene.ignore_calls(14, 2 * START)
+    assert is_target(scene)
+
+
+def test_a_probe_stops_when_its_node_is_being_decommissioned():
+    scene = with_probe()
+    scene.decommission(4)
+    assert not scene.planned(14).is_probe
+
+
+def test_a_probe_that_its_group_has_promoted_gets_the_orders_of_a_voter():
+    scene = with_probe()
+    scene.add_member(14, is_voter=True)
+    assert as_order(scene.planned(14)).state == State.MEMBER
+
+
+@pytest.mark.parametrize(
+    ("gid", "state", "is_outdated"), [(2, "KEPT", True), (0, "KEPT", False), (2, "MEMBER", False)]
+)
+def test_an_old_version_is_known_from_the_abandoned_replicas_of_any_group(gid, state, is_outdated):
+    """The controllers have levels of their own."""
+    scene = one_group()
+    old = scene.add_replica(gid, 4, state)
+    scene.seen.levels[old.replica] = LEVEL - 1
+    survey = scene.survey()
+    assert survey.outdated_sites(survey.groups[1]) == [survey.sites[4]] * is_outdated
+
+
+# ---- Voters that are gone
+
+
+@pytest.mark.parametrize(
+    ("is_replaced", "has_replied", "state", "is_probe"),
+    [
+        (True, True, State.REMOVED, False),
+        (True, False, State.KEPT, True),
+        (False, True, State.KEPT, False),
+        (False, False, State.KEPT, False),
+    ],
+)
+def test_a_former_voter_is_deleted_or_probes_its_node_only_if_the_planner_has_replaced_it(
+    is_replaced, has_replied, state, is_probe
+):
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    scene.add_member(14, is_voter=is_replaced)
+    del scene.seen.reports[1].members[2]
+    if not has_replied:
+        scene.ignore_calls(13, START)
+    assert (scene.planned(13).state, scene.planned(13).is_probe) == (state, is_probe)
+
+
+@pytest.mark.parametrize(
+    ("since", "has_replicas", "is_dead"),
+    [(1, False, True), (2, False, False), (3, False, False), (3, True, True)],
+)
+def test_a_silent_empty_disk_is_dead_at_once_if_the_running_one_is_older_or_has_replicas(
+    since, has_replicas, is_dead
+):
+    scene = Scene(1, 1, groups=1)
+    running, silent = (scene.add_node(address="n3:7400", since=each) for each in (since, 2))
+    if has_replicas:
+        scene.add_replica(1, running, State.KEPT)
+    scene.stop_node(silent)
+    assert [(each.id, each.state) for each in scene.change().nodes] == [(silent, pb.Node.DEAD)] * is_dead
+
+
+# ---- The lack of a target
+
+
+def test_a_repair_without_a_target_gives_the_reasons_of_the_first_three_nodes():
+    scene = one_group(nodes=6)
+    scene.stop_node(3), scene.stop_replica(13, DEAD)
+    old = scene.add_replica(1, 4, State.KEPT, is_probe=True)
+    scene.seen.levels[old.replica] = LEVEL - 1
+    scene.fill_disk(5), scene.fill_disk(6)
+    assert scene.plan().waits[0].partition(", but ")[2].split("; ") == [
+        "n3:7400 is unreachable",
+        "n4:7400 runs a version that is too old for the group: upgrade it",
+        "n5:7400 has less than 1,500 bytes to spare",
+        "and so on. If those machines are gone for good, add new ones",
+    ]
+
+
+@pytest.mark.parametrize(("is_new", "obstacle"), [(False, "group 1 has no majority that replies"), (True, "")])
+def test_a_group_without_a_majority_prevents_a_decommission_unless_it_has_never_joined(is_new, obstacle):
+    scene = Scene(1, 1, 1)
+    scene.add_group(1, 1, 2, 3, is_new=is_new)
+    scene.decommission(1)
+    assert scene.survey().decommission_obstacle(1).startswith("no node can take a replica of group 1")
+    scene.lose_majority(1, 0.0)
+    assert scene.survey().decommission_obstacle(1) == obstacle
