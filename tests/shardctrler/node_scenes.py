@@ -33,7 +33,7 @@ class Scene:
             **settings,
         )
         self.nodes, self.replicas, self.local = {}, {}, {}
-        self.config, self.known_groups = Config(), set()
+        self.config, self.known_groups = Config(num=1), set()
         self.seen = Observations({}, {}, stalled=set())
         for n, count in enumerate(slots):
             self.add_node(count, zone=zones[n : n + 1])
@@ -47,8 +47,11 @@ class Scene:
 
     def add_group(self, gid, *nodes, is_new=False):
         """Add a group whose first replica leads. A new group has not joined the map yet."""
-        self.seen.reports[gid] = pb.GroupReport(gid=gid, replica=10 * gid + 1, level=LEVEL)
         voters = [self.add_replica(gid, node, State.MEMBER) for node in nodes]
+        first = voters[0]
+        self.seen.reports[gid] = pb.GroupReport(
+            gid=gid, replica=first.replica, incarnation=first.incarnation, leader=first.address, level=LEVEL
+        )
         for replica in voters:
             self.add_member(replica.replica, is_voter=True, is_reached=True, is_caught_up=True)
         if gid and not is_new:

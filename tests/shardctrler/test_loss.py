@@ -11,6 +11,7 @@ import pytest
 
 from shardkv.observe.diagnosis import problems
 from shardkv.observe.replica_problems import ProblemKind
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
@@ -132,6 +133,24 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     await wait_for(lambda: state_at(world, 1, shard) == {State.SERVING})
     clerk = world.clerk()
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_a_loss_is_reported_as_rejected_if_the_map_changes_just_before_it(world: World) -> None:
+    (shard,) = await shards_of(world, 1)
+    world.wipe_group(2)
+    shown = await world.controller.rebuild((), True, "", 10.0, [2])
+    replica = (await world.leader(0)).controller.replica
+    propose = replica.propose
+
+    async def overtaken(payload: bytes) -> bytes:
+        if pb.AdminRequest.FromString(payload).HasField("loss"):
+            await world.move(shard, 2)
+        return await propose(payload)
+
+    replica.propose = overtaken
+    result = await world.controller.rebuild((), True, shown["plan"], 10.0, [2])
+    assert result["refused"] and "done" not in result and 2 in (await world.config()).groups
 
 
 @pytest.mark.parametrize(

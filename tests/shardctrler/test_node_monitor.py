@@ -117,6 +117,52 @@ def test_a_departed_group_waits_for_an_archiver_only_for_a_limited_time(archived
         assert monitor.observe(table, now).departed == {1: expected}
 
 
+@pytest.mark.parametrize(
+    ("member", "later", "expected"),
+    [
+        ({"is_reached": True}, {}, {4}),
+        ({"is_reached": True}, {"match_index": 1}, set()),
+        ({"is_reached": True}, {"failed_snapshots": 1}, set()),
+        ({"is_reached": True, "is_caught_up": True}, {}, set()),
+        ({"is_reached": False}, {}, set()),
+    ],
+)
+def test_a_follower_is_stalled_only_if_it_replies_lags_and_stays_where_it_is(member, later, expected):
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    for now, sent in ((0, {}), (OPTIONS.unreachable_seconds, later)):
+        report = pb.GroupReport(gid=1, members=[{"replica": 4, "replication": sent, **member}])
+        monitor.record_reports({1: report}, table, Config(), (), now)
+    assert monitor.observe(table, now).stalled == expected
+
+
+@pytest.mark.parametrize(
+    ("failure", "spare_bytes", "is_down"), [("", 1, False), ("it exits", 1, True), ("", 0, True)]
+)
+def test_a_replica_that_replies_is_down_if_it_keeps_failing_or_has_no_disk_space(failure, spare_bytes, is_down):
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    local = {"assignment": {"replica": 4}, "failure": failure}
+    monitor.record_heartbeat(pb.Heartbeat(replicas=[local], spare_bytes=spare_bytes), 0)
+    report = pb.GroupReport(gid=1, members=[{"replica": 4, "is_reached": True}])
+    monitor.record_reports({1: report}, table, Config(), (), 0)
+    assert ((1, 4) in monitor.observe(table, 0).down_seconds) == is_down
+
+
+@pytest.mark.parametrize(
+    ("state", "has_majority", "is_paused", "is_timed"),
+    [
+        (State.JOINING, True, False, True),
+        (State.KEPT, True, False, False),
+        (State.JOINING, False, False, False),
+        (State.JOINING, True, True, False),
+    ],
+)
+def test_the_timer_of_a_new_replica_runs_only_while_it_can_be_added(state, has_majority, is_paused, is_timed):
+    monitor, replica = Monitor(0.0, OPTIONS), State(gid=1, replica=4, state=state)
+    table = NodeTable(settings=pb.Settings(is_paused=is_paused), replicas={4: replica})
+    monitor.record_reports({1: pb.GroupReport(gid=1) if has_majority else None}, table, Config(), (), 0)
+    assert ((1, 4) in monitor.observe(table, 0).down_seconds) == is_timed
+
+
 # ---- The calls to nodes and to their new replicas
 
 SUPERVISOR, REPLICA = Callee(1, "n1:7400"), Callee(1, "n1:7404", 1, 4)

@@ -29,6 +29,13 @@ def test_a_silent_node_delays_new_groups_but_one_with_a_closed_port_does_not():
     assert created_on(scene) == []
 
 
+def test_the_groups_on_a_node_with_a_closed_port_do_not_hide_the_free_slots_of_others():
+    scene = Scene(*[1] * 6)
+    scene.add_group(1, 1, 2, 3)
+    scene.close_port(1)
+    assert created_on(scene) == [4, 5, 6]
+
+
 def test_room_is_not_made_by_moving_a_group_to_a_node_on_which_it_has_failed():
     scene = Scene(2, 2, 2, 3)
     scene.add_group(1, 1, 2, 3), scene.add_group(2, 1, 2, 3)
@@ -71,6 +78,12 @@ def test_a_voter_of_a_new_group_gets_the_usual_time_if_its_node_is_unreachable()
 def test_a_voter_that_does_not_start_overcommits_a_node_only_for_a_fixed_number_of_groups():
     assert with_broken_voter().moves() == {}
     assert with_broken_voter(groups=2).moves()[23] == 4
+
+
+def test_the_first_group_may_overcommit_a_node():
+    scene = with_broken_voter()
+    scene.config.groups.clear(), scene.known_groups.clear()
+    assert scene.moves() == {23: 4}
 
 
 def test_a_voter_that_does_not_start_waits_for_the_change_in_progress():
@@ -188,7 +201,15 @@ def test_a_group_waits_a_little_for_those_that_start_with_it(fault):
 
 
 def test_no_more_groups_join_than_the_operator_has_asked_for():
-    assert two_new_groups(groups=1).change().joins == [1]
+    change = two_new_groups(groups=1).change()
+    assert change.joins == [1] and [event.what for event in change.events] == ["group 1 joins"]
+
+
+def test_a_new_group_that_replaces_a_voter_is_not_also_described_as_starting():
+    scene = with_broken_voter()
+    scene.add_node()
+    (doing,) = scene.plan().doing
+    assert doing.endswith("replica 23 of the new group 2 does not work")
 
 
 def test_a_group_does_not_join_while_a_voter_lags_or_keeps_failing_or_is_absent():

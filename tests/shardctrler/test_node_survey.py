@@ -20,14 +20,19 @@ def is_target(scene, node=4):
     return any(site.node.id == node for site in scene.survey().targets.sites)
 
 
+def history(scene):
+    return [event.what for event in scene.change().events]
+
+
 # ---- Unusable nodes
 
 
 def test_a_node_is_no_target_before_it_replies_and_is_reported_once_a_call_has_timed_out():
     scene = one_group()
     assert is_target(scene)
-    scene.close_port(4, OPTIONS.call_seconds - 0.5)
-    assert not is_target(scene) and not scene.survey().closed_ports
+    for seconds in (0.0, OPTIONS.call_seconds - 0.5):
+        scene.close_port(4, seconds)
+        assert not is_target(scene) and not scene.survey().closed_ports
     scene.close_port(4, OPTIONS.call_seconds)
     assert scene.survey().closed_ports == {4: f"does not reply to calls at port 7400, {OPEN_PORTS}"}
 
@@ -111,6 +116,26 @@ def test_an_old_version_is_known_from_the_abandoned_replicas_of_any_group(gid, s
     assert survey.outdated_sites(survey.groups[1]) == [survey.sites[4]] * is_outdated
 
 
+def test_a_probe_that_is_too_old_keeps_running_until_its_node_is_upgraded():
+    scene = with_probe()
+    scene.seen.levels[14] = LEVEL - 1
+    assert scene.planned(14).is_probe
+    scene.seen.levels[14] = LEVEL
+    survey = scene.survey()
+    assert not scene.planned(14).is_probe and not survey.outdated_sites(survey.groups[1])
+    assert history(scene) == ["replica 14 of group 1 at n4:7414 stops, and its directory is kept"]
+
+
+def test_the_port_of_a_running_replica_is_in_use_even_if_the_map_does_not_list_it():
+    scene = one_group()
+    joining, _ = scene.add_replica(1, 4, State.JOINING), scene.add_replica(1, 4, State.KEPT)
+    assert scene.survey().sites[4].used_addresses == {joining.address}
+
+
+def test_a_cluster_without_replicas_has_no_outage():
+    assert not Scene(1).survey().outage
+
+
 # ---- Voters that are gone
 
 
@@ -148,6 +173,65 @@ def test_a_silent_empty_disk_is_dead_at_once_if_the_running_one_is_older_or_has_
         scene.add_replica(1, running, State.KEPT)
     scene.stop_node(silent)
     assert [(each.id, each.state) for each in scene.change().nodes] == [(silent, pb.Node.DEAD)] * is_dead
+    assert history(scene) == [f"the empty node {silent:016x} is dead"] * is_dead
+
+
+def test_a_replaced_voter_is_kept_if_its_directory_was_never_identified():
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    scene.add_member(14, is_voter=True)
+    del scene.seen.reports[1].members[2]
+    scene.replicas[13].incarnation = scene.local[13].assignment.incarnation = 0
+    assert scene.planned(13).state == State.KEPT
+
+
+# ---- Moves
+
+
+@pytest.mark.parametrize(("is_silent", "learners"), [(False, [{14: "n4:7414"}]), (True, [])])
+def test_a_new_replica_becomes_a_learner_only_once_it_replies(is_silent, learners):
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    if is_silent:
+        scene.ignore_calls(14, 0.0)
+    assert [request.learners for request in scene.plan().requests] == learners
+
+
+@pytest.mark.parametrize("fault", [None, "overdue", "too old"])
+def test_a_new_replica_that_cannot_get_a_copy_does_not_hold_up_the_other_copies_of_its_leaders_node(fault):
+    scene = Scene(2, 1, 1, 1, 1, 1, 1, groups=2)
+    scene.add_group(1, 1, 2, 3), scene.add_group(2, 1, 5, 6)
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    scene.decommission(6)
+    if fault == "overdue":
+        scene.ignore_calls(14, START)
+    if fault == "too old":
+        scene.seen.levels[14] = LEVEL - 1
+    assert (23 in scene.moves(max_copies=1)) == bool(fault)
+
+
+def test_the_moves_of_one_round_spread_over_the_free_nodes():
+    scene = Scene(2, 2, 2, 2, 2, groups=2)
+    scene.add_group(1, 1, 2, 3), scene.add_group(2, 1, 2, 3)
+    scene.decommission(3)
+    assert scene.moves() == {13: 4, 23: 5}
+
+
+def test_two_voters_never_share_a_node_even_if_all_nodes_share_a_host():
+    scene = Scene(groups=1)
+    for port in (7400, 7600, 7800):
+        scene.add_node(2, address=f"host:{port}", first_port=port + 1, last_port=port + 100)
+    scene.add_group(1, 1, 2, 3)
+    scene.decommission(3)
+    assert not scene.moves() and "too few nodes" in scene.plan().waits[0]
+
+
+def test_an_unsafe_placement_is_repaired_only_while_all_voters_are_caught_up():
+    scene = Scene(1, 1, 1, 1, zones="aabc", groups=1)
+    scene.add_group(1, 1, 2, 3)
+    assert scene.moves() == {12: 4}
+    scene.member(13).is_caught_up = False
+    assert not scene.moves()
 
 
 # ---- The lack of a target

@@ -258,7 +258,7 @@ def test_a_repair_without_a_target_does_not_cancel_a_move():
     scene.stop_node(3, DEAD)
     scene.stop_replica(13, DEAD)
     assert cancellation(scene) is None
-    scene.add_node(zone="c")
+    scene.add_replica(1, scene.add_node(zone="c"), State.KEPT)  # An abandoned replica does not take the zone.
     assert cancellation(scene) == "the repair of replica 13 comes first"
 
 

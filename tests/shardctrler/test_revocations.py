@@ -11,7 +11,7 @@ from shardkv.admin.revocations import read_directory, read_given, restore_revoca
 from shardkv.process.certificates import Authority
 from shardkv.process.revocation_checks import check_revocation
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import MAX_REVOCATIONS, Accounts
+from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts
 from shardkv.shardctrler.machine import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import ok_reply
@@ -32,6 +32,30 @@ def test_the_list_is_bounded_and_only_grows() -> None:
         assert Accounts(version).united(one).revoked == one.united(Accounts(version)).revoked == one.revoked
     with pytest.raises(AdminRejection, match="at most"):
         one.with_revocations(request(*range(2, MAX_REVOCATIONS + 2)), "")
+
+
+def test_the_list_can_be_filled_to_its_limit() -> None:
+    full = Accounts().with_revocations(request(*range(MAX_REVOCATIONS)), "")
+    assert len(full.revoked) == MAX_REVOCATIONS
+
+
+def test_a_revocation_needs_a_whole_id_and_names_of_a_bounded_size() -> None:
+    longest = "u" * (MAX_REVOCATION_BYTES - 21)  # The id and the encoding take the rest.
+    assert request(1, user=longest).certificates[0].ByteSize() == MAX_REVOCATION_BYTES
+    assert Accounts().with_revocations(request(1, user=longest), "").revoked
+    wrong_ids = [pb.Revoke(certificates=[{"id": bytes(size)}]) for size in (15, 17)]
+    for malformed in (request(1, user=longest + "u"), *wrong_ids):
+        with pytest.raises(AdminRejection, match="malformed, or its names are too long"):
+            Accounts().with_revocations(malformed, "")
+
+
+@pytest.mark.parametrize(("version", "is_enabled"), [(0, True), (1, True), (2, False)])
+def test_another_copy_adds_its_revocations_but_replaces_the_rest_only_if_it_is_newer(
+    version, is_enabled
+) -> None:
+    other = Accounts(version, revoked=Accounts().with_revocations(request(1), "").revoked)
+    united = Accounts(version=1, enabled=True).united(other)
+    assert (united.enabled, united.revoked) == (is_enabled, other.revoked)
 
 
 def test_the_last_admin_keeps_a_certificate_unless_forced() -> None:

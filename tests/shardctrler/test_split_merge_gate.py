@@ -14,9 +14,10 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.rules import BalanceOperation
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.shardctrler.split_merge_gate import SplitMergeGate
-from shardkv.wire.calls import ok_reply
+from shardkv.wire.calls import Unreachable, ok_reply
 from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
@@ -209,6 +210,53 @@ def test_no_shard_is_split_based_on_a_report_about_an_older_map() -> None:
             await controllers.split()
         controllers.group["config_num"] += 1
         await controllers.split()
+        assert controllers.log == ["split"]
+
+    asyncio.run(scenario())
+
+
+def test_no_shard_is_split_while_its_group_has_another_change_of_it_queued() -> None:
+    async def scenario() -> None:
+        controllers = Controllers()
+        controllers.may_log.set()
+        controllers.group["shards"]["1"]["waiting"] = 1
+        with pytest.raises(Busy, match="group 1 has not finished an earlier change of shard 1"):
+            await controllers.split()
+
+    asyncio.run(scenario())
+
+
+class SilentTarget(Controllers):
+    """The shard has been moved to group 2, which does not reply. Group 1 reports that it has no shard."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.config.apply(planner.join(self.config, [Group(2, ("g:2",))]))
+        self.move = planner.move(self.config, 1, 2)
+        self.config.apply(self.move)
+        self.known_groups = self.config.groups
+        self.group |= {"config_num": self.config.num, "shards": {}}
+        self.may_log.set()
+
+    def changes_since(self, since: int, limit: int) -> list[pb.Change]:
+        return [change_to_pb(self.move)]
+
+    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        if address == "g:2":
+            raise Unreachable("connection refused")
+        return await super().call(address, method, payload, timeout)
+
+
+@pytest.mark.parametrize(
+    "source", [{"role": "follower"}, {"config_num": 1}, {"shards": {"1": {"state": "SERVING"}}}]
+)
+def test_a_shard_with_a_silent_target_is_split_only_if_its_source_confirms_that_it_has_left(source) -> None:
+    async def scenario() -> None:
+        controllers = SilentTarget()
+        await controllers.split()
+        controllers.group |= source
+        with pytest.raises(Busy, match="group 2, which gets shard 1, does not answer"):
+            await controllers.split()
         assert controllers.log == ["split"]
 
     asyncio.run(scenario())

@@ -1,0 +1,249 @@
+"""Tests what the controllers' leader replies to nodes and operators, and how it calls the nodes back."""
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.raft.errors import Stopped
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.nodes.client import node_admin
+from shardkv.shardctrler.nodes.options import NEW_LEADER, OPTIONS
+from shardkv.shardctrler.nodes.planner import PAUSED
+from shardkv.shardctrler.nodes.service import NodeService
+from shardkv.shardctrler.nodes.state import checksum_of
+from shardkv.wire.calls import Code, ok_reply, parse_reply, reject
+from tests.dialling import Scripted
+from tests.shardctrler.node_scenes import Scene, State
+from tests.sim.loop import run
+
+
+class Leader:
+    """The replica and the state machine of a controller that leads the cluster of a scene."""
+
+    is_leader, term, leader_address, lost_groups, level = True, 1, "c:1", (), 0
+    core = SimpleNamespace(membership=SimpleNamespace(voters={1}, addresses={1: "c:1"}))
+
+    def __init__(self, scene):
+        self.scene, self.nodes = scene, scene.table
+        self.config, self.known_groups = scene.config, scene.known_groups
+        self.proposals, self.rejections = 0, 0
+        self.failures = []
+        self.node = SimpleNamespace(fail=self.failures.append)
+        self.on_call_back = lambda address: ok_reply(b"")
+        self.dialer = Scripted(self._reply)
+        self.service = NodeService(self, self, "test", self.dialer)
+
+    def check_leader(self): ...
+
+    def check_running(self):
+        raise Stopped("the controllers give no report of their own")
+
+    async def read_barrier(self): ...
+
+    async def propose(self, payload):
+        self.proposals += 1
+        if self.proposals <= self.rejections:
+            return ctl.AdminReply(refusal="Outdated", message="another change came first").SerializeToString()
+        self.nodes.apply(pb.NodeChange.FromString(ctl.AdminRequest.FromString(payload).nodes), 0)
+        return b""
+
+    def _reply(self, address, method, payload):
+        if method == "raft.report":
+            return ok_reply(self.scene.seen.reports[1].SerializeToString())
+        return self.on_call_back(address)
+
+    async def heartbeat(self, node, **fields):
+        heartbeat = self.scene.seen.heartbeats[node]
+        heartbeat.MergeFrom(pb.Heartbeat(founding=1, **fields))
+        return pb.Orders.FromString(parse_reply(await self.service.heartbeat(heartbeat.SerializeToString()))[1])
+
+    async def start(self):
+        """Run the first round, after the heartbeats of all nodes that run."""
+        for node in self.scene.seen.heartbeats:
+            await self.heartbeat(node)
+        self.service.executor.start_if_due()
+        await asyncio.sleep(0.1)
+
+
+def one_group(**settings):
+    scene = Scene(1, 1, 1, 1, **settings)
+    scene.add_group(1, 1, 2, 3)
+    return scene
+
+
+def with_leader(scene, scenario):
+    """Run `scenario(leader)` in virtual time, and return its result."""
+
+    async def main():
+        leader = Leader(scene)
+        try:
+            return await scenario(leader)
+        finally:
+            await leader.service.executor.stop()
+
+    return run(main())
+
+
+# ---- Replies
+
+
+def test_the_orders_list_the_nodes_only_for_a_node_that_keeps_the_list_and_has_another():
+    scene = one_group()
+    scene.nodes[4].state = pb.Node.REMOVED
+    addresses = ["n1:7400", "n2:7400", "n3:7400"]
+
+    async def scenario(leader):
+        assert not (await leader.heartbeat(1)).nodes
+        assert (await leader.heartbeat(2, nodes_checksum=checksum_of([]))).nodes == addresses
+        assert not (await leader.heartbeat(3, nodes_checksum=checksum_of(addresses))).nodes
+
+    with_leader(scene, scenario)
+
+
+def test_the_status_names_the_nodes_that_run_controllers():
+    scene = one_group()
+    for node, state in ((2, State.KEPT), (3, State.MEMBER), (4, State.JOINING)):
+        scene.add_replica(0, node, state)
+
+    async def scenario(leader):
+        assert leader.service.controller_nodes() == ["n3:7400", "n4:7400"]
+
+    with_leader(scene, scenario)
+
+
+def test_the_list_has_the_planners_reasons_and_shows_a_pause_at_once():
+    async def scenario(leader):
+        await leader.heartbeat(1)
+        assert leader.service.node_list().waits == [NEW_LEADER]
+        leader.nodes.settings.is_paused = True
+        assert leader.service.node_list().waits == [PAUSED, NEW_LEADER]
+        await leader.start()
+        assert leader.service.node_list().waits == [PAUSED]
+        leader.nodes.settings.is_paused = False
+        assert not leader.service.node_list().waits
+
+    with_leader(one_group(), scenario)
+
+
+def test_a_running_node_that_gets_no_replicas_has_a_problem_unless_it_is_decommissioned():
+    scene = one_group(is_paused=True)
+    scene.decommission(3), scene.stop_node(4)
+    new_disk = scene.add_node(address="n4:7400", since=1)
+
+    async def scenario(leader):
+        await leader.start()
+        return {each.node.id: each.problems for each in leader.service.node_list().nodes if each.problems}
+
+    assert with_leader(scene, scenario) == {
+        new_disk: ["node n4:7400 has a new disk, and its old one is neither dead nor decommissioned yet"]
+    }
+
+
+def test_the_reply_to_can_stop_names_the_node():
+    async def scenario(leader):
+        await leader.start()
+        reply = await leader.service.admin(pb.NodeAdminRequest(can_stop="n2").SerializeToString())
+        return pb.NodeAdminReply.FromString(parse_reply(reply)[1])
+
+    assert with_leader(one_group(groups=1), scenario) == pb.NodeAdminReply(node=2)
+
+
+# ---- The number of groups
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "advice"),
+    [
+        (None, None, ""),
+        (2, None, ""),
+        (1, 1, ""),
+        (2, 1, "`shardkv admin node groups 2` restores the number"),
+        (None, 1, "`shardkv admin node groups 0` lets it follow the slots again"),
+    ],
+)
+def test_a_leave_that_fixes_the_number_of_groups_says_how_to_undo_that(before, after, advice):
+    async def scenario(leader):
+        return leader.service.leave_note(pb.Settings(groups=before))
+
+    note = with_leader(one_group(groups=after), scenario)
+    assert note == (advice and f"the number of groups is now fixed at 1: {advice}")
+
+
+@pytest.mark.parametrize("rejections", [0, 1])
+def test_a_lost_group_is_replaced_without_waiting_for_an_idle_round(rejections):
+    async def scenario(leader):
+        await leader.start()
+        await asyncio.sleep(OPTIONS.busy_round_seconds)
+        leader.rejections = rejections
+        assert await leader.service.replace_lost_groups(pb.Settings(groups=2)) == ""
+        assert leader.nodes.settings.groups == 2 and leader.proposals == rejections + 1
+        await asyncio.sleep(0.1)
+        assert any("is created" in event.what for event in leader.nodes.events)
+
+    with_leader(one_group(groups=1), scenario)
+
+
+def test_the_operator_is_told_if_the_number_of_groups_could_not_be_restored():
+    async def scenario(leader):
+        leader.rejections = 100
+        return await leader.service.replace_lost_groups(pb.Settings(groups=2))
+
+    assert "restores the number" in with_leader(one_group(groups=1), scenario)
+
+
+# ---- Calls to the nodes
+
+
+def test_a_slow_repeated_call_delays_no_round_and_ends_with_the_executor():
+    async def scenario(leader):
+        before = asyncio.all_tasks()
+        leader.on_call_back = lambda address: reject(Code.DENIED, "another secret")
+        await leader.start()
+        leader.on_call_back, leader.dialer.asked = lambda address: asyncio.Event().wait(), []
+        await asyncio.sleep(2 * OPTIONS.idle_round_seconds + 2)
+        assert leader.dialer.asked.count("n1:7400") == 1 and leader.dialer.asked.count("n1:7411") > 1
+        await leader.service.executor.stop()
+        assert asyncio.all_tasks() == before
+
+    with_leader(one_group(groups=1), scenario)
+
+
+def test_a_bug_in_a_repeated_call_stops_the_replica():
+    bug = AssertionError("a bug")
+
+    def fail(address):
+        raise bug
+
+    async def scenario(leader):
+        leader.on_call_back = lambda address: reject(Code.DENIED, "another secret")
+        await leader.start()
+        leader.on_call_back = fail
+        await asyncio.sleep(3 * OPTIONS.idle_round_seconds)
+        assert leader.failures == [bug]
+
+    with_leader(one_group(groups=1), scenario)
+
+
+# ---- The operator's side
+
+
+@pytest.mark.parametrize("reason", [NEW_LEADER, "the disk is full"])
+def test_a_command_outlasts_its_timeout_only_while_a_new_leader_waits_for_the_nodes(reason):
+    async def command():
+        clock = asyncio.get_running_loop().time
+        ready_at = clock() + OPTIONS.unreachable_seconds
+        done = ok_reply(pb.NodeAdminReply(node=7).SerializeToString())
+        dialer = Scripted(lambda *call: done if clock() >= ready_at else reject(Code.BUSY, reason))
+        return await node_admin(
+            ControllerClient(["c:1"], dialer, Random(1)), pb.NodeAdminRequest(cancel="n"), 2
+        )
+
+    if reason == NEW_LEADER:
+        assert run(command()) == 7
+    else:
+        with pytest.raises(ControllerUnavailable, match="within 2 s"):
+            run(command())

@@ -1,0 +1,118 @@
+"""Tests when the controllers accept a retention rule or a revocation, and that both outlast a lost map."""
+
+import asyncio
+
+import pytest
+
+from shardkv.shardctrler import nodes_pb2, planner
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.machine import NODES_LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.shardctrler.shard_map import Config, Retention
+from tests.shardctrler.test_controller import AppliedRequests
+from tests.shardctrler.test_revocations import request
+from tests.sim.lost_groups import rebuild_map
+from tests.sim.processes import CONTROLLER
+from tests.sim.world import World, in_world
+
+RULE = Retention((b"a/",), 1, 1_000_000)
+
+
+def retain():
+    return pb.AdminRequest(retain={"prefixes": RULE.prefixes, "minutes": 1, "max_bytes": RULE.max_bytes})
+
+
+def revoke():
+    return pb.AdminRequest(revoke=request(1).SerializeToString())
+
+
+def at_level(level):
+    controllers = AppliedRequests(shards=1)
+    controllers.ask(pb.AdminRequest(level=level))
+    return controllers
+
+
+def test_a_rule_may_reach_each_limit():
+    prefixes = tuple(bytes([n]) * 256 for n in range(64))
+    assert planner.retain(Config(), prefixes, 1, 1_000_000).retention == Retention(prefixes, 1, 1_000_000)
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "minutes", "max_bytes", "reason"),
+    [
+        ([bytes([n]) for n in range(65)], 1, 1_000_000, "at most 64 prefixes"),
+        ([b"a", bytes(257)], 1, 1_000_000, "of 256 bytes each"),
+        ([b"a"], 0, 1_000_000, "at least one minute"),
+        ([b"a"], 1, 999_999, "and 1 MB"),
+    ],
+)
+def test_a_rule_beyond_a_limit_is_rejected(prefixes, minutes, max_bytes, reason):
+    with pytest.raises(AdminRejection, match=reason):
+        planner.retain(Config(), prefixes, minutes, max_bytes)
+
+
+@pytest.mark.parametrize("policy", [retain, revoke])
+def test_a_policy_needs_its_level_and_a_history_that_is_not_in_doubt(policy):
+    assert "upgrade them first" in at_level(POLICY_LEVEL - 1).ask(policy()).message
+    controllers = at_level(POLICY_LEVEL)
+    assert not controllers.ask(policy()).refusal
+    controllers.ask(pb.AdminRequest(recovered=True))
+    assert controllers.ask(policy()).refusal == RejectionCode.IN_DOUBT
+
+
+def test_no_revocation_is_reported_as_already_done_while_the_history_is_in_doubt():
+    controllers = at_level(POLICY_LEVEL)
+    controllers.ask(revoke()), controllers.ask(pb.AdminRequest(recovered=True))
+    with pytest.raises(AdminRejection, match="rebuild-map"):
+        controllers.machine.plan_revocation(revoke())
+
+
+@pytest.mark.parametrize(
+    ("level", "founding", "is_applied"),
+    [(NODES_LEVEL, 0, True), (POLICY_LEVEL, 0, False), (POLICY_LEVEL, 1, True)],
+)
+def test_a_change_of_the_nodes_needs_a_founding_except_in_the_entries_of_level_6(level, founding, is_applied):
+    controllers = at_level(level)
+    controllers.machine.nodes.founding = founding
+    reply = controllers.ask(pb.AdminRequest(nodes=nodes_pb2.NodeChange(nodes=[{"id": 1}]).SerializeToString()))
+    assert bool(controllers.machine.nodes.nodes) == (not reply.refusal) == is_applied
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_clearing_the_rule_changes_the_map_only_if_there_has_been_one(world: World) -> None:
+    before = (await world.config()).num
+    await world.controller.admin(pb.AdminRequest(retain={}), 60.0)
+    assert (await world.config()).num == before
+    await world.controller.admin(retain(), 60.0)
+    assert (await world.config()).retention == RULE
+    await world.controller.admin(pb.AdminRequest(retain={}), 60.0)
+    assert (await world.config()).retention == Retention()
+
+
+@pytest.mark.parametrize(("policy", "check"), [(retain, "allow_retention"), (revoke, "allow_revocations")])
+def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it(policy, check):
+    async def too_old():
+        raise AdminRejection(RejectionCode.BAD_REQUEST, "a controller is too old")
+
+    @in_world(groups=(1,), controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        await world.controller.admin(policy(), 60.0)
+        accounts = (await world.leader(CONTROLLER)).controller.machine.accounts
+        (await world.leader(1)).server.users_copy = accounts.encode  # Simulated groups do not fetch the users.
+        await asyncio.sleep(2)
+        await world.lose_group(CONTROLLER)
+        server = (await world.leader(CONTROLLER)).controller
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(server.foreign_groups, check, too_old)
+            shown = {}
+            while "plan" not in shown:  # The group must first call the new controller.
+                await asyncio.sleep(1)
+                shown = await world.controller.rebuild((), False, "", 10.0)
+            assert "too old" in (await world.controller.rebuild((), False, shown["plan"], 10.0))["refused"]
+        await rebuild_map(world)
+        assert server.machine.level >= POLICY_LEVEL
+        assert (await world.config()).retention == (RULE if policy is retain else None)
+        assert bool(Accounts.decode(server.machine.export().accounts).revoked) == (policy is revoke)
+
+    scenario()
