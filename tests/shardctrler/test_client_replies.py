@@ -42,6 +42,14 @@ def test_each_machine_of_a_configured_name_is_tried_unless_a_controller_has_that
     assert {each.address for each in dialer.asked if isinstance(each, Candidate)} == expanded
 
 
+def test_an_address_from_a_hint_is_tried_once_all_current_ones_have_failed():
+    dialer = Scripted(lambda address, *call: CONFIG if address == "hint:1" else gone(address, *call))
+    client = ControllerClient(["c:1", "c:2", "c:3"], dialer, Random(1))
+    client.address_list.add_hints(["hint:1"])
+    run(client.query(None, 10))
+    assert set(dialer.asked[:3]) == {"c:1", "c:2", "c:3"} and dialer.asked[-1] == "hint:1"
+
+
 @pytest.mark.parametrize(("second", "is_denied"), [(Code.BUSY, False), (Code.DENIED, True)])
 def test_a_denial_is_final_only_once_two_machines_of_a_name_agree(second, is_denied):
     replies = [reject(Code.BUSY, "later"), reject(second, "no"), reject(Code.DENIED, "no"), CONFIG]

@@ -135,6 +135,14 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
 
 
+@in_world(groups=(1, 2), replicas=2, controllers=1, shards=2)
+async def test_a_replica_without_any_entry_does_not_prevent_a_loss(world: World) -> None:
+    world.wipe_group(2)
+    await world.start(world.of(2)[0])  # It has no majority, so its log stays empty.
+    await asyncio.sleep(3.0)
+    assert "plan" in await world.controller.rebuild((), True, "", 10.0, [2])
+
+
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_a_loss_is_reported_as_rejected_if_the_map_changes_just_before_it(world: World) -> None:
     (shard,) = await shards_of(world, 1)

@@ -185,6 +185,13 @@ def test_a_replaced_voter_is_kept_if_its_directory_was_never_identified():
     assert scene.planned(13).state == State.KEPT
 
 
+def test_the_history_says_that_an_abandoned_replica_keeps_running_as_a_probe():
+    scene = one_group()
+    scene.add_replica(1, 4, State.UNDECIDED, replaces=13)
+    scene.ignore_calls(14, START)
+    assert history(scene) == ["replica 14 of group 1 at n4:7414 runs only to probe its node"]
+
+
 # ---- Moves
 
 

@@ -7,9 +7,11 @@ import pytest
 from shardkv.shardctrler import nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import NODES_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.shardctrler.shard_map import Config, Retention
+from shardkv.shardctrler.shard_map import Config, Retention, summarize_change
 from tests.shardctrler.test_controller import AppliedRequests
 from tests.shardctrler.test_revocations import request
 from tests.sim.lost_groups import rebuild_map
@@ -52,6 +54,20 @@ def test_a_rule_beyond_a_limit_is_rejected(prefixes, minutes, max_bytes, reason)
         planner.retain(Config(), prefixes, minutes, max_bytes)
 
 
+def test_a_rule_outlasts_other_changes_and_a_join_repeats_it_without_a_mention_in_the_history():
+    controllers = at_level(POLICY_LEVEL)
+    machine, since = controllers.machine, controllers.machine.config.num
+    controllers.ask(retain())
+    controllers.ask(pb.AdminRequest(join={"groups": [{"gid": 1, "addresses": ["g:1"]}]}))
+    controllers.ask(pb.AdminRequest(split={"shard": 1, "key": b"m"}))
+    assert machine.config.retention == RULE
+    controllers.ask(pb.AdminRequest(retain={}))
+    changes = [change_from_pb(each) for each in machine.changes_since(since, 10)]
+    assert [each.retention for each in changes] == [RULE, RULE, None, Retention()]
+    first, join, _, last = map(summarize_change, changes)
+    assert "a/" in first and "retained" not in join and last == "no changes are retained"
+
+
 @pytest.mark.parametrize("policy", [retain, revoke])
 def test_a_policy_needs_its_level_and_a_history_that_is_not_in_doubt(policy):
     assert "upgrade them first" in at_level(POLICY_LEVEL - 1).ask(policy()).message
@@ -88,6 +104,22 @@ async def test_clearing_the_rule_changes_the_map_only_if_there_has_been_one(worl
     assert (await world.config()).retention == RULE
     await world.controller.admin(pb.AdminRequest(retain={}), 60.0)
     assert (await world.config()).retention == Retention()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_an_invalid_rule_and_a_repeated_revocation_are_not_logged(world: World) -> None:
+    """A rejected rule must not raise the level, which would rule out a rollback."""
+    machine = (await world.leader(CONTROLLER)).controller.machine
+    index = machine.applied.index
+    with pytest.raises(AdminRefused, match="at least one minute"):
+        await world.controller.admin(pb.AdminRequest(retain={"prefixes": [b"a/"]}), 60.0)
+    assert machine.applied.index == index
+    await world.controller.admin(revoke(), 60.0)
+    index = machine.applied.index
+    await world.controller.admin(revoke(), 60.0)
+    assert machine.applied.index == index
+    await world.controller.admin(retain(), 60.0)
+    assert machine.applied.index == index + 1, "the level is raised only once"
 
 
 @pytest.mark.parametrize(("policy", "check"), [(retain, "allow_retention"), (revoke, "allow_revocations")])

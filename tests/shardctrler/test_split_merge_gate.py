@@ -215,12 +215,20 @@ def test_no_shard_is_split_based_on_a_report_about_an_older_map() -> None:
     asyncio.run(scenario())
 
 
-def test_no_shard_is_split_while_its_group_has_another_change_of_it_queued() -> None:
+@pytest.mark.parametrize(
+    ("shards", "reason"),
+    [
+        ({}, "shard 1 is still on its way to group 1"),
+        ({"1": {"state": "FROZEN"}}, "shard 1 is still on its way to group 1"),
+        ({"1": {"state": "SERVING", "waiting": 1}}, "group 1 has not finished an earlier change of shard 1"),
+    ],
+)
+def test_no_shard_is_split_until_its_group_serves_it_and_has_no_change_of_it_queued(shards, reason) -> None:
     async def scenario() -> None:
         controllers = Controllers()
         controllers.may_log.set()
-        controllers.group["shards"]["1"]["waiting"] = 1
-        with pytest.raises(Busy, match="group 1 has not finished an earlier change of shard 1"):
+        controllers.group["shards"] = shards
+        with pytest.raises(Busy, match=reason):
             await controllers.split()
 
     asyncio.run(scenario())

@@ -134,3 +134,10 @@ def test_a_user_may_scan_all_of_a_prefix_that_ends_with_the_last_byte():
         assert user.may_scan(prefix, end) and user.may_scan(prefix + b"x", end or b"\xff\xff\xff")
         assert not user.may_scan(prefix[:-1], end)
     assert not User("a", Role.READ_ONLY, (b"a\xff",)).may_scan(b"a\xff", b"")
+
+
+def test_only_a_restricted_user_loses_the_key_of_an_undecided_transaction_and_only_if_there_is_one():
+    foreign = Undecided(count=1, key="other/k")
+    assert APP.redact_undecided(foreign).key == "(of another user)"
+    assert ALL_KEYS.redact_undecided(foreign) == foreign
+    assert APP.redact_undecided(Undecided()) == Undecided()
