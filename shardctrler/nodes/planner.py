@@ -417,7 +417,7 @@ class _Round:
             if group.is_well and not down and len(group.members) >= group.wanted:
                 ready.append(group)
                 continue
-            if group.report is not None and not group.is_busy:
+            if not group.is_busy:
                 self._describe_start(group)
             is_early |= max(down, default=0.0) < self._options.unreachable_seconds
         settings = self._survey.table.settings
