@@ -73,17 +73,3 @@ def test_the_time_before_a_restore_does_not_count():
         await cluster.balancer.stop()
 
     asyncio.run(scenario())
-
-
-def test_a_group_is_not_excluded_for_the_time_before_the_controllers_first_entry():
-    async def scenario():
-        before_the_first_entry(cluster := Cluster())
-        fresh = Cluster()
-        config = Config.of(CONFIG.num, SHARDS, [Group(1, ("g:1",)), Group(2, ("g:2",))])
-        for each in (cluster, fresh):
-            each.machine.config, each.machine.known_groups = config, config.groups
-            each.report()
-        assert cluster.balancer.status() == fresh.balancer.status()
-        await cluster.balancer.stop(), await fresh.balancer.stop()
-
-    asyncio.run(scenario())

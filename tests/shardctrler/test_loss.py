@@ -161,6 +161,18 @@ async def test_a_loss_is_reported_as_rejected_if_the_map_changes_just_before_it(
     assert result["refused"] and "done" not in result and 2 in (await world.config()).groups
 
 
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_leave_and_a_loss_pass_on_the_note_about_the_number_of_groups(world: World) -> None:
+    note = "the number of groups is now fixed"
+    (await world.leader(0)).controller.nodes.leave_note = lambda before: note
+    world.wipe_group(2)
+    shown = await world.controller.rebuild((), True, "", 10.0, [2])
+    done = await world.controller.rebuild((), True, shown["plan"], 10.0, [2])
+    assert done["lines"] == [*shown["lines"], note]
+    for request, message in (({"leave": {"gids": [3]}}, note), ({"rebalance": {}}, "")):
+        assert (await world.controller.change(pb.AdminRequest(**request), 10.0))[1] == message
+
+
 @pytest.mark.parametrize(
     "rejection", [HandshakeFailed("b:1: wrong secret"), reject(Code.DENIED, "wrong secret")]
 )

@@ -230,6 +230,8 @@ def test_silence_counts_from_the_first_failed_call_to_the_last_heartbeat():
     assert node.observe(9).unanswered_seconds == {(1, 4): 2} and not node.observe(9).levels
     node.monitor.record_call(REPLICA, 9, 5)
     assert not node.observe(9).unanswered_seconds and node.observe(9).levels == {4: 5}
+    node.monitor.record_call(REPLICA, 9, None)
+    assert (1, 4) in node.observe(9).unanswered_seconds
 
 
 def test_a_call_that_ends_after_its_replica_was_promoted_is_ignored():
