@@ -11,6 +11,7 @@ import pytest
 
 from shardkv.observe.diagnosis import problems
 from shardkv.observe.replica_problems import ProblemKind
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
@@ -132,6 +133,44 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     await wait_for(lambda: state_at(world, 1, shard) == {State.SERVING})
     clerk = world.clerk()
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
+
+
+@in_world(groups=(1, 2), replicas=2, controllers=1, shards=2)
+async def test_a_replica_without_any_entry_does_not_prevent_a_loss(world: World) -> None:
+    world.wipe_group(2)
+    await world.start(world.of(2)[0])  # It has no majority, so its log stays empty.
+    await asyncio.sleep(3.0)
+    assert "plan" in await world.controller.rebuild((), True, "", 10.0, [2])
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_a_loss_is_reported_as_rejected_if_the_map_changes_just_before_it(world: World) -> None:
+    (shard,) = await shards_of(world, 1)
+    world.wipe_group(2)
+    shown = await world.controller.rebuild((), True, "", 10.0, [2])
+    replica = (await world.leader(0)).controller.replica
+    propose = replica.propose
+
+    async def overtaken(payload: bytes) -> bytes:
+        if pb.AdminRequest.FromString(payload).HasField("loss"):
+            await world.move(shard, 2)
+        return await propose(payload)
+
+    replica.propose = overtaken
+    result = await world.controller.rebuild((), True, shown["plan"], 10.0, [2])
+    assert result["refused"] and "done" not in result and 2 in (await world.config()).groups
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_leave_and_a_loss_pass_on_the_note_about_the_number_of_groups(world: World) -> None:
+    note = "the number of groups is now fixed"
+    (await world.leader(0)).controller.nodes.leave_note = lambda before: note
+    world.wipe_group(2)
+    shown = await world.controller.rebuild((), True, "", 10.0, [2])
+    done = await world.controller.rebuild((), True, shown["plan"], 10.0, [2])
+    assert done["lines"] == [*shown["lines"], note]
+    for request, message in (({"leave": {"gids": [3]}}, note), ({"rebalance": {}}, "")):
+        assert (await world.controller.change(pb.AdminRequest(**request), 10.0))[1] == message
 
 
 @pytest.mark.parametrize(
