@@ -42,8 +42,12 @@ async def test_a_replica_that_has_not_applied_its_log_has_not_lost_its_disk(worl
     await world.clerk().put("k", "v")
     for process in world.of(1):
         world.kill(process)
-    await world.start(world.of(1)[0])
-    overview = await world.overview()
+    for process in world.of(1):  # By chance, a replica may have stored how far its log is committed.
+        await world.start(process)
+        overview = await world.overview()
+        if not process.group.machine.applied.index:
+            break
+        world.kill(process)
     assert [status.incarnation for status in overview.groups[1].values() if status] == [""]
     assert kinds(overview) == {ProblemKind.NO_MAJORITY, ProblemKind.SILENT}
 
