@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from shardkv.admin.session import Session
 from shardkv.client import AsyncShardClerk
-from shardkv.observe.overview import POLL_INTERVAL_SECONDS, fetch_controller_statuses
+from shardkv.observe.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.client import AdminRefused
@@ -36,7 +36,7 @@ async def remove_boundaries(
     Raises AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError.
     """
     controller = session.controller
-    statuses = (await fetch_controller_statuses(session.dialer, session.addresses)).values()
+    statuses = (await session.controller_statuses(timeout)).values()
     if any(status and status.auto.mode == ON for status in statuses):
         await asyncio.sleep(LAST_REPORT_SECONDS)
     config = await controller.query(None, timeout)

@@ -26,11 +26,14 @@ async def transfer_leadership(
     Returns the statuses of the old and the new leader, which may differ from `replica`. Raises Failed.
     """
     deadline = asyncio.get_running_loop().time() + timeout
-    former = require_leader(gid, await query_replicas(session, gid, timeout))
+    replicas = await query_replicas(session, gid, timeout)
+    former = require_leader(gid, replicas)
     if replica == former.replica:
         return former, former
     await _request_transfer(session, gid, former.leader, replica, timeout)
-    voters = former.members.voters.values()
+    # A voter that has not replied would delay each poll until its timeout.
+    silent = {address for address, status in replicas.items() if status is None}
+    voters = [address for address in former.members.voters.values() if address not in silent]
     while asyncio.get_running_loop().time() < deadline:
         for status in await query_statuses(session, gid, voters):
             if status and status.is_leader and status.term > former.term:

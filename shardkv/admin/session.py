@@ -8,11 +8,12 @@ from random import Random
 
 from shardkv.observe.departed import DepartedGroup, find_departed
 from shardkv.observe.outage import overview_or_outage
-from shardkv.observe.overview import Overview, fetch_overview
-from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.observe.overview import Overview, fetch_controller_statuses, fetch_overview
+from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
+from shardkv.wire.status import Statuses, leader_among
 
 # The delay before tracking the controllers' addresses. Most commands end sooner, and so make no extra call.
 FOLLOW_AFTER_SECONDS = 1.0
@@ -33,6 +34,16 @@ class Session:
         return await fetch_overview(
             self.controller, self.dialer, addresses, timeout, status_timeout, with_sizes
         )
+
+    async def controller_statuses(self, timeout: float) -> Statuses:
+        """Collect the controllers' statuses, even if they have no majority. Raises ControllerUnavailable."""
+        # Any controller serves this call, and then names the others. So no silent node delays the poll.
+        await self.controller.changes(NO_CHANGES, 0.0, timeout)
+        statuses = await fetch_controller_statuses(self.dialer, [self.controller.last_address])
+        if leader_among(statuses.values()):
+            return statuses
+        # The given addresses may be the only names of the controllers that work from here.
+        return await fetch_controller_statuses(self.dialer, self.addresses)
 
     async def diagnosis(self, timeout: float) -> Overview:
         """Like `overview`, but if the controllers fail, returns what the other processes report."""

@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 
+from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
@@ -115,8 +117,7 @@ async def find_departed(
         return status if status and status.gid == gid else None  # Another group may reuse the address.
 
     async def fetch_group(gid: Gid) -> Statuses:
-        replies = await asyncio.gather(*(fetch_replica(gid, address) for address in addresses[gid]))
-        return dict(zip(addresses[gid], replies, strict=True))
+        return await gather_statuses(addresses[gid], partial(fetch_replica, gid))
 
     gids = sorted(addresses.keys() - overview.config.groups.keys())
     recent = set(wanted).union(

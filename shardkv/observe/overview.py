@@ -7,10 +7,11 @@ load.py derive their reports from an overview.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
 from shardkv.observe.node_reports import NodeReports, fetch_node_report
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
@@ -169,24 +170,18 @@ async def fetch_overview(
         status = await fetch_status(dialer, controller.last_address, "ctl.status", status_timeout)
         if status and status.has_nodes:
             controllers = [address for _, address in status.members.everyone()] or controllers
-    targets = [(0, address) for address in controllers]
-    targets += [
-        (group.gid, address) for group in overview.config.groups.values() for address in group.addresses
-    ]
     payload = b"" if with_sizes else WITHOUT_SIZES
     redirects: dict[str, str] = {}
-    statuses = await asyncio.gather(
-        *(
-            fetch_status(dialer, address, "kv.status", status_timeout, payload, overview.rejections)
-            if gid
-            else fetch_status(
-                dialer, address, "ctl.status", status_timeout, b"", overview.rejections, redirects
-            )
-            for gid, address in targets
-        )
+
+    async def fetch_replica(address: str) -> ReplicaStatus | None:
+        return await fetch_status(dialer, address, "kv.status", status_timeout, payload, overview.rejections)
+
+    groups = overview.config.groups
+    overview.controllers, *replicas = await asyncio.gather(
+        _fetch_controllers(dialer, controllers, status_timeout, overview.rejections, redirects),
+        *(gather_statuses(group.addresses, fetch_replica) for group in groups.values()),
     )
-    for (gid, address), status in zip(targets, statuses, strict=True):
-        (overview.groups.setdefault(gid, {}) if gid else overview.controllers)[address] = status
+    overview.groups = dict(zip(groups, replicas, strict=True))
     if not reachable(overview.controllers):  # The addresses may be those of nodes, which can be down or stale.
         redirects[""] = controller.last_address
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
@@ -212,14 +207,12 @@ async def _fetch_controllers(
     timeout: float,
     rejections: dict[str, Rejection] | None,
     redirects: dict[str, str] | None = None,
+    known: Iterable[ReplicaStatus | None] = (),
 ) -> Statuses:
-    statuses = await asyncio.gather(
-        *(
-            fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects)
-            for address in addresses
-        )
-    )
-    return dict(zip(addresses, statuses, strict=True))
+    async def fetch(address: str) -> ReplicaStatus | None:
+        return await fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects)
+
+    return await gather_statuses(addresses, fetch, known)
 
 
 async def _add_other_controllers(
@@ -241,7 +234,7 @@ async def _add_other_controllers(
         for number, address in status.members.everyone()
         if address and number not in numbers and address not in known
     )
-    known |= await _fetch_controllers(dialer, list(others), timeout, rejections)
+    known |= await _fetch_controllers(dialer, list(others), timeout, rejections, known=known.values())
     drop_non_members(known, rejections)
 
 

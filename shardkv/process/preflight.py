@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 from shardkv.observe.capacity import describe_shortage, stored_bytes
+from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations
 from shardkv.observe.nodes import placement_problems
@@ -170,12 +171,10 @@ class PreflightChecks:
         return any(status and status.is_leader for status in await self._statuses(group))
 
     async def _statuses(self, group: Group, payload: bytes = b"") -> list[ReplicaStatus | None]:
-        return await asyncio.gather(
-            *(
-                fetch_status(self._dialer, at, "kv.status", STATUS_TIMEOUT_SECONDS, payload)
-                for at in group.addresses
-            )
-        )
+        async def fetch(address: str) -> ReplicaStatus | None:
+            return await fetch_status(self._dialer, address, "kv.status", STATUS_TIMEOUT_SECONDS, payload)
+
+        return list((await gather_statuses(group.addresses, fetch)).values())
 
     # ---- Joining groups
 

@@ -58,7 +58,6 @@ from shardkv.observe.node_reports import report_rows
 from shardkv.observe.overview import (
     POLL_INTERVAL_SECONDS,
     Overview,
-    fetch_controller_statuses,
     wait_until_served,
 )
 from shardkv.observe.replica_problems import format_local_time
@@ -774,14 +773,12 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
     async def run(session: Session) -> BalancerStatus:
         if mode is not None:
             await session.controller.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode=mode)), timeout)
-        statuses = reachable(await fetch_controller_statuses(session.dialer, session.addresses)).values()
-        if not statuses:
-            try:
-                # This raises the actual reason, such as a wrong token.
-                await session.controller.query(None, timeout)
+        try:
+            statuses = reachable(await session.controller_statuses(timeout)).values()
+            if not statuses:
                 raise ControllerUnavailable("no controller replied")
-            except ControllerUnavailable as error:
-                raise (error if mode is None else error.after(f"the mode is now {mode}")) from None
+        except ControllerUnavailable as error:
+            raise (error if mode is None else error.after(f"the mode is now {mode}")) from None
         leader = max(statuses, key=lambda status: (status.is_leader, status.applied_index))
         if not leader.auto:
             raise Failed(
