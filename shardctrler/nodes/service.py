@@ -305,6 +305,9 @@ class NodeService:
                 reason = "is changing its members"
             elif left < majority(len(members)):
                 reason = f"would have {plural(left, 'caught-up voter')} of {len(members)}"
+                behind = [each.address for each in members if not each.is_caught_up and each.replica not in own]
+                if behind:
+                    reason += f". First start {' and '.join(behind)}, or wait for the catch-up"
             else:
                 continue
             raise AdminRejection(

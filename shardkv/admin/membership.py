@@ -223,8 +223,8 @@ def _check_quorum(gid: int, wanted: Mapping[str, str], replicas: Statuses, numbe
     if up < majority(len(wanted)):
         raise Failed(
             f"{group_name(gid)} would have {plural(len(wanted), 'replica')}, of which "
-            f"{plural(up, 'replies', 'reply')}: too few for a majority. Start more of them first, or use "
-            "--force"
+            f"{plural(up, 'replies', 'reply')}: too few for a majority. Start more of them first. With "
+            "--force the command goes on, and the group stops serving until they run"
         )
 
 

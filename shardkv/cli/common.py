@@ -18,7 +18,6 @@ import click
 
 from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, Failed, convert_errors, explain_error
 from shardkv.cli.output import escaped, print_json, printed_json
-from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.util.address import without_credentials
 
 T = TypeVar("T")
@@ -26,6 +25,8 @@ T = TypeVar("T")
 MAX_NUMBER = (1 << 63) - 1
 # If this environment variable is set, an unexpected error prints its traceback.
 TRACEBACK_VARIABLE = "SHARDKV_TRACEBACK"
+# The names of the host on which `shardkv up` starts its clusters. It never uses another loopback address.
+LOCAL_HOSTS = {"127.0.0.1", "[::1]", "localhost"}
 
 
 def wants_json(arguments: Sequence[str]) -> bool:
@@ -79,10 +80,11 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
 
 
 def _is_on_this_machine(controllers: object) -> bool:
-    """Whether the value of --controllers has only loopback addresses. Without it, commands use ./data."""
+    """Whether --controllers may name a cluster of `shardkv up`. Without it, commands use ./data."""
     if not isinstance(controllers, str):
         return True
-    return all(is_loopback(address.rpartition(":")[0]) for address in controllers.replace(",", " ").split())
+    hosts = {address.rpartition(":")[0] for address in controllers.replace(",", " ").split()}
+    return hosts <= LOCAL_HOSTS
 
 
 def parsed_with(parse: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], object]:

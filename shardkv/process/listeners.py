@@ -38,6 +38,7 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
+from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.server import ControllerServer
@@ -386,8 +387,8 @@ def _on_task_done(replica: Replica, task: asyncio.Task[None]) -> None:
 # ---- Secret rotation, which a controller drives at all processes
 
 
-# The number of status calls to a required process before it counts as unreachable.
-ATTEMPTS = 10
+# A required process counts as unreachable once the status calls to it have failed for this long.
+UNREACHABLE_SECONDS = 2.0
 
 
 async def renew(rotation: SecretRotation, server: ControllerServer, dialer: Dialer, own: str) -> bytes:
@@ -395,11 +396,23 @@ async def renew(rotation: SecretRotation, server: ControllerServer, dialer: Dial
     try:
         await rotation.rotate(await _all_process_addresses(server, dialer), own)
     except RotationFailed as error:
-        gone = [node for node in _present_nodes(server) if node.address == error.unreachable]
-        commands = " and ".join(f"`shardkv admin node decommission {node.id:016x}`" for node in gone)
-        advice = f". Start that node or, if its machine is gone for good, run {commands}" if gone else ""
+        advice = _advice_for_absent_node(server, error.unreachable)
         return reject(Code.BAD_REQUEST, f"the cluster's secret was not renewed: {error}{advice}")
     return ok_reply(b"")
+
+
+def _advice_for_absent_node(server: ControllerServer, address: str) -> str:
+    """What to do if the process at `address` is a node, or runs on one. Otherwise an empty string."""
+    present = _present_nodes(server)
+    hosts = {replica.node for replica in server.machine.nodes.replicas.values() if replica.address == address}
+    gone = [node for node in present if node.address == address or node.id in hosts]
+    if not gone:
+        return ""
+    advice = ". Start that node or, if its machine is gone for good,"
+    if len(present) - len(gone) < REPLICAS:
+        return f"{advice} add another machine, and then decommission this one"
+    commands = " and ".join(f"`shardkv admin node decommission {node.id:016x}`" for node in gone)
+    return f"{advice} run {commands}"
 
 
 def _present_nodes(server: ControllerServer) -> list[Node]:
@@ -430,7 +443,8 @@ async def _all_process_addresses(server: ControllerServer, dialer: Dialer) -> se
                 raise RotationFailed(f"{address} rejects the login ({rejections[address]}). {LOGIN_ADVICE}")
             elif is_needed:
                 raise RotationFailed(
-                    f"{address} does not answer, so it would be locked out after the renewal: start it first"
+                    f"{address} does not answer, so it would be locked out after the renewal: start it first",
+                    unreachable=address,
                 )
     return found
 
@@ -441,8 +455,10 @@ async def _status_with_retries(
     """The status of a process, or None if it is unreachable. This retries, because old connections are rejected
     after a rotation.
     """
-    for _ in range(ATTEMPTS if is_needed else 1):
-        if (status := await fetch_status(dialer, address, "kv.status", rejections=rejections)) is not None:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + UNREACHABLE_SECONDS
+    while True:
+        status = await fetch_status(dialer, address, "kv.status", rejections=rejections)
+        if status is not None or not is_needed or clock() >= deadline:
             return status
         await asyncio.sleep(RETRY_SECONDS)
-    return None

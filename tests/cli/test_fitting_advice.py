@@ -29,7 +29,12 @@ def test_a_duration_that_is_too_short_without_a_unit_gets_a_hint():
 @pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, ControllerUnavailable])
 @pytest.mark.parametrize(
     ("controllers", "is_local"),
-    [("127.0.0.1:1,[::1]:1,localhost:1", True), ("node-1:7400", False), ("localhost:1,node-2:1", False)],
+    [
+        ("127.0.0.1:1,[::1]:1,localhost:1", True),
+        ("node-1:7400", False),
+        ("localhost:1,node-2:1", False),
+        ("127.0.0.2:1", False),
+    ],
 )
 def test_shardkv_up_is_suggested_only_for_a_cluster_on_this_machine(monkeypatch, error, controllers, is_local):
     monkeypatch.setattr("shardkv.cli.commands.data.open_clerk", mock.Mock(side_effect=error("no reply")))

@@ -110,13 +110,24 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
             for difference in group.differences():
                 print_line(f"! {_describe_difference(group, difference)}")
     if not agree:
-        names = ", ".join(_group_name(group.gid) for group in found if not group.agrees)
-        raise Failed(f"the replicas of {names} differ, or not all could be compared")
+        raise Failed(_explain_disagreement(found))
     if failed:
         raise Failed(
             "; ".join(f"{_group_name(gid)} could not be checked: {reason}" for gid, reason in failed.items()),
             UNREACHABLE,
         )
+
+
+def _explain_disagreement(found: Sequence[GroupCheck]) -> str:
+    """Say whether replicas differ, or only could not be compared."""
+    differing = [_group_name(group.gid) for group in found if any(group.differences())]
+    if differing:
+        return f"the replicas of {', '.join(differing)} differ"
+    missing = [address for group in found for address in sorted(group.not_compared)]
+    return (
+        f"no difference was found, but {', '.join(missing)} could not be compared. `shardkv status` shows "
+        "their problems: repeat the command once these are solved"
+    )
 
 
 def _group_name(gid: int) -> str:

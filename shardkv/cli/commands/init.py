@@ -19,6 +19,7 @@ from shardkv.cli.commands.users import new_token, verifier_of
 from shardkv.cli.common import PrintableText, Seconds, handle_errors, output_option_with
 from shardkv.cli.options import controllers_option, find_controllers, find_tls
 from shardkv.cli.output import print_json, print_line
+from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -30,6 +31,10 @@ from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.security.auth import NodeLogin, Operator
 
 POLL_SECONDS = 0.5
+RECOVERY_ADVICE = (
+    "Start it, and repeat the command. Or leave it out of --controllers, and then never start it on a disk "
+    "that still has a controller"
+)
 
 
 @dataclass(frozen=True)
@@ -128,6 +133,8 @@ def init(
                 )
             ),
             deadline,
+            RECOVERY_ADVICE if recover else "Start it, and repeat the command",
+            output,
         )
         if make_verifier.cache_info().currsize and founding.verifier == make_verifier():
             is_new = True  # An earlier attempt of this command has begun the founding.
@@ -150,18 +157,20 @@ def init(
 
 
 async def _retry(
-    attempt: Callable[[], Awaitable[tuple[pb.Founding, bool]]], deadline: float
+    attempt: Callable[[], Awaitable[tuple[pb.Founding, bool]]], deadline: float, advice: str, output: str
 ) -> tuple[pb.Founding, bool]:
-    """Repeat an attempt while a node may still be starting. Raises Failed."""
-    while True:
-        try:
-            return await attempt()
-        except CannotFound as error:
-            if not isinstance(error, NodeUnreachable) or isinstance(error.__cause__, HandshakeFailed):
-                raise Failed(str(error)) from None
-            if asyncio.get_running_loop().time() + POLL_SECONDS >= deadline:
-                raise Failed(f"{error}. Start it, and repeat the command", UNREACHABLE) from None
-        await asyncio.sleep(POLL_SECONDS)
+    """Repeat an attempt while a node may still be starting, and show which one is missing. Raises Failed."""
+    with ProgressLine(output) as progress:
+        while True:
+            try:
+                return await attempt()
+            except CannotFound as error:
+                if not isinstance(error, NodeUnreachable) or isinstance(error.__cause__, HandshakeFailed):
+                    raise Failed(str(error)) from None
+                if asyncio.get_running_loop().time() + POLL_SECONDS >= deadline:
+                    raise Failed(f"{error}. {advice}", UNREACHABLE) from None
+                progress.show(f"waiting: {error}")
+            await asyncio.sleep(POLL_SECONDS)
 
 
 def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | None) -> list[str]:
