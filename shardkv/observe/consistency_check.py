@@ -3,7 +3,7 @@ CockroachDB's consistency checker. The replicas keep serving clients.
 
 The leader starts a check by appending an entry to its log. This module then polls every member until it returns
 its digests, reports that it will never have them, or makes no progress for too long. A replica without digests
-counts as *not compared*, and never as equal. A minority that cannot be reached is not awaited for that long.
+counts as *not compared*, and never as equal.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
-from math import inf
 from random import Random
 from typing import Any
 
@@ -248,8 +247,8 @@ class DigestPolls:
     def is_done(self) -> bool:
         return all(poll.done() for poll in self._polls.values())
 
-    def is_silent(self, address: str, seconds: float = SILENT_SECONDS) -> bool:
-        return self._now() - self._replied_at[address] > seconds
+    def is_silent(self, address: str) -> bool:
+        return self._now() - self._replied_at[address] > SILENT_SECONDS
 
     def is_absent(self, address: str) -> bool:
         """See `attempts.is_absent`."""
@@ -302,18 +301,12 @@ async def check_group(
     stall_timeout: float = STALL_TIMEOUT_SECONDS,
     on_progress: Callable[[str, int], None] = lambda address, pairs: None,
     start_timeout: float = START_TIMEOUT_SECONDS,
-    absent_timeout: float = SILENT_SECONDS,
 ) -> GroupCheck:
-    """Compare all members of a group. Raises CheckNotStarted, AccessDenied.
-
-    A minority to which there is no connection is awaited only for `absent_timeout` seconds.
-    """
+    """Compare all members of a group. Raises CheckNotStarted, AccessDenied."""
     started = await start_check(dialer, addresses, start_timeout)
     polls = DigestPolls(dialer, started, stall_timeout, on_progress)
     try:
-        replicas = await polls.results(
-            lambda address: polls.is_silent(address, absent_timeout) and polls.is_absent(address)
-        )
+        replicas = await polls.results(may_skip=lambda address: False)  # A silent replica may be restarting.
     finally:
         await polls.close()
         await release_check(dialer, started.members, started.id)
@@ -321,10 +314,7 @@ async def check_group(
 
 
 async def check_controllers(
-    dialer: Dialer,
-    addresses: Sequence[str],
-    stall_timeout: float = STALL_TIMEOUT_SECONDS,
-    absent_timeout: float = SILENT_SECONDS,
+    dialer: Dialer, addresses: Sequence[str], stall_timeout: float = STALL_TIMEOUT_SECONDS
 ) -> GroupCheck:
     """Compare the controller's replicas at a common applied index.
 
@@ -336,15 +326,7 @@ async def check_controllers(
     seen: dict[str, dict[int, Digest]] = {}
     members: list[str] = list(addresses)
     reasons: dict[str, str] = {}
-    first_called_at: dict[str, float] = {}  # A member that a reply has named needs its own time to connect.
-
-    def may_skip(address: str) -> bool:
-        waited = loop.time() - first_called_at.get(address, inf)
-        return waited > absent_timeout and is_absent(dialer, address, members)
-
     while True:
-        for address in members:
-            first_called_at.setdefault(address, loop.time())
         replies = await asyncio.gather(*(_fetch_controller_digest(caller, each, members) for each in members))
         for address, reply in zip(members, replies, strict=True):
             if isinstance(reply, str):
@@ -353,7 +335,7 @@ async def check_controllers(
             reasons.pop(address, None)
             seen.setdefault(address, {})[reply["index"]] = Digest(0, bytes.fromhex(reply["digest"]))
             members = reply["members"] or members
-        compared = [seen.get(address, {}) for address in members if not may_skip(address)]
+        compared = [seen.get(address, {}) for address in members]
         common = set.intersection(*map(set, compared)) if compared else set()
         if common or loop.time() - began > stall_timeout:
             break

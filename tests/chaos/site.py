@@ -151,9 +151,9 @@ class Site:
             addresses = self.cluster.addresses("group" if gid else "controller", gid)
             try:
                 checked = (
-                    await check_group(self.dialer, gid, addresses, seconds, absent_timeout=seconds)
+                    await check_group(self.dialer, gid, addresses, seconds)
                     if gid
-                    else await check_controllers(self.dialer, addresses, seconds, absent_timeout=seconds)
+                    else await check_controllers(self.dialer, addresses, seconds)
                 )
             except CheckNotStarted as error:
                 found.append(f"group {gid} cannot compare its replicas: {error}")

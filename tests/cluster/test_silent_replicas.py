@@ -176,13 +176,13 @@ async def test_a_restore_goes_on_at_another_replica_after_a_malformed_reply(worl
 
 
 @one_group
-async def test_a_check_waits_only_briefly_for_a_frozen_replica(world: World) -> None:
+async def test_a_check_waits_for_a_frozen_replica_as_long_as_its_caller_allows(world: World) -> None:
     addresses, began = await with_a_frozen_first(world), world_time()
-    found = await check_group(SimDialer(world.network, "check:1"), 1, addresses)
+    found = await check_group(SimDialer(world.network, "check:1"), 1, addresses, stall_timeout=1)
     assert found.not_compared == {addresses[0]: f"no reply: {addresses[0]}: it has stopped replying"}
-    assert SILENT_SECONDS < world_time() - began < SILENT_SECONDS + 1
+    assert 1 < world_time() - began < 3
     asyncio.get_running_loop().call_later(2 * SILENT_SECONDS, world.processes[addresses[0]].host.resume)
-    assert (await check_group(SimDialer(world.network, "check:1"), 1, addresses, absent_timeout=10)).agrees
+    assert (await check_group(SimDialer(world.network, "check:1"), 1, addresses)).agrees
 
 
 @one_group
@@ -193,12 +193,14 @@ async def test_a_check_waits_for_a_slow_replica_that_is_connected(world: World) 
 
 
 @in_world(groups=())
-async def test_a_check_of_the_controllers_waits_only_briefly_for_a_frozen_one(world: World) -> None:
+async def test_a_check_of_the_controllers_waits_for_a_frozen_one_until_its_timeout(
+    world: World,
+) -> None:
     addresses = await with_a_frozen_first(world, 0)
     began, dialer = world_time(), SimDialer(world.network, "check:1")
-    assert list((await check_controllers(dialer, addresses)).not_compared) == addresses[:1]
-    assert world_time() - began < SILENT_SECONDS + 0.5
-    asyncio.get_running_loop().call_later(SILENT_SECONDS / 2, world.processes[addresses[0]].host.resume)
+    assert list((await check_controllers(dialer, addresses, stall_timeout=1)).not_compared) == addresses[:1]
+    assert 1 < world_time() - began < 1.5
+    asyncio.get_running_loop().call_later(2 * SILENT_SECONDS, world.processes[addresses[0]].host.resume)
     assert (await check_controllers(dialer, addresses)).agrees
 
 

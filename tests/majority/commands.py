@@ -140,7 +140,7 @@ OBSERVING = [
     command("admin history", WITH_CONTROLLERS, shows="split"),
     command("admin heat", WITH_CONTROLLERS),
     command("admin damage", WITH_CONTROLLERS, shows="no replica"),
-    command("admin check", with_every_machine(NOT_COMPARED), ANY, shows="agrees"),
+    command("admin check --patience 2", with_every_machine(NOT_COMPARED), ANY, shows="agrees"),
     command("admin tx list", WITH_CONTROLLERS, shows="no transaction waits for a decision\n$"),
     command(f"admin tx resolve {'0' * 32}-1", WITH_CONTROLLERS, shows="holds keys"),
     command("admin member list 1", WITH_CONTROLLERS, SIMULATED, shows="leader"),

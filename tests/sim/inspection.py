@@ -190,9 +190,9 @@ class Inspection:
         return compared
 
     async def check(self, gid: int, timeout: float = 30.0) -> GroupCheck:
-        """Do the same as `admin check` while everything else goes on, but wait for restarting replicas too."""
+        """Do the same as `admin check`, while everything else goes on."""
         members = [process.address for process in self.of(gid)]
-        return await check_group(self._dialer, gid, members, timeout, absent_timeout=timeout)
+        return await check_group(self._dialer, gid, members, timeout)
 
     async def check_groups(self) -> None:
         """Check that all members of all groups report equal digests."""
