@@ -763,7 +763,8 @@ class ClerkCore:
         if not operation.reason and self._is_write(operation) and operation.has_unfinished_predecessor():
             reason = "an earlier write of this clerk has to end first"
         if self._router.config is None:
-            error = self._controller.current_failure or self._router.error
+            # A call that has ended has tried more controllers than the one that is still running.
+            error = self._router.error or self._controller.current_failure
             if error is None:
                 reason = f"no reply in time from {', '.join(self._controller.addresses)}"
             elif isinstance(error, ControllerUnavailable) and error.tried:

@@ -349,14 +349,16 @@ def test_a_hint_does_not_override_the_addresses_in_the_map() -> None:
     run(scenario())
 
 
-def test_an_error_without_controllers_reports_the_failure_of_each() -> None:
+# The last call for the map ends with a long timeout, and the next one has begun by the time of the error.
+@pytest.mark.parametrize("timeout", [3.0, 10.0, 30.0])
+def test_an_error_without_controllers_reports_the_failure_of_each(timeout: float) -> None:
     """The error must not name the timeout of one attempt, when the caller has waited much longer."""
 
     async def scenario() -> None:
-        async with AsyncShardClerk(["c:1", "d:1"], dialer=Scripted(gone), timeout=3.0) as clerk:
+        async with AsyncShardClerk(["c:1", "d:1"], dialer=Scripted(gone), timeout=timeout) as clerk:
             with pytest.raises(Unavailable) as failed:
                 await clerk.get("k")
-            assert asyncio.get_running_loop().time() < 3.1, "the call ends within its timeout"
+            assert asyncio.get_running_loop().time() < timeout + 0.1, "the call ends within its timeout"
         message = "no controller replied (c:1: connection refused; d:1: connection refused)"
         assert str(failed.value) == f"key 'k': not sent: {message}"
 
