@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,7 +54,7 @@ class Leader:
 
     def __init__(self):
         self.reply, self.requests, self.unfinished_writes = FREE, [], set()
-        self.router = Router(None)
+        self.router = Router(SimpleNamespace(last_address="c:1"))
         self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, ("g:1",))])
         self.router.learn_addresses(1, ("g:1",))
         self.client = ReservationClient(

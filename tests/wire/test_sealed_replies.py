@@ -116,7 +116,7 @@ async def test_a_verifier_is_sealed_with_the_credential_that_the_admin_has_prove
     for who in (Operator("another secret"), Login("root", "a guess"), Login("app", "app's token")):
         with pytest.raises(BadQuery, match="not known here"):  # The user app is not an admin.
             await add("other", sealed_verifier(app, who))
-    users = world.of(0)[0].controller.machine.accounts.users
+    users = (await world.leader(0)).controller.machine.accounts.users
     assert {name: user.verifier.encode() for name, user in users.items() if user.verifier} == {
         "root": root,
         "app": app,
