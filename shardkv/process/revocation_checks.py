@@ -75,5 +75,8 @@ async def check_revocation(
             raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
     silent = needed - replies.keys()
     if silent and needs_replies:
-        reason = f"{min(silent)} does not reply, so it may be too old or use the certificate: start it"
+        reason = (
+            f"{min(silent)} does not reply, so it may be too old or use the certificate: "
+            "start it, unless you want to lock it out"
+        )
         raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
