@@ -363,6 +363,31 @@ async def test_a_turn_is_not_charged_while_its_holder_still_waits_in_another_gro
     assert await leader.was_moved("slow 2") == is_charged
 
 
+@pytest.mark.parametrize(
+    ("guard", "held_key", "held_share", "is_charged"),
+    [
+        ("other guard", b"x", 1.0, False),
+        ("other guard", b"x", 0.25, True),
+        ("other guard", b"y", 1.0, True),
+        ("slow guard", b"x", 1.0, True),
+    ],
+    ids=["held all the time", "held briefly", "no write is held", "the client's own guard"],
+)
+@in_virtual_time
+async def test_a_turn_is_not_charged_while_another_clients_guard_holds_writes_back(
+    guard, held_key, held_share, is_charged
+):
+    leader, seconds = Leader(), 1.5 * LONG_TURN
+    await leader.send(guard, GUARD, needs=body("x"))
+    await leader.join("slow 1", "slow 2", "other 1")
+    await asyncio.sleep((1 - held_share) * seconds)
+    await leader.hold(PUT, held_key)
+    await asyncio.sleep(held_share * seconds)
+    await leader.send(guard, LEAVE)
+    await leader.send("slow 1", LEAVE)
+    assert await leader.was_moved("slow 2") == is_charged
+
+
 @in_virtual_time
 async def test_waiting_is_not_charged():
     leader = Leader()

@@ -116,7 +116,8 @@ class Contender:
     is_guarded: bool = False  # Whether it has a guard, and has not begun to commit.
     checksums: frozenset[int] | None = None  # Those of the writes that it is committing, if they are known.
     guarded_index: int = 0  # The writes up to this log index were proposed before its guard began.
-    held_writes: list[asyncio.Future[None]] = field(default_factory=list)
+    # The writes that its guard holds back, each with the time at which it arrived.
+    held_writes: dict[asyncio.Future[None], float] = field(default_factory=dict)
     poll: asyncio.Future[None] | None = None
     expiry: asyncio.TimerHandle | None = None
 
@@ -436,6 +437,20 @@ class Turns:
         self.guarded.pop(contender, None)
         for write in contender.held_writes:
             resolve(write)
+        if contender.held_writes:
+            self._excuse_other_turns(contender.client, since=min(contender.held_writes.values()))
+            contender.held_writes.clear()
+
+    def _excuse_other_turns(self, client: Hashable, since: float) -> None:
+        """Do not charge other clients for the time in which this one's guard has held writes back.
+
+        Their commits may have waited behind those writes, because a clerk keeps its writes in order. A fast
+        client would otherwise count as slow, and lose its place to the client that has delayed it.
+        """
+        now = self._loop.time()
+        for each in self._line:
+            if each.turn_began is not None and each.client != client:
+                each.turn_began += now - max(since, each.turn_began)
 
     async def wait_for_guards(self, frame: bytes) -> None:
         """Hold back a write frame that conflicts with a guard, for one turn at most."""
@@ -455,10 +470,10 @@ class Turns:
         # A write that has a reservation of its own goes first, since the holder cannot prepare before it.
         if guard is not None and self._waiters.allows(Footprint(written, [], [])):
             write: asyncio.Future[None] = self._loop.create_future()
-            guard.held_writes.append(write)
+            guard.held_writes[write] = self._loop.time()
             timer = self._loop.call_later(guard.turn_seconds, resolve, write)
             try:
                 await write
             finally:
                 timer.cancel()
-                guard.held_writes.remove(write)
+                guard.held_writes.pop(write, None)
