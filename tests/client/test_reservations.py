@@ -52,11 +52,11 @@ NARROW, WIDE = writing(b"k"), writing(*keys(MAX_KEYS + 1))
 class Leader:
     """The leader of the only group, and one clerk's `client` for it. While `reply` is None, it is silent."""
 
-    def __init__(self):
+    def __init__(self, replicas=("g:1",)):
         self.reply, self.requests, self.unfinished_writes = FREE, [], set()
         self.router = Router(SimpleNamespace(last_address="c:1"))
-        self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, ("g:1",))])
-        self.router.learn_addresses(1, ("g:1",))
+        self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
+        self.router.learn_addresses(1, replicas)
         self.client = ReservationClient(
             self.receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
         )

@@ -13,19 +13,22 @@ import pytest
 from shardkv import ShardKVError
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.create import Backup
-from shardkv.backup.source import MAX_INDEX, read_log, wall_clocks
+from shardkv.backup.source import MAX_INDEX, PAGE_RETRIES, GroupView, SourceLost, read_log, wall_clocks
 from shardkv.client.transport.router import Router
 from shardkv.observe.backup_times import report_backup
 from shardkv.observe.consistency_check import (
     SILENT_SECONDS,
     CheckNotStarted,
+    DigestPolls,
     check_controllers,
     check_group,
+    poll_digests,
     start_check,
 )
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.server.peers import PeerClient
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
+from shardkv.wire.kv import frames
 from shardkv.wire.rpc.attempts import SKIP_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
@@ -172,6 +175,25 @@ async def test_a_restore_goes_on_at_another_replica_after_a_malformed_reply(worl
     assert garbled.asked[:2] == addresses[:2]
 
 
+@pytest.mark.parametrize("lost_calls", [PAGE_RETRIES, PAGE_RETRIES + 1])
+def test_a_backup_repeats_the_call_for_a_page_only_a_few_times(lost_calls: int) -> None:
+    def script(address, method, payload):
+        if len(dialer.asked) <= lost_calls:
+            raise Unreachable("the connection was reset")
+        return ok_reply(pb.ViewReply(id=1, page=frames.pack_page(True, b"", [])).SerializeToString())
+
+    async def read_pages():
+        first = pb.ViewReply(id=1, page=frames.pack_page(False, b"k", []))
+        return [page async for page in GroupView(dialer, "g:1", first, None).pages()]
+
+    dialer = Scripted(script)
+    if lost_calls <= PAGE_RETRIES:
+        assert len(run(read_pages())) == 2
+    else:
+        with pytest.raises(SourceLost, match="the connection was reset"):
+            run(read_pages())
+
+
 # ---- Checks
 
 
@@ -183,6 +205,29 @@ async def test_a_check_waits_for_a_frozen_replica_as_long_as_its_caller_allows(w
     assert 1 < world_time() - began < 3
     asyncio.get_running_loop().call_later(2 * SILENT_SECONDS, world.processes[addresses[0]].host.resume)
     assert (await check_group(SimDialer(world.network, "check:1"), 1, addresses)).agrees
+
+
+@one_group
+async def test_a_replica_is_silent_only_since_its_last_reply_which_shows_progress(
+    world: World,
+) -> None:
+    addresses, dialer, shown = await with_a_frozen_first(world), SimDialer(world.network, "check:1"), set()
+    started = await start_check(dialer, addresses)
+    slow = Delaying(world, SILENT_SECONDS / 2, lambda address: True)
+    polls = DigestPolls(slow, started, on_progress=lambda address, pairs: shown.add(address))
+    await asyncio.sleep(1.25 * SILENT_SECONDS)
+    assert [polls.is_silent(address) for address in addresses] == [True, False, False]
+    assert shown == set(addresses[1:]) and not polls.is_done
+    await polls.close()
+    assert polls.is_done, "the frozen replica is no longer polled"
+
+
+@one_group
+async def test_a_finished_check_is_released_at_every_replica(world: World) -> None:
+    addresses, dialer = await with_a_follower_first(world), SimDialer(world.network, "check:1")
+    started = (await check_group(dialer, 1, addresses)).started
+    for address in addresses:
+        assert (await poll_digests(dialer, address, started)).failure
 
 
 @one_group

@@ -7,8 +7,11 @@ from unittest import mock
 
 import pytest
 
+from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
+from shardkv.cli.commands import init
 from shardkv.cli.commands.check import _explain_disagreement
+from shardkv.node.founding import CannotFound, NodeUnreachable
 from shardkv.observe.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
 from shardkv.process.listeners import UNREACHABLE_SECONDS, renew
 from shardkv.state.digests import Digest
@@ -19,7 +22,7 @@ from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
 from tests.majority.simulated import SimulatedNodes
 from tests.sim.console import Console
-from tests.sim.loop import world_time
+from tests.sim.loop import run, world_time
 from tests.sim.network import SimDialer
 from tests.sim.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
@@ -103,3 +106,16 @@ def test_a_founding_shows_which_node_it_waits_for_and_advises_only_to_start_it(t
         cluster.impair()
         with pytest.raises(CommandFailed, match=r"^waiting: .*n1:7400.*Start it, and repeat the command$"):
             cluster.run("init --no-access-control --timeout 2")
+
+
+@pytest.mark.parametrize(("error", "seconds"), [(CannotFound, 0), (NodeUnreachable, 10 - init.POLL_SECONDS)])
+def test_init_waits_only_for_a_node_that_may_still_start(error, seconds) -> None:
+    async def attempt():
+        raise error("the reason")
+
+    async def main():
+        with pytest.raises(Failed, match="the reason"):
+            await init._retry(attempt, world_time() + 10, "Start it", "json")
+        return world_time()
+
+    assert run(main()) == seconds
