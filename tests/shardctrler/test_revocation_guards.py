@@ -80,7 +80,7 @@ async def test_a_late_process_prevents_no_revocation_and_a_frozen_one_hardly_del
     assert await seconds_to_check() == pytest.approx(delay, abs=0.1)
     delay = 60.0
     assert await seconds_to_check(force=True) < 1.1 and await seconds_to_check(allows_silent=True) < 1.1
-    with pytest.raises(AdminRejection, match=r"ctl-3:1 does not reply.*: start it\. With --force"):
+    with pytest.raises(AdminRejection, match=r"ctl-3:1 does not reply.*: start it, .*\. With --force"):
         await seconds_to_check()
 
 
