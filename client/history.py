@@ -25,6 +25,7 @@ from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 LAST_ENTRY = (1 << 64) - 1  # The page after this entry is empty.
+MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
 
 T = TypeVar("T")
 
@@ -55,6 +56,12 @@ def to_wall_ms(since: datetime | float) -> int:
     if not isfinite(seconds) or seconds > datetime(9999, 1, 1, tzinfo=UTC).timestamp():
         raise ValueError(f"`since` must be a Unix time in seconds before the year 9999, not {since!r}")
     return max(0, int(seconds * 1000))
+
+
+def describe_future(subject: str, seconds: float, now: float) -> str:
+    """Say how a time in the future was read. `subject` names the argument, and the others are Unix times."""
+    read, current = (f"{datetime.fromtimestamp(each, UTC):%Y-%m-%d %H:%M:%S} UTC" for each in (seconds, now))
+    return f"{subject} was read as {read}, which is in the future: this machine's clock shows {current}"
 
 
 @dataclass(slots=True)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from datetime import UTC, datetime
 from math import ceil
 
 import click
@@ -12,13 +10,14 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.retention import change_log_of, describe_change_logs, set_rule
 from shardkv.admin.session import Session
 from shardkv.cli.commands.data import open_clerk, warn_about_wildcard
-from shardkv.cli.common import Duration, handle_errors, output_option_with, parse_seconds, timeout_option
+from shardkv.cli.common import Duration, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_json, print_line, warn
 from shardkv.cli.session import with_session
+from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.errors import ChangesLost
-from shardkv.client.history import PastChange, to_wall_ms
+from shardkv.client.history import PastChange
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Retention, quote_key
@@ -113,34 +112,15 @@ def retain(
             print_line(line)
 
 
-def _parse_since(context: click.Context, parameter: click.Parameter, text: str) -> float:
-    """Parse a duration before now, or an ISO 8601 time that is UTC by default, into a Unix time."""
-    try:
-        if text[-1:] in tuple("smhd") and parse_seconds(text) >= 0:
-            return to_wall_ms(time.time() - parse_seconds(text)) / 1000
-        when = datetime.fromisoformat(text)
-        return to_wall_ms(when if when.tzinfo else when.replace(tzinfo=UTC)) / 1000
-    except (ValueError, OverflowError):
-        raise click.BadParameter(
-            f"{text!r} is neither a duration like 15m, nor a time like 2026-11-25T12:34:56Z"
-        ) from None
-
-
 @click.command()
 @click.argument("prefix")
-@click.option(
-    "--since",
-    metavar="TIME",
-    required=True,
-    callback=_parse_since,
-    help="A duration before now, such as 15m, or a time such as 2026-11-25T12:34:56Z (UTC by default).",
-)
+@click.option("--since", metavar="TIME", required=True, callback=parse_time, help=TIME_HELP)
 @escaped_option
 @controllers_option
 @timeout_option
 @output_option_with("key, previous, previous_known, time, value, version (null stands for an absent key)")
 @handle_errors
-def history(prefix: str, since: float, controllers: str | None, timeout: float, output: str) -> None:
+def history(prefix: str, since: TimeOption, controllers: str | None, timeout: float, output: str) -> None:
     """List the retained changes of keys.
 
     It lists the changes of the keys that begin with PREFIX; '' stands for all keys. `shardkv admin retain`
@@ -162,13 +142,15 @@ def history(prefix: str, since: float, controllers: str | None, timeout: float, 
     with open_clerk(controllers, timeout) as clerk:
         warn_about_wildcard(clerk, prefix, "'' stands for all keys")
         try:
-            for change in clerk.history(keys, since=since):
+            for change in clerk.history(keys, since=since.seconds):
                 _print_change(change, output)
                 has_printed = True
         except ChangesLost as gap:
-            for change in () if has_printed else clerk.history(keys, since=since, allow_gaps=True):
+            for change in () if has_printed else clerk.history(keys, since=since.seconds, allow_gaps=True):
                 _print_change(change, output)
             raise Failed(str(gap), kind="ChangesLost") from None
+    if not has_printed:  # Changes from the future would only show that this machine's clock is behind.
+        since.reject_future()
 
 
 def _print_change(change: PastChange, output: str) -> None:
