@@ -23,7 +23,7 @@ from obstore.store import S3Store
 
 from shardkv.backup.aws_config import find_credentials, find_endpoint, find_region
 from shardkv.backup.manifest import BackupError, Damaged, Missing
-from shardkv.backup.store import MAX_OBJECT_BYTES, ObjectInfo, Store, is_backup_object
+from shardkv.backup.store import MAX_OBJECT_BYTES, ObjectInfo, Store, StoreFull, is_backup_object
 from shardkv.wire.util.address import without_credentials
 
 T = TypeVar("T")
@@ -38,6 +38,8 @@ MISSING = (NotFoundError, FileNotFoundError)  # obstore may raise either.
 EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
 # A retry would not help with these errors.
 PERMANENT_ERROR = re.compile(r"status code: 4\d\d|InvalidCertificate")
+# S3 has no standard error for a full bucket. These cover HTTP's Insufficient Storage, and exceeded quotas.
+STORE_FULL = re.compile(r"status code: 507\b|<Code>\w*(QuotaExceeded|StorageFull)")
 # Replies by which a store asks for a retry, mostly with a 4xx status. obstore has no attribute for either code.
 RETRY_REQUESTED = re.compile(
     r"status code: "
@@ -116,6 +118,8 @@ class ObjectStore(Store):
                     self._has_replied = True
                     raise
                 message = f"{self.url}: {name} was {what}: {cause_of(error)}"
+                if STORE_FULL.search(str(error)):
+                    raise StoreFull(message) from None
                 is_transient = is_requested or (
                     isinstance(error, GenericError) and not PERMANENT_ERROR.search(str(error))
                 )

@@ -7,11 +7,14 @@ A store has these objects:
     pending/<id>            a backup is running, so a deletion must not remove chunks
     pending/schedule        a scheduled backup is running, so another schedule must wait
     cleaning/now            a deletion is running, so a backup must wait
+    cleaning/heartbeat-<id> changes while the backup with that id is running (gc_lock.py)
+    holds/<incident>.json   a backup that the schedule keeps after a recovery or a loss (holds.py)
     encryption.json         the id of the key, if the other objects are encrypted (encryption.py)
 
     archive/<cluster>/<gid>-<incarnation>/<first>-<last>-<digest>   entries first to last of a group's log
     archive/<cluster>/<gid>-<incarnation>/watermark                 the end of that log
     archive/<cluster>/<gid>-<incarnation>-<series>/…                the log after `shardkv recover`
+    accounts/<cluster>/<configuration>-<version>-<digest>           users and revocations (account_records.py)
 
 `DirectoryStore` keeps them in a directory, object_store.py in S3, and encryption.py encrypts either. Errors
 name the object.
@@ -46,9 +49,11 @@ from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, unique_suf
 from shardkv.wire.util.platform import sync_file
 
 # Every object's name begins with one of these.
-TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive")
+TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds")
 OBJECT_NAME = re.compile(
     r"chunks/[0-9a-f]{2}/[0-9a-f]{64}|backups/[\w-]+\.json|pending/[\w-]+|cleaning/now"
+    r"|cleaning/heartbeat-[\w-]+|holds/[\w-]+\.json"
+    r"|accounts/[^/]+/[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{64}"
     r"|archive/[^/]+/\d+(-[0-9a-f]+)*/(watermark|[0-9a-f]+-[0-9a-f]+-[0-9a-f]+)",
     re.ASCII,
 )
@@ -59,6 +64,10 @@ ZLIB_LEVEL = 1  # Higher zlib levels cost more time than the saved space is wort
 SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether it is compressible.
 # Content is compressed only if its samples shrink below this fraction of their size.
 MAX_COMPRESSED_FRACTION = 0.9
+
+
+class StoreFull(BackupError):
+    """The store has no space for an object, or its quota is used up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +289,8 @@ class DirectoryStore(Store):
         except (FileNotFoundError, FileExistsError):
             raise
         except OSError as error:
-            raise BackupError(f"{self.url}: {name} was {what}: {_describe(error)}") from None
+            kind = StoreFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else BackupError
+            raise kind(f"{self.url}: {name} was {what}: {_describe(error)}") from None
 
     def _write(self, path: Path, data: bytes, overwrite: bool) -> None:
         self._ensure_directory(path.parent)
