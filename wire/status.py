@@ -138,6 +138,15 @@ class Damage(Document):
         return self.history[-1] if self.history else DamageEvent()
 
 
+class BackupStatus(Document):
+    """What a controller knows about the backups, or about the archive (`observe/backup_times.py`)."""
+
+    has_succeeded: bool = False
+    age_ms: int = 0  # The age of the latest success. Without one, the time since one was first expected.
+    period_ms: int = 0  # The interval at which the archiver should succeed, or 0 if nothing is expected.
+    period_age_ms: int | None = None  # The time since `period_ms` was last announced.
+
+
 class LogCut(Document):
     """The torn write that was truncated from the log at startup."""
 
@@ -364,6 +373,7 @@ class ReplicaStatus(Document):
     recently_departed: list[int] = []
     users_age_seconds: float = 0.0
     backup_ms: int | None = None  # The Unix time of the latest backup that it knows, or 0 if it knows none.
+    backups: dict[str, BackupStatus] = {}  # The keys are "backup" and "archive".
     nodes: list[str] = []  # The nodes that run the controllers, each of which knows all other nodes.
 
     # ---- The reply of `node.status` has only this

@@ -4,3 +4,11 @@
 def plural(number: int, singular: str, plural_form: str = "") -> str:
     """Return a number with a noun that agrees with it, such as "1 key" or "2,000 keys"."""
     return f"{number:,} {singular if number == 1 else plural_form or singular + 's'}"
+
+
+def format_duration(seconds: float) -> str:
+    """Return a rounded duration in the largest unit that fits into it twice, such as "24 hours" or "7 days"."""
+    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
+        if seconds >= 2 * length:
+            return plural(round(seconds / length), unit)
+    return plural(round(seconds), "second") if seconds >= 1 else f"{seconds:g} seconds"
