@@ -292,21 +292,21 @@ class ControllerClient:
         self._adopt_founding(self._leader.address)
         return config_from_pb(pb.Config.FromString(body))
 
+    async def joins(self, timeout: float) -> Sequence[pb.Claim]:
+        """All joins of all groups, linearizably. Raises ControllerUnavailable."""
+        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
+        return pb.Config.FromString(body).claims
+
     async def incarnations(self, timeout: float) -> set[tuple[Gid, Incarnation]]:
         """All incarnations that have ever claimed a join, linearizably. Raises ControllerUnavailable."""
-        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
-        return {
-            (claim.gid, claim.incarnation) for claim in pb.Config.FromString(body).claims if claim.incarnation
-        }
+        return {(claim.gid, claim.incarnation) for claim in await self.joins(timeout) if claim.incarnation}
 
     async def lost_joins(self, timeout: float) -> set[tuple[Gid, int]]:
         """The joins of all groups whose data is lost (`machine.py::Claims`).
 
         A join never leaves this set. Raises ControllerUnavailable.
         """
-        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
-        claims = pb.Config.FromString(body).claims
-        return {(claim.gid, claim.joined) for claim in claims if claim.lost}
+        return {(claim.gid, claim.joined) for claim in await self.joins(timeout) if claim.lost}
 
     async def changes(
         self, since: int, wait: float, timeout: float, limit: int = 0, *, is_firm: bool = False

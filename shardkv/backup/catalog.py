@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from operator import lt
 
-from shardkv.backup.archive import list_segments, read_watermark, watermark_name
+from shardkv.backup.archive import ArchivedGroup, list_segments, read_watermark, watermark_name
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
 from shardkv.backup.manifest import (
@@ -182,9 +182,12 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
     """Delete the archive segments from before the oldest remaining backup. No restore can begin that early."""
     count = 0
     for cluster in {manifest.cluster for manifest in remaining}:
-        of_cluster = [manifest for manifest in remaining if manifest.cluster == cluster]
+        archive = await list_segments(store, cluster)
+        with_name = [manifest for manifest in remaining if manifest.cluster == cluster]
+        # The backups of another cluster with the same name must not keep this archive from being pruned.
+        of_cluster = [manifest for manifest in with_name if _has_any_group(manifest, archive)] or with_name
         of_cluster.sort(key=lambda manifest: manifest.config_num)  # A wrong clock may have dated a backup.
-        for group, of_group in (await list_segments(store, cluster)).items():
+        for group, of_group in archive.items():
             group_backups = [manifest.groups.get(group.gid) for manifest in of_cluster]
             base_indexes = [
                 group_backup.index
@@ -209,6 +212,11 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
             if gone:
                 await store.delete(watermark_name(cluster, group))
     return count
+
+
+def _has_any_group(manifest: Manifest, groups: Iterable[ArchivedGroup]) -> bool:
+    backed_up = {ArchivedGroup(gid, part.incarnation) for gid, part in manifest.groups.items()}
+    return any(group.first_series in backed_up for group in groups)
 
 
 # ---- Checking that a group's chunks are complete

@@ -3,14 +3,21 @@
 A backup reuses existing chunks, and a deletion removes chunks that no backup needs. As in Dekker's algorithm,
 each first writes a flag object of its own and then checks for the other's, so at least one of them sees the
 other. A backup writes `pending/<id>`, and waits while `cleaning/now` exists. A deletion creates `cleaning/now`
-if it does not exist, and removes nothing while there is a `pending/` object.
+if it does not exist, and removes nothing while there is a `pending/<id>`.
 
 Both flags are leases, because runs can be killed. A `cleaning/now` that was not renewed for `STALE_SECONDS`
 counts as abandoned, and so does a `pending/<id>` after a day. A run that was only suspended detects this: a
 deletion checks again before it continues, and a backup whose `pending/<id>` is gone deletes its manifest.
 
+A schedule does not wait for a day: it removes a `pending/<id>` whose heartbeat has stopped. The heartbeat is a
+separate object, because a suspended backup that renewed the flag itself could recreate it, and miss its loss.
+
+A full store has no space for `cleaning/now`. Until it has, a deletion checks before every single removal that
+no backup has begun or ended.
+
 Limitation: if a deletion is suspended for that long between its last check and a removal, it removes one more
-object. So a backup checks that all its chunks exist before it writes its manifest.
+object. In a full store, the duration of a backup is long enough. So a backup checks that all its chunks exist
+before it writes its manifest.
 """
 
 from __future__ import annotations
@@ -24,7 +31,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 from shardkv.backup.manifest import BackupError, Missing
-from shardkv.backup.store import Store
+from shardkv.backup.store import ObjectInfo, Store, StoreFull
 from shardkv.wire.util.tasks import cancel_and_wait
 
 MAX_PENDING_AGE = timedelta(days=1)  # An older `pending/<id>` belongs to a killed run.
@@ -37,12 +44,17 @@ STALE_SECONDS = 30.0
 # A waiter checks the GC lock at this interval.
 POLL_SECONDS = 0.2
 WAIT_TIMEOUT_SECONDS = 600.0  # A run fails after waiting this long for a deletion to end.
+HEARTBEAT_POLL_SECONDS = 1.0  # A schedule reads the heartbeats of pending backups at this interval.
+# The content of a `pending/<id>`. Versions before 0.9 write another one, and have no heartbeat.
+HAS_HEARTBEAT = b"has a heartbeat"
 
 
 @contextlib.asynccontextmanager
 async def pending_backup(store: Store, id: str) -> AsyncIterator[None]:
     """Flag a backup as running, so that no chunks are deleted within the context. Raises BackupError."""
-    await store.put(f"pending/{id}", b"being made")
+    flag = f"pending/{id}"
+    await store.plain.put(flag, HAS_HEARTBEAT)
+    heartbeat = asyncio.create_task(_renew_forever(store.plain, _heartbeat_name(flag)))
     has_ended = True
     try:
         await _wait_for_release(store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
@@ -52,8 +64,56 @@ async def pending_backup(store: Store, id: str) -> AsyncIterator[None]:
         has_ended = False
         raise
     finally:
+        await cancel_and_wait(heartbeat)
         if has_ended:
-            await store.delete(f"pending/{id}")
+            await _remove_flag(store, flag)
+
+
+def _heartbeat_name(flag: str) -> str:
+    return f"cleaning/heartbeat-{flag.removeprefix('pending/')}"
+
+
+async def _remove_flag(store: Store, flag: str) -> None:
+    await store.delete(_heartbeat_name(flag))
+    await store.delete(flag)
+
+
+async def _renew_forever(store: Store, name: str) -> None:
+    for count in itertools.count(1):
+        await asyncio.sleep(RENEW_SECONDS)
+        with contextlib.suppress(BackupError, OSError):  # The backup reports a failure of the store.
+            await store.put(name, b"%d" % count)
+
+
+async def remove_abandoned_flags(store: Store) -> list[str]:
+    """Remove the flags of killed backups, and return the names of the others. This may take `STALE_SECONDS`."""
+    silent: dict[str, bytes | None] = {}  # The heartbeat of each flag, as long as it has not changed.
+    for item in await _list_flags(store):
+        if await _read_plain(store, item.name) == HAS_HEARTBEAT:
+            silent[item.name] = await _read_plain(store, _heartbeat_name(item.name))
+    # Count the polls instead of the time, because an outage of the store also stops the heartbeats.
+    polls_left = STALE_SECONDS / HEARTBEAT_POLL_SECONDS
+    while silent and polls_left > 0:
+        polls_left -= 1
+        await asyncio.sleep(HEARTBEAT_POLL_SECONDS)
+        for flag, heartbeat in list(silent.items()):
+            has_ended = await _read_plain(store, flag) is None
+            if has_ended or await _read_plain(store, _heartbeat_name(flag)) != heartbeat:
+                del silent[flag]
+    for flag in silent:
+        await _remove_flag(store, flag)
+    return sorted(item.name for item in await _list_flags(store))
+
+
+async def _read_plain(store: Store, name: str) -> bytes | None:
+    try:
+        return await store.plain.get(name)
+    except Missing:
+        return None
+
+
+async def _list_flags(store: Store) -> list[ObjectInfo]:
+    return [item async for item in store.list("pending/") if item.name != SCHEDULE_LOCK_NAME]
 
 
 async def is_pending(store: Store, id: str) -> bool:
@@ -67,16 +127,9 @@ async def is_pending(store: Store, id: str) -> bool:
 @contextlib.asynccontextmanager
 async def schedule_lock(store: Store) -> AsyncIterator[None]:
     """A lease that keeps two schedules from making the same backup twice. Safety does not depend on it."""
-
-    async def renew() -> None:
-        for count in itertools.count(1):
-            await asyncio.sleep(RENEW_SECONDS)
-            with contextlib.suppress(BackupError, OSError):  # The backup reports a failure of the store.
-                await store.put(SCHEDULE_LOCK_NAME, b"%d" % count)
-
     while not await store.put_new(SCHEDULE_LOCK_NAME, secrets.token_bytes(8)):
         await _wait_for_release(store, SCHEDULE_LOCK_NAME, math.inf)  # The other backup may take hours.
-    renewing = asyncio.create_task(renew())
+    renewing = asyncio.create_task(_renew_forever(store, SCHEDULE_LOCK_NAME))
     try:
         yield
     finally:
@@ -113,6 +166,15 @@ class GcLock:
         self._renewals = 0
         self._renewed_at = 0.0
         self.value = b""
+        # While the store has no space for the lock, these are the manifests that existed at the start.
+        self._unlocked_manifests: set[str] | None = None
+
+    async def acquire(self) -> None:
+        try:
+            while not await self._store.put_new(LOCK_NAME, self.next_value()):
+                await _wait_for_release(self._store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
+        except StoreFull:
+            self._unlocked_manifests = await self._list_manifests()
 
     def next_value(self) -> bytes:
         """Return a new value for the lock object. Waiters detect a renewal by the changed value."""
@@ -123,6 +185,9 @@ class GcLock:
 
     async def check(self) -> None:
         """Renew the lock if that is due. Call this before each removal. Raises BackupError if it is lost."""
+        if self._unlocked_manifests is not None:
+            await self._check_unlocked(self._unlocked_manifests)
+            return
         if asyncio.get_running_loop().time() - self._renewed_at < RENEW_SECONDS:
             return
         try:
@@ -138,6 +203,19 @@ class GcLock:
         if await _is_any_pending(self._store, remove_old=False):
             raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
 
+    async def _check_unlocked(self, known_manifests: set[str]) -> None:
+        """Take the lock if there is space by now, and check that no backup has run without it."""
+        with contextlib.suppress(StoreFull):
+            if await self._store.put_new(LOCK_NAME, self.next_value()):
+                self._unlocked_manifests = None
+        # A backup writes its manifest before it removes its flag, so this order cannot miss both.
+        is_running = await _is_any_pending(self._store, remove_old=False)
+        if is_running or await self._list_manifests() - known_manifests:
+            raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
+
+    async def _list_manifests(self) -> set[str]:
+        return {item.name async for item in self._store.list("backups/")}
+
 
 @contextlib.asynccontextmanager
 async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
@@ -146,8 +224,7 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
     Raises BackupError if another deletion holds the lock for too long.
     """
     lock = GcLock(store)
-    while not await store.put_new(LOCK_NAME, lock.next_value()):
-        await _wait_for_release(store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
+    await lock.acquire()
     try:
         yield None if await _is_any_pending(store, remove_old=True) else lock
     finally:
@@ -158,9 +235,9 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
 
 async def _is_any_pending(store: Store, remove_old: bool) -> bool:
     oldest = datetime.now(UTC) - MAX_PENDING_AGE
-    for item in [item async for item in store.list("pending/")]:
+    for item in await _list_flags(store):
         if item.modified_at > oldest:
             return True
         if remove_old:
-            await store.delete(item.name)
+            await _remove_flag(store, item.name)
     return False

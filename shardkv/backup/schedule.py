@@ -1,6 +1,6 @@
 """Scheduled backups with retention by count.
 
-The schedule has no state of its own. It reads the store, so a restart or a second copy reaches the same
+The schedule keeps its state in the store, so a restart or a second copy reaches the same
 decisions. These rules keep a restorable backup:
 
 - Only this cluster's backups count and are deleted. Its groups' random incarnations identify them, because a
@@ -10,22 +10,27 @@ decisions. These rules keep a restorable backup:
 - Nothing is deleted before the current backup has been read and verified, and then only backups that precede it
   in the groups' logs. That order is total and needs no clock, so of the backups that several copies have
   verified, the last one survives.
+- The last intact backup before a recovery or the loss of a group is held (`holds.py`), and does not count.
+
+If a backup fails, the schedule still prunes by these rules, because the store may be full.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from shardkv.backup import catalog
 from shardkv.backup.archive import QUERY_TIMEOUT_SECONDS, Archiver
 from shardkv.backup.create import Backup
 from shardkv.backup.entry_times import TOLERANCE_MS
-from shardkv.backup.gc_lock import schedule_lock
+from shardkv.backup.gc_lock import remove_abandoned_flags, schedule_lock
+from shardkv.backup.holds import Holds
+from shardkv.backup.incidents import count_recoveries, find_incidents
 from shardkv.backup.manifest import BackupError, Damaged, Manifest, format_time, manifest_name
 from shardkv.backup.source import wall_clocks
-from shardkv.backup.store import Store, chunk_name
+from shardkv.backup.store import Store, StoreFull, chunk_name
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import report_backup
 from shardkv.shardctrler.client import ControllerClient
@@ -33,6 +38,7 @@ from shardkv.wire.calls import Dialer
 
 # The store is read at least this often, because others may delete backups, and the clocks may be set.
 MAX_WAIT_SECONDS = 3600.0
+GARBAGE_WAIT_SECONDS = 30.0  # A collection that another backup has postponed is repeated after this time.
 GAP_POLL_SECONDS = 0.2  # While the schedule waits, it asks the archiver for gaps at this interval.
 
 
@@ -48,46 +54,96 @@ class Schedule:
     every: float
     keep: int | None
     on_note: Callable[[str], None]
+    spared: Collection[str] = ()  # The backups with these ids are never deleted.
 
     def __post_init__(self) -> None:
         self._own: list[Manifest] = []
         self._current: Manifest | None = None
-        self._due_at = 0.0  # This is a time of the event loop.
+        self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
         self._verified, self._corrupt = "", set[str]()  # These are ids of backups.
-        self._must_rewrite = self._has_garbage = self._has_foreign = False
+        self._must_rewrite = self._has_foreign = False
+        self._has_garbage = self.keep is not None  # An earlier run may have ended before its collection.
+        self._blocking_flags: list[str] = []  # These pending backups have postponed the last collection.
+        self._holds = Holds(self.store, self._is_intact, self.on_note)
+        self._seen_groups: object = None  # The result of `_group_summary` at the start of the last run.
 
     async def run_once(self) -> None:
         """Make a backup if one is due, and prune. After any error, call it again."""
+        self._seen_groups = self._group_summary()
         await self._read_store()
+        try:
+            await self._create_if_due()
+        except BackupError as error:
+            await self._prune_after(error)
+            raise
+        current = self._current
+        assert current is not None
+        surplus = await self._find_surplus(current)
+        if surplus or current.id != self._verified:
+            await self._verify(current)
+        age = asyncio.get_running_loop().time() - self._current_at
+        await report_backup(self.dialer, self.controller.addresses, "backup", current.time_ms, age)
+        await self._delete(surplus)
+        await self._collect_garbage()
+
+    async def wait(self) -> None:
+        """Wait until `run_once` may have work."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (GARBAGE_WAIT_SECONDS if self._blocking_flags else MAX_WAIT_SECONDS)
+        while not self._is_due() and loop.time() < deadline and self._group_summary() == self._seen_groups:
+            await asyncio.sleep(GAP_POLL_SECONDS)
+
+    def _group_summary(self) -> object:
+        """A value that changes when a group is recovered or lost, so that its hold begins at once."""
+        recoveries = {group: count_recoveries(term) for group, term in self.archiver.last_terms.items()}
+        return recoveries, self.archiver.departed
+
+    async def _create_if_due(self) -> None:
         if self._is_due():
             async with schedule_lock(self.store):
                 await self._read_store()  # Another copy may have made the backup meanwhile.
                 if self._is_due():
                     await self._create()
-        assert self._current is not None
-        surplus = await self._find_surplus(self._current)
-        if surplus or self._current.id != self._verified:
-            await self._verify(self._current)
-        await report_backup(self.dialer, self.controller.addresses, "backup", self._current.time_ms)
+
+    async def _prune_after(self, failure: BackupError) -> None:
+        """Free what can be freed without a new backup. An error is only noted, so as not to hide `failure`."""
+        try:
+            surplus = await self._find_surplus(self._current) if self._current else []
+            if self._current and surplus:
+                await self._verify(self._current)
+                await self._delete(surplus)
+            # The next attempt could reuse the failed backup's chunks, but the archive needs the space now.
+            if surplus or isinstance(failure, StoreFull):
+                self._has_garbage = True
+                await self._collect_garbage()
+        except BackupError as error:
+            self.on_note(f"no space was freed: {error}")
+
+    async def _delete(self, surplus: list[Manifest]) -> None:
         for manifest in surplus:
             self._has_garbage = True
             await self.store.delete(manifest_name(manifest.id))
             self.on_note(f"deleted {manifest.id}, because --keep is {self.keep}")
-        if self._has_garbage:  # The collection is postponed while another backup runs.
-            self._has_garbage = await catalog.collect_garbage(self.store) is None
 
-    async def wait(self) -> None:
-        """Wait until `run_once` may have work."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + MAX_WAIT_SECONDS
-        while not self._is_due() and loop.time() < deadline:
-            await asyncio.sleep(GAP_POLL_SECONDS)
+    async def _collect_garbage(self) -> None:
+        if not self._has_garbage:
+            return
+        flags = await remove_abandoned_flags(self.store)
+        self._has_garbage = await catalog.collect_garbage(self.store) is None
+        blocking = flags if self._has_garbage else []
+        if blocking and blocking != self._blocking_flags:
+            self.on_note(
+                f"no space is freed while another backup is running. If none is, delete {', '.join(blocking)} "
+                f"in {self.store.url}, or wait a day"
+            )
+        self._blocking_flags = blocking
 
     def _is_due(self) -> bool:
         # A corrupt backup is replaced at once, because the archive may not continue the one before it.
         if self._current is None or self._must_rewrite:
             return True
-        return asyncio.get_running_loop().time() >= self._due_at or not self.archiver.continues(self._current)
+        age = asyncio.get_running_loop().time() - self._current_at
+        return age >= self.every or not self.archiver.continues(self._current)
 
     async def _read_store(self) -> None:
         manifests, errors = await catalog.scan(self.store)
@@ -109,9 +165,7 @@ class Schedule:
         for manifest in self._own:
             if manifest.time_ms <= now_ms + TOLERANCE_MS and manifest.id not in self._corrupt:
                 self._current = manifest
-                self._due_at = (
-                    asyncio.get_running_loop().time() + self.every - (now_ms - manifest.time_ms) / 1000
-                )
+                self._current_at = asyncio.get_running_loop().time() - (now_ms - manifest.time_ms) / 1000
 
     async def _create(self) -> None:
         if self._has_foreign and not self._own and await self._is_cluster_empty():
@@ -124,7 +178,7 @@ class Schedule:
         work = self.new_backup()
         self._current = await work.create(self._must_rewrite)
         self._own.append(self._current)
-        self._due_at, self._must_rewrite = began_at + self.every, False
+        self._current_at, self._must_rewrite = began_at, False
         # Another backup could do no more about these breaks, even if the groups' logs were rolled back.
         self.archiver.breaks = dict(self.archiver.breaks.items() - breaks.items())
         for line in (f"{self._current.id} shows {format_time(self._current.time_ms)}", *work.warnings):
@@ -140,13 +194,27 @@ class Schedule:
                 await catalog.verify(self.store, manifest)
         except Damaged as error:
             self._corrupt.add(manifest.id)
-            self._must_rewrite = True
+            self._must_rewrite |= manifest is self._current
             raise Damaged(f"backup {manifest.id} cannot be restored, and does not count: {error}") from None
-        self._verified = manifest.id
+        if manifest is self._current:
+            self._verified = manifest.id
+
+    async def _is_intact(self, manifest: Manifest) -> bool:
+        try:
+            await self._verify(manifest)
+        except Damaged as error:
+            self.on_note(str(error))
+            return False
+        return True
 
     async def _find_surplus(self, current: Manifest) -> list[Manifest]:
-        """The backups before the last `keep` complete ones, oldest first."""
-        earlier = sorted((each for each in self._own if _position(each) < _position(current)), key=_position)
+        """Update the holds, and return the other backups before the last `keep` complete ones, oldest first."""
+        backups = sorted(self._own, key=_position)
+        # The joins are read after `current` was made, so they show every loss that precedes it.
+        joins = await self.controller.joins(QUERY_TIMEOUT_SECONDS)
+        incidents = await find_incidents(self.store, backups, joins, self.archiver.last_terms)
+        exempt = {*await self._holds.update(incidents, backups), *self.spared}
+        earlier = [each for each in backups if _position(each) < _position(current) and each.id not in exempt]
         if self.keep is None or len(earlier) < self.keep:
             return []
         chunks, kept = {item.name async for item in self.store.list("chunks/")}, 1

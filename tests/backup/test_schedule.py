@@ -16,6 +16,7 @@ from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
 from shardkv.backup.schedule import Schedule
 from shardkv.backup.store import chunk_name
+from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.wire.calls import Code, reject
 from tests.backup.archived_logs import HOUR, Cluster, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
@@ -29,7 +30,7 @@ DAY = 24 * HOUR
 class World(Cluster):
     """A cluster with a hand-written log, and its store. It also stands in for `Backup`."""
 
-    addresses, warnings = (), ()
+    addresses, warnings, other_joins = (), (), ()
 
     def __init__(self):
         super().__init__(single_group_log())
@@ -44,6 +45,9 @@ class World(Cluster):
             manifest = await made(self.store, self.log)
             await self.store.delete(manifest_name(manifest.id))
             return await self.save(replace(manifest, id=id))
+
+    async def joins(self, timeout):
+        return [Claim(gid=1, joined=1, incarnation=1), *self.other_joins]
 
     async def save(self, manifest):
         await self.store.put(manifest_name(manifest.id), manifest.encode())
@@ -261,7 +265,7 @@ async def test_the_schedule_reports_what_it_has_made_and_deleted(world, *_):
     await world.run(keep=1, after_ms=DAY)
     made_line, warning, deleted_line = world.notes[-3:]
     assert made_line.startswith("b2 shows ") and warning == "a warning"
-    assert deleted_line == "deleted b1, because --keep is 1" and {"backup": world.log.now_ms} in reports
+    assert deleted_line == "deleted b1, because --keep is 1" and reports[-1]["backup"] == world.log.now_ms
 
 
 @scenario

@@ -19,9 +19,9 @@ from shardkv.backup.archive import Archiver, ForeignArchive, RoundResult
 from shardkv.backup.create import Backup
 from shardkv.backup.encryption import WrongKey
 from shardkv.backup.leases import RENEW_SECONDS
-from shardkv.backup.manifest import first_error
+from shardkv.backup.manifest import BackupError, first_error
 from shardkv.backup.schedule import Schedule
-from shardkv.backup.store import Store
+from shardkv.backup.store import Store, StoreFull
 from shardkv.cli.archive_service import install_archiver
 from shardkv.cli.commands.backup import (
     CONTROLLER_TIMEOUT_SECONDS,
@@ -40,7 +40,7 @@ from shardkv.cli.output import print_json, print_line, print_result
 from shardkv.cli.server_options import config_option
 from shardkv.cli.session import in_session, with_session
 from shardkv.node.systemd import notify_ready
-from shardkv.observe.backup_times import report_backup
+from shardkv.observe.backup_times import announce_periods, announcing_periods, report_backup
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.util.backoff import BackoffBounds, delay_after
 from shardkv.wire.util.text import plural
@@ -48,6 +48,7 @@ from shardkv.wire.util.text import plural
 # Archiving is retried soon, because the replicas keep their logs only for a while. A backup costs much more.
 ARCHIVE_BACKOFF_SECONDS, BACKUP_BACKOFF_SECONDS = (1.0, 15.0), (1.0, 300.0)
 PERMANENT_ERRORS = (WrongKey, ForeignArchive)  # Only other options can correct these.
+FULL_STORE_ADVICE = "If this persists, enlarge the store, use a smaller --keep, or run `shardkv backup delete`"
 
 
 @click.command()
@@ -97,6 +98,13 @@ def archive(
     it deletes an older one, and replaces a corrupt one. It never deletes another cluster's backups. It reports
     failures of the cluster or the store on stderr, and retries them. Two copies may run at once.
 
+    After each `shardkv recover` or loss of a group, the last intact backup before it is held in addition to
+    --keep, with its archive, until the schedule has run for a week. If the store is full, the backups beyond
+    --keep are deleted without waiting for a new one.
+
+    `shardkv status` reports a problem if no round has succeeded for 3 times --interval, or no backup for 1.25
+    times --backup-every, plus 30 seconds in both cases.
+
     Until it restarts, each replica keeps the log entries that the archiver has not copied yet. It keeps up to
     1 GiB or twice its data, whichever is more, but uses at most half of its free disk space above the reserve.
     At half of that limit, migrations pause and restores slow down. If the archiver stops, migrations continue
@@ -129,10 +137,13 @@ def archive(
     async def run_plain(session: Session) -> None:
         archiver = await start(session)
         async with archiver.retaining_logs():
-            await _run_round(session, archiver, output)
-            while not once:
-                await asyncio.sleep(interval)
+            if once:
                 await _run_round(session, archiver, output)
+                return
+            async with announcing_periods(session.dialer, session.controller, {"archive": interval}):
+                while True:
+                    await _run_round(session, archiver, output)
+                    await asyncio.sleep(interval)
 
     async def run_scheduled(store: Store, every: float, session: Session) -> None:
         nonlocal addresses
@@ -144,9 +155,11 @@ def archive(
             return Backup(controller, dialer, store, Random(), speed, on_note=print_note, login=login)
 
         schedule = Schedule(controller, dialer, store, archiver, new_backup, every, keep, print_note)
+        periods = {"archive": interval, "backup": every}
         try:
-            await archiver.start()
-            async with archiver.retaining_logs(), asyncio.TaskGroup() as tasks:
+            await _start_or_announce(session, archiver, periods)
+            announcing = announcing_periods(dialer, controller, periods)
+            async with announcing, archiver.retaining_logs(), asyncio.TaskGroup() as tasks:
                 tasks.create_task(_keep_backing_up(schedule))
                 await _keep_archiving(session, archiver, interval, output)
         except ExceptionGroup as failed:
@@ -173,6 +186,16 @@ def archive(
         await in_session(controllers and ",".join(addresses), work)
 
     run_async(partial(_retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS))
+
+
+async def _start_or_announce(session: Session, archiver: Archiver, periods: dict[str, float]) -> None:
+    """Start the archiver. If the store fails and the command will retry, make sure that `status` reports it."""
+    try:
+        await archiver.start()
+    except BackupError as error:
+        if not isinstance(error, PERMANENT_ERRORS):
+            await announce_periods(session.dialer, session.controller.addresses, periods)
+        raise
 
 
 async def _run_round(session: Session, archiver: Archiver, output: str) -> list[RoundResult]:
@@ -236,6 +259,7 @@ async def _retry(
         except Exception as error:
             if isinstance(error, (*PERMANENT_ERRORS, *passed_on)) or not (explained := explain_error(error)):
                 raise
+            advice = f". {FULL_STORE_ADVICE}" if isinstance(error, StoreFull) else ""
         delay = delay_after(failures, backoff)
-        print_note(f"{what} has failed, and is retried in {delay:.0f} s: {explained[0]}")
+        print_note(f"{what} has failed, and is retried in {delay:.0f} s: {explained[0]}{advice}")
         await asyncio.sleep(delay)

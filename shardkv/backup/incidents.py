@@ -1,0 +1,78 @@
+"""Finds the *incidents* in which a cluster may have lost writes: each `shardkv recover`, and each lost group.
+
+They are derived from lasting evidence, so it does not matter whether an archiver was running at the time:
+
+- A recovery skips `SKIPPED_TERMS` terms. So a group's term, in a backup or the archive, counts its recoveries.
+- `admin leave --data-is-lost` flags the group's join, and `admin rebuild-map` forgets a group that is gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from shardkv.backup.archive import ArchivedGroup, read_watermark
+from shardkv.backup.manifest import Manifest
+from shardkv.backup.store import Store
+from shardkv.raft.protocol.messages import Term
+from shardkv.raft.recover import SKIPPED_TERMS
+from shardkv.shardctrler.shardctrler_pb2 import Claim
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """One recovery of a group, or its loss."""
+
+    name: str  # This is unique among all clusters, because it has the group's incarnation.
+    reason: str
+    earlier: Sequence[Manifest]  # The backups that precede the incident, oldest first.
+
+
+def count_recoveries(term: Term) -> int:
+    return term // SKIPPED_TERMS
+
+
+async def find_incidents(
+    store: Store,
+    backups: Sequence[Manifest],
+    joins: Sequence[Claim],
+    archived_terms: Mapping[ArchivedGroup, Term],
+) -> list[Incident]:
+    """Find the incidents that any of one cluster's `backups`, oldest first, precedes. Raises BackupError."""
+    backed_up: dict[ArchivedGroup, list[Manifest]] = {}
+    for backup in backups:
+        for gid, part in backup.groups.items():
+            backed_up.setdefault(ArchivedGroup(gid, part.incarnation), []).append(backup)
+    joins_of: dict[ArchivedGroup, list[Claim]] = {}
+    for join in joins:
+        joins_of.setdefault(ArchivedGroup(join.gid, f"{join.incarnation:016x}"), []).append(join)
+    incidents = []
+    for group in sorted({*backed_up, *joins_of, *(series.first_series for series in archived_terms)}):
+        gid, with_group, own_joins = group.gid, backed_up.get(group, []), joins_of.get(group, [])
+        # A backup from before the group joined restores its keys too, together with the archive.
+        if with_group:
+            before_join = backups[: backups.index(with_group[0])]
+        elif own_joins:
+            joined = max(join.joined for join in own_joins)
+            before_join = [backup for backup in backups if backup.config_num < joined]
+        else:
+            before_join = await _before_end_of_archive(store, backups, group)
+
+        terms = [backup.groups[gid].term for backup in with_group]
+        terms += [term for series, term in archived_terms.items() if series.first_series == group]
+        for number in range(1, count_recoveries(max(terms, default=0)) + 1):
+            earlier = [backup for backup in with_group if count_recoveries(backup.groups[gid].term) < number]
+            reason = f"group {gid} was recovered"
+            incidents.append(Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier]))
+        if not own_joins or any(join.lost for join in own_joins):
+            reason = f"group {gid} was lost" if own_joins else f"group {gid} was lost, or had left"
+            incidents.append(Incident(f"{group}-loss", reason, [*before_join, *with_group]))
+    return [incident for incident in incidents if incident.earlier]
+
+
+async def _before_end_of_archive(
+    store: Store, backups: Sequence[Manifest], group: ArchivedGroup
+) -> list[Manifest]:
+    """The backups that precede a group of which only the archive is left. Only the clocks can tell that."""
+    watermark = await read_watermark(store, backups[-1].cluster, group)
+    return [backup for backup in backups if watermark and backup.time_ms <= watermark.time_ms]

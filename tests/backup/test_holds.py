@@ -1,0 +1,305 @@
+"""The schedule holds the last intact backup before each recovery or loss, and frees a full store."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from shardkv.backup import catalog, gc_lock, holds, schedule
+from shardkv.backup.archive import ArchivedGroup, Watermark, watermark_name
+from shardkv.backup.incidents import find_incidents
+from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
+from shardkv.backup.store import StoreFull, chunk_name
+from shardkv.raft.recover import SKIPPED_TERMS
+from shardkv.shardctrler.shardctrler_pb2 import Claim
+from tests.backup.archived_logs import puts, restored, single_group_log
+from tests.backup.in_memory import InMemory
+from tests.backup.test_schedule import DAY, World
+from tests.server.test_versions import inline
+from tests.sim.loop import world_time
+from tests.sim.virtual_time import in_virtual_time
+
+WEEK_SECONDS = 7 * 86_400
+
+
+class SmallStore(InMemory):
+    capacity = float("inf")
+
+    def used(self):
+        return sum(map(len, self.objects.values()))
+
+    async def put(self, name, data):
+        if self.used() + len(data) > self.capacity:
+            raise StoreFull(f"{name} was not written")
+        await super().put(name, data)
+
+    async def put_new(self, name, data):
+        if name in self.objects:
+            return False
+        await self.put(name, data)
+        return True
+
+
+@pytest.fixture
+def world(monkeypatch):
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    world = World()
+    world.store = SmallStore()
+    return world
+
+
+def recover(world):
+    """Recover a survivor that has every archived entry, so that the archive does not fork."""
+    world.log.put("recovered", term=world.log.entries[-1].term + SKIPPED_TERMS)
+
+
+async def corrupt(world, id):
+    world.store.objects[chunk_name((await catalog.find(world.store, id)).groups[1].chunks[0])] = b"corrupt"
+
+
+async def garbage(store):
+    needed = {chunk_name(digest) for each in await catalog.list_backups(store) for digest in each.digests()}
+    return {name for name in store.objects if name.startswith(("chunks/", "pending/", "cleaning/"))} - needed
+
+
+# ---- Holds
+
+
+def test_the_writes_that_a_recovery_has_lost_can_be_restored_days_later(world, tmp_path):
+    async def scenario():
+        await world.run(keep=1)
+        moment = puts(world.log, "lost", 9)
+        await world.run(keep=1)
+        now_ms, world.log = world.log.now_ms, single_group_log()
+        world.log.now_ms = now_ms
+        recover(world)
+        for number in (2, 3, 4):
+            puts(world.log, "new", 9, term=world.log.entries[-1].term)
+            assert await world.run(keep=1, after_ms=DAY) == ["b1", f"b{number}"]
+        assert "lost8" in await restored(world.store, tmp_path, moment)
+
+    asyncio.run(scenario())
+
+
+@in_virtual_time
+async def test_a_hold_lasts_a_week_despite_restarts_clock_jumps_and_a_second_copy(world):
+    await world.run()
+    recover(world)
+    assert await world.run(keep=1, after_ms=DAY) == ["b1", "b2"]
+    assert await world.run(keep=1, after_ms=999 * DAY) == ["b1", "b3"]
+    for seconds, expected in ((1000, ["b1", "b3"]), (WEEK_SECONDS - 1001, ["b1", "b3"]), (1, ["b3"])):
+        copies = [await world.start(keep=1) for _ in range(2)]
+        for pause in (0, seconds):
+            await asyncio.sleep(pause)
+            for copy in copies:
+                await copy.run_once()
+        assert await world.backups() == expected
+    assert not await holds.active_holds(world.store)
+    said = [note for note in world.notes if "held" in note]
+    assert said == ["b1 is held for another 7 days, because group 1 was recovered after it was made"]
+
+
+@in_virtual_time
+async def test_each_recovery_has_its_own_backup_and_week_in_addition_to_keep(world):
+    running = await world.start(keep=2)
+    await running.run_once()
+    for is_recovered in (True, True, False, False):
+        if is_recovered:
+            recover(world)
+        world.log.now_ms += DAY
+        await running.run_once()
+        await asyncio.sleep(86_400)
+    assert await world.backups() == ["b1", "b2", "b4", "b5"]
+    await asyncio.sleep(3 * 86_400)
+    await running.run_once()
+    assert await world.backups() == ["b2", "b4", "b5"]
+    await catalog.delete(world.store, "b2")
+    assert await world.run(keep=2) == ["b4", "b5"]
+
+
+@pytest.mark.parametrize(("damaged", "held"), [([], "b2"), (["b2"], "b1"), (["b1", "b2"], "b2")])
+@in_virtual_time
+async def test_the_held_backup_is_the_last_that_is_intact_after_the_recovery(world, damaged, held):
+    running = await world.start()
+    for _ in range(2):
+        await running.run_once()
+        world.log.now_ms += DAY
+    for id in damaged:
+        await corrupt(world, id)
+    recover(world)
+    running.keep = 1
+    for _ in range(2):
+        await running.run_once()
+    assert await world.backups() == [held, "b3"]
+    assert sum("cannot be restored" in note for note in world.notes) == len(damaged)
+
+
+@in_virtual_time
+async def test_a_hold_begins_before_the_next_backup_and_again_if_its_record_is_corrupt(world):
+    running = await world.start(keep=1)
+    await running.run_once()
+    recover(world)
+    await running.archiver.run_round()
+    await running.wait()
+    await running.run_once()
+    assert world_time() == 0 and list(await holds.active_holds(world.store)) == await world.backups() == ["b1"]
+    (name,) = [name for name in world.store.objects if name.startswith("holds/")]
+    for content in (b"", b"[]", b"{}"):
+        world.store.objects[name] = content
+        assert "b1" in await world.run(keep=1, after_ms=DAY)
+
+
+@in_virtual_time
+async def test_a_hold_outlasts_its_evidence_and_is_not_counted_down_by_another_cluster(world):
+    await world.run()
+    world.other_joins = [Claim(gid=2, joined=2, incarnation=2, lost=True)]
+    await world.run()
+    world.other_joins = []
+    of_other_cluster = holds.Holds(world.store, None, None)
+    for pause in (0, WEEK_SECONDS):
+        await asyncio.sleep(pause)
+        assert not await of_other_cluster.update([], [])
+    assert await world.run(keep=1, after_ms=DAY) == ["b1", "b2"]
+
+
+JOINED, LOST = Claim(gid=2, joined=2, incarnation=2), Claim(gid=2, joined=2, incarnation=2, lost=True)
+# Each case has group 2's term in the backups 1 to 3 (0 if it is absent), its joins, and its archived term.
+INCIDENTS = {
+    "elections": ([0, 1, SKIPPED_TERMS - 1], [JOINED], 0, {}),
+    "it has left": ([0, 1, 0], [JOINED], 1, {}),
+    "recovered without an archiver": ([0, 1, SKIPPED_TERMS + 1], [JOINED], 0, {"recovery-1": "12"}),
+    "recovered before all backups": ([SKIPPED_TERMS + 1] * 3, [JOINED], 0, {}),
+    "recovered before its first backup": ([0, SKIPPED_TERMS + 1, 0], [JOINED], 0, {"recovery-1": "1"}),
+    "recovered twice": ([0, 1, 0], [JOINED], 2 * SKIPPED_TERMS, {"recovery-1": "12", "recovery-2": "12"}),
+    "lost, and its number reused": (
+        [0, 1, 0],
+        [LOST, Claim(gid=2, joined=9, incarnation=7)],
+        0,
+        {"loss": "12"},
+    ),
+    "lost before its first backup": ([0, 0, 0], [LOST], 1, {"loss": "1"}),
+    "forgotten by a rebuild": ([1, 1, 0], [], 0, {"loss": "12"}),
+    "forgotten before its first backup": ([0, 0, 0], [], 1, {"loss": "12"}),
+}
+
+
+@pytest.mark.parametrize("case", INCIDENTS)
+@in_virtual_time
+async def test_an_incident_knows_the_backups_before_it(case):
+    terms, joins, archived_term, expected = INCIDENTS[case]
+    store, group = InMemory(), ArchivedGroup(2, f"{2:016x}")
+    await store.put(watermark_name("c", group), Watermark(1, 1, 2, 0).encode(group))
+    backups = [
+        Manifest(str(n), "c", n, n, groups={2: GroupBackup(1, term, group.incarnation)} if term else {})
+        for n, term in enumerate(terms, 1)
+    ]
+    found = await find_incidents(store, backups, joins, {group: archived_term} if archived_term else {})
+    earlier = {each.name: "".join(backup.id for backup in each.earlier) for each in found}
+    assert earlier == {f"{group}-{name}": ids for name, ids in expected.items()}
+    assert all(("had left" in each.reason) == (not joins) for each in found)
+
+
+# ---- Pruning
+
+
+@in_virtual_time
+async def test_spared_backups_stay_while_later_ones_are_pruned(world):
+    await world.run()
+    running = replace(await world.start(keep=1), spared={"b1"})
+    for _ in range(2):
+        world.log.now_ms += DAY
+        await running.run_once()
+    assert await world.backups() == ["b1", "b3"]
+
+
+@in_virtual_time
+async def test_a_namesake_keeps_its_backup_but_does_not_keep_this_cluster_s_archive(world):
+    first = await world.create()
+    other = replace(first, id="other", time_ms=1, groups={1: replace(first.groups[1], incarnation="f" * 16)})
+    await world.save(other)
+    puts(world.log, "k", 9)
+    assert await world.run(keep=1, after_ms=DAY) == ["b2", "other"]
+    assert not [name for name in world.store.objects if "/0000000000000001-" in name]
+    await catalog.verify(world.store, other)
+
+
+@pytest.mark.parametrize("is_newest_corrupt", [False, True])
+@in_virtual_time
+async def test_a_full_store_is_pruned_down_to_a_verified_backup_and_the_held_ones(world, is_newest_corrupt):
+    await world.create()
+    recover(world)
+    for _ in range(3):
+        await world.create()
+    if is_newest_corrupt:
+        await corrupt(world, "b4")
+    world.log.now_ms += DAY
+    running = await world.start(keep=1)
+    world.store.capacity = 0  # Not even a deletion makes room for the lock.
+    for _ in range(2):
+        with pytest.raises(StoreFull):
+            await running.run_once()
+    assert await world.backups() == (["b1", "b3", "b4"] if is_newest_corrupt else ["b1", "b4"])
+    assert any("no space was freed" in note for note in world.notes) == is_newest_corrupt
+    assert not await garbage(world.store)
+
+
+@pytest.mark.parametrize("error", [StoreFull, BackupError])
+@in_virtual_time
+async def test_the_chunks_of_a_failed_backup_stay_for_the_next_attempt_unless_the_store_is_full(world, error):
+    async def fail(rewrite):
+        await world.store.put(chunk_name("a" * 64), b"chunk")
+        raise error("it has failed")
+
+    world.create = fail
+    with pytest.raises(error):
+        await world.run()
+    assert bool(await garbage(world.store)) == (error is BackupError)
+
+
+@pytest.mark.parametrize("name", ["pending/new", manifest_name("new")])
+@pytest.mark.parametrize("capacity", [0, 1000])
+@in_virtual_time
+async def test_a_deletion_that_had_no_space_for_its_lock_notices_a_backup(name, capacity):
+    store = SmallStore()
+    store.capacity = 0
+    async with gc_lock.acquire_gc_lock(store) as lock:
+        await lock.check()
+        store.objects[name], store.capacity = b"", capacity
+        with pytest.raises(BackupError, match="a backup has started"):
+            await lock.check()
+        assert (gc_lock.LOCK_NAME in store.objects) == bool(capacity)
+
+
+async def start_slow_backup(store):
+    async def run():
+        async with gc_lock.pending_backup(store, "slow"):
+            await store.put(chunk_name("a" * 64), b"chunk")
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(0)
+    return task
+
+
+@in_virtual_time
+async def test_space_is_freed_a_minute_after_a_backup_was_killed_but_not_while_it_runs(world):
+    await world.run()
+    slow = await start_slow_backup(world.store)
+    await world.store.put(gc_lock.SCHEDULE_LOCK_NAME, b"killed")
+    running = await world.start(keep=1)
+    for _ in range(3):
+        await running.run_once()
+    assert {"pending/slow", chunk_name("a" * 64)} <= await garbage(world.store)
+    assert sum("delete pending/slow in" in note for note in world.notes) == 1
+    slow.cancel()
+    killed_at = world_time()
+    await running.wait()
+    await running.run_once()
+    assert await garbage(world.store) == {gc_lock.SCHEDULE_LOCK_NAME}
+    assert world_time() - killed_at == pytest.approx(schedule.GARBAGE_WAIT_SECONDS + 30, abs=0.5)
+
+
+@in_virtual_time
+async def test_the_flag_of_a_version_without_heartbeats_stays(world):
+    await world.store.put("pending/old", b"being made")
+    assert await gc_lock.remove_abandoned_flags(world.store) == ["pending/old"]
