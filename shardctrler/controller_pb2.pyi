@@ -7,12 +7,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class QueryRequest(_message.Message):
-    __slots__ = ("latest", "num")
+    __slots__ = ("latest", "num", "sight")
     LATEST_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
+    SIGHT_FIELD_NUMBER: _ClassVar[int]
     latest: bool
     num: int
-    def __init__(self, latest: bool = ..., num: _Optional[int] = ...) -> None: ...
+    sight: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, latest: bool = ..., num: _Optional[int] = ..., sight: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Config(_message.Message):
     __slots__ = ("num", "shards", "groups", "claims", "retention")

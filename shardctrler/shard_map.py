@@ -170,6 +170,13 @@ class Retention:
     minutes: int = 0
     max_bytes: int = 0
 
+    def describe_keys(self) -> str:
+        """Say which changes are retained."""
+        if self.prefixes:
+            return f"the changes of {', '.join(map(quote_key, self.prefixes))} are retained"
+        # A rule has limits without prefixes only if they are all hidden from the user (`visibility.py`).
+        return "no changes of your keys are retained" if self.minutes else "no changes are retained"
+
 
 @dataclass(frozen=True, slots=True)
 class Change:
@@ -350,8 +357,7 @@ def summarize_change(change: Change) -> str:
     if change.merge is not None:
         clauses.append(f"shard {change.merge.right} is merged into shard {change.merge.shard}")
     if change.retention is not None and not change.joined:
-        prefixes = ", ".join(map(quote_key, change.retention.prefixes))
-        clauses.append(f"the changes of {prefixes} are retained" if prefixes else "no changes are retained")
+        clauses.append(change.retention.describe_keys())
     return "; ".join([*clauses, *_describe_moves(change.moves)]) or "nothing moves"
 
 

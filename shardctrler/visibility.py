@@ -17,6 +17,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import prefix_end, prefixes_cover
 from shardkv.shardctrler.balance.heat import coarsen_bands, refine_bands
 from shardkv.shardctrler.shard_map import quote_key
@@ -66,6 +67,15 @@ class KeyVisibility:
             return text
         stems = tuple(quote_key(prefix)[1:-1] for prefix in self.prefixes)
         return QUOTED_KEY.sub(lambda key: key[0] if key[0][1:].startswith(stems) else "a key", text)
+
+    def redact_retention(self, rule: pb.Retention) -> None:
+        """Narrow a retention rule to the keys that the user may see, in place. Its limits stay."""
+        if not self.prefixes or not rule.prefixes:
+            return
+        retained = tuple(rule.prefixes)
+        within_own = {prefix for prefix in retained if prefix.startswith(self.prefixes)}
+        wholly_retained = {prefix for prefix in self.prefixes if prefix.startswith(retained)}
+        rule.prefixes[:] = sorted(within_own | wholly_retained)
 
     def round_counter(self, total: int) -> int:
         """Round a count of operations that includes those of other users."""

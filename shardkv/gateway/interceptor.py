@@ -18,6 +18,7 @@ from shardkv.server.access.authorizer import AccessControl
 from shardkv.server.access.login_advice import LOGIN_NOT_UNDERSTOOD
 from shardkv.server.access.unary import has_identity, login_in, permission_for
 from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.wire.calls import GRPC_PERMISSIONS, USERS_NOT_LOADED, Permission
 from shardkv.wire.rpc.acceptor import OVER_QUOTA
 from shardkv.wire.rpc.fairness import OWNER
@@ -150,6 +151,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             raise CallFailed.busy("a quota is used up", wait)
         if GRPC_PERMISSIONS[path] is Permission.ADMIN:
             request.user = access.history_name(caller)
+        if isinstance(request, QueryRequest):
+            request.sight[:] = access.visibility(caller).prefixes
         login = login_in(context.invocation_metadata()) if caller.verifier else None
         has_certificate = bool(caller.user and self._connections.certificate_user(context.peer()))
         recheck = partial(self._recheck, access.accounts, caller, path, request)

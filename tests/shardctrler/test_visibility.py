@@ -12,6 +12,7 @@ from shardkv.observe.load import Load
 from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
+from shardkv.shardctrler.codec import retention_in
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, REDACTED_CALLS, KeyVisibility
 from shardkv.web.server import filter_for_user
@@ -141,3 +142,30 @@ def test_only_a_restricted_user_loses_the_key_of_an_undecided_transaction_and_on
     assert APP.redact_undecided(foreign).key == "(of another user)"
     assert ALL_KEYS.redact_undecided(foreign) == foreign
     assert APP.redact_undecided(Undecided()) == Undecided()
+
+
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_a_user_sees_only_its_own_part_of_the_retention_rule(world):
+    rule = pb.Retention(prefixes=[b"app/cfg/", b"crm/"], minutes=5, max_bytes=10**6)
+    await world.controller.admin(pb.AdminRequest(retain=rule), 5.0)
+    await world.join(2)  # A join repeats the rule.
+
+    async def call(prefixes, method, request):
+        accounts = Accounts(enabled=True, users={"app": User("app", Role.READ_ONLY, prefixes)})
+        access = AccessControl(lambda: accounts, Member("c", 0, 1), Secrets(["0" * 64]), False, Limits())
+        payload = access.admit(Caller("?", user="app"), method, request.SerializeToString())
+        return parse_reply(await world.of(0)[0].controller.handle(method, payload))[1]
+
+    for own, visible in [
+        ((), [b"app/cfg/", b"crm/"]),
+        ((b"app/",), [b"app/cfg/"]),
+        ((b"crm/eu/", b"x"), [b"crm/eu/"]),
+        ((b"x",), []),
+    ]:
+        config = pb.Config.FromString(await call(own, "ctl.query", pb.QueryRequest(latest=True, sight=[b""])))
+        changes = pb.ChangesReply.FromString(await call(own, "ctl.changes", pb.ChangesRequest())).changes
+        rules = [each.retention for each in (config, *changes) if each.HasField("retention")]
+        assert [list(each.prefixes) for each in rules] == [visible] * 3
+    assert retention_in(config).describe_keys() == "no changes of your keys are retained"
+    forwarded = await call((), "ctl.query", pb.QueryRequest(latest=True, sight=[b"app/"]))
+    assert b"crm/" not in forwarded

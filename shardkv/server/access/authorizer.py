@@ -27,6 +27,7 @@ from shardkv.server.access.payloads import (
     parse,
     reads_all,
     restrict_changes_request,
+    restrict_query,
     restrict_reservation,
     snapshot_request,
 )
@@ -325,12 +326,15 @@ class AccessControl:
         if method in ATTRIBUTED_CALLS:
             payload = self._with_caller_name(caller, ATTRIBUTED_CALLS[method], payload)
         if method == "ctl.changes" and not self._sees_users(caller):
-            payload = restrict_changes_request(self._visibility(caller), payload)
+            payload = restrict_changes_request(self.visibility(caller), payload)
+        # A process that forwards a user's query has restricted it already.
+        if method == "ctl.query" and self._restricted_user(caller) is not None:
+            payload = restrict_query(self.visibility(caller), payload)
         if method in REDACTED_CALLS:
             if self._is_node(caller):
                 return payload
             flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
-            return flags + self._visibility(caller).pack()
+            return flags + self.visibility(caller).pack()
         if method == "kv.reserve" and (restricted := self._restricted_user(caller)) is not None:
             return restrict_reservation(restricted, payload)
         if method == "kv.watch":
@@ -410,14 +414,14 @@ class AccessControl:
         ranges = KeyRanges.of((prefix, frames.after_prefix(prefix)) for prefix in user.prefixes)
         return replace(request, ranges=ranges).pack()
 
-    def _visibility(self, caller: Caller) -> KeyVisibility:
+    def visibility(self, caller: Caller) -> KeyVisibility:
         """The caller's visibility: which data it may see in statuses."""
         user = self._restricted_user(caller)
         return KeyVisibility(user.prefixes) if user is not None else KeyVisibility()
 
     def page_visibility(self, login: Login | None) -> KeyVisibility:
         """The visibility of a browser with this login, once the web page has admitted it."""
-        return self._visibility(self._authenticate_token(self._accounts(), "?", login))
+        return self.visibility(self._authenticate_token(self._accounts(), "?", login))
 
     def history_name(self, caller: Caller) -> str:
         """The name of an admitted caller for the history of changes. Empty while access control is off."""

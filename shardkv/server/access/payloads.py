@@ -68,6 +68,14 @@ def restrict_changes_request(visibility: KeyVisibility, payload: bytes) -> bytes
     return request.SerializeToString()
 
 
+def restrict_query(visibility: KeyVisibility, payload: bytes) -> bytes:
+    """Restrict a request for the shard map to the retained prefixes that the caller may see."""
+    if (request := parse(ctl.QueryRequest, payload)) is None:
+        return payload  # The server will reject the malformed request.
+    request.sight[:] = visibility.prefixes
+    return request.SerializeToString()
+
+
 def _forbids_body(user: User, packed: bytes) -> bool:
     body = unpack(packed)
     return not (all(user.may_scan(start, end) for start, end, _ in body.ranges) and user.may_access(body.keys))
