@@ -11,7 +11,7 @@ from shardkv.admin.session import Session
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import format_local_time
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
@@ -45,6 +45,40 @@ async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Over
             reason = f"group {late[0]} has not learned it yet: `shardkv status` shows why"
             raise Failed(f"the rule is set, but {reason}", UNREACHABLE)
         await asyncio.sleep(POLL_SECONDS)
+
+
+def describe_losses(old: Retention, new: Retention) -> list[str]:
+    """A warning for each way in which the new rule retains less than the old one."""
+    if not old.prefixes:
+        return []
+    dropped = ", ".join(quote_key(each) for each in old.prefixes if not each.startswith(new.prefixes))
+    if not new.prefixes:
+        return [f"clearing the rule deletes the retained changes of {dropped}"]
+    losses = []
+    if dropped:
+        losses.append(
+            f"with the new rule, the changes of {dropped} are no longer retained, except under the new "
+            "prefixes. Each rule replaces the last one, so name all prefixes"
+        )
+    if new.minutes < old.minutes:
+        losses.append(
+            f"the new rule shortens the time from {format_period(old)} to {format_period(new)}, "
+            "which deletes the older changes"
+        )
+    if new.max_bytes < old.max_bytes:
+        losses.append(
+            f"the new rule lowers the size from {format_size(old)} to {format_size(new)}, "
+            "which deletes the oldest changes of each larger log"
+        )
+    return losses
+
+
+def format_period(rule: Retention) -> str:
+    return f"{rule.minutes}m" if rule.minutes % 60 else f"{rule.minutes // 60}h"
+
+
+def format_size(rule: Retention) -> str:
+    return f"{rule.max_bytes // 10**6:,} MB"
 
 
 async def repeat_rule(session: Session, timeout: float) -> None:

@@ -181,6 +181,12 @@ def parse_seconds(text: str) -> float:
         raise ValueError(f"{text!r} is no time: give seconds, or a unit, like 90, 5m, 12h, 7d") from None
 
 
+class AmbiguousSeconds(float):
+    """A duration that was given without a unit, and is so small that hours or days may have been meant."""
+
+    BELOW = 100
+
+
 class Duration(FiniteRange):
     """Seconds as a number, or with a unit: 90, 250ms, 90s, 5m, 12h, 7d."""
 
@@ -189,14 +195,16 @@ class Duration(FiniteRange):
             seconds = parse_seconds(value) if isinstance(value, str) else value
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if isinstance(value, str) and not value.endswith(tuple(UNITS)) and 0 < seconds < (self.min or 0):
+        lacks_unit = isinstance(value, str) and not value.endswith(tuple(UNITS))
+        if lacks_unit and 0 < seconds < (self.min or 0):
             self.fail(
                 f"{value} has no unit, so it counts as seconds, and the minimum is {self.min:g}s. Add one of "
                 f"the units m, h and d, as in {value}m",
                 param,
                 ctx,
             )
-        return super().convert(seconds, param, ctx)
+        checked = super().convert(seconds, param, ctx)
+        return AmbiguousSeconds(checked) if lacks_unit and checked < AmbiguousSeconds.BELOW else checked
 
 
 def output_option_with(fields: str = "") -> Callable[[Callable[..., Any]], Callable[..., Any]]:

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import shlex
+from dataclasses import replace
 from math import ceil
 
 import click
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.retention import change_log_of, describe_change_logs, set_rule
+from shardkv.admin.retention import (
+    change_log_of,
+    describe_change_logs,
+    describe_losses,
+    format_period,
+    format_size,
+    set_rule,
+)
 from shardkv.admin.session import Session
 from shardkv.cli.commands.data import open_clerk, warn_about_wildcard
-from shardkv.cli.common import Duration, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import AmbiguousSeconds, Duration, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_json, print_line, warn
@@ -20,9 +29,9 @@ from shardkv.client.errors import ChangesLost
 from shardkv.client.history import PastChange
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.shard_map import Retention, quote_key
+from shardkv.shardctrler.shard_map import Retention
 
-DEFAULT_SECONDS, DEFAULT_MB = 24 * 3600, 1024
+DEFAULT_LIMITS = Retention(minutes=24 * 60, max_bytes=1024 * 10**6)
 MAX_SECONDS = 3650 * 24 * 3600
 
 
@@ -32,9 +41,13 @@ MAX_SECONDS = 3650 * 24 * 3600
     "--for",
     "seconds",
     type=Duration(60, MAX_SECONDS),
-    help="How long to keep changes, in seconds or with a unit. Default: 24h.",
+    help="How long to keep changes, with a unit such as 72h, or in seconds. Default: as before, or 24h.",
 )
-@click.option("--max-mb", type=click.IntRange(1, 10**9), help="The limit of each group's log. Default: 1024.")
+@click.option(
+    "--max-mb",
+    type=click.IntRange(1, 10**9),
+    help="The limit of each group's log. Default: as before, or 1024.",
+)
 @click.option("--clear", is_flag=True, help="Retain nothing, and delete all retained changes.")
 @escaped_option
 @controllers_option
@@ -68,24 +81,20 @@ def retain(
         raise click.UsageError("give either PREFIX or --clear")
     if not prefixes and (seconds or max_mb):
         raise click.UsageError("--for and --max-mb need the prefixes to retain")
-    wanted = pb.Retention(prefixes=[key_bytes(prefix) for prefix in prefixes])
-    if prefixes:
-        wanted.minutes = ceil((seconds or DEFAULT_SECONDS) / 60)
-        wanted.max_bytes = (max_mb or DEFAULT_MB) * 10**6
+    keys = tuple(key_bytes(prefix) for prefix in prefixes)
+    for prefix in prefixes:
+        _warn_about_pattern(prefix)
 
     async def run(session: Session) -> Overview:
-        if prefixes:
-            old = (await session.controller.query(None, timeout)).retention or Retention()
-            overview = await set_rule(session, wanted, timeout)
-            if dropped := [each for each in old.prefixes if not each.startswith(tuple(wanted.prefixes))]:
-                warn(
-                    f"shardkv: the changes of {', '.join(map(quote_key, dropped))} are no longer retained, "
-                    "except under the new prefixes. Each rule replaces the last one, so name all prefixes"
-                )
-            return overview
-        if clear:
-            return await set_rule(session, wanted, timeout)
-        return await session.overview(timeout, with_sizes=False)
+        if not prefixes and not clear:
+            return await session.overview(timeout, with_sizes=False)
+        old = (await session.controller.query(None, timeout)).retention or Retention()
+        new = Retention() if clear else _new_rule(old, keys, seconds, max_mb)
+        # The warnings come first, because `set_rule` can fail after it has set the rule.
+        for loss in describe_losses(old, new):
+            warn(f"shardkv: {loss}")
+        wanted = pb.Retention(prefixes=new.prefixes, minutes=new.minutes, max_bytes=new.max_bytes)
+        return await set_rule(session, wanted, timeout)
 
     overview = with_session(controllers, run)
     rule = overview.config.retention or Retention()
@@ -101,15 +110,39 @@ def retain(
             {"prefixes": retained, "seconds": rule.minutes * 60, "max_bytes": rule.max_bytes, "groups": groups}
         )
     elif not rule.prefixes:
-        print_line("no changes are retained")
+        print_line(rule.describe_keys())
     else:
-        period = f"{rule.minutes}m" if rule.minutes % 60 else f"{rule.minutes // 60}h"
-        names = ", ".join(map(quote_key, rule.prefixes))
-        print_line(
-            f"the changes of {names} are retained for {period}, up to {rule.max_bytes // 10**6:,} MB per group"
-        )
+        print_line(f"{rule.describe_keys()} for {format_period(rule)}, up to {format_size(rule)} per group")
         for line in describe_change_logs(overview):
             print_line(line)
+
+
+def _new_rule(
+    old: Retention, prefixes: tuple[bytes, ...], seconds: float | None, max_mb: int | None
+) -> Retention:
+    """The rule that the arguments ask for. An omitted limit keeps its value."""
+    rule = replace(old if old.prefixes else DEFAULT_LIMITS, prefixes=prefixes)
+    if max_mb is not None:
+        rule = replace(rule, max_bytes=max_mb * 10**6)
+    if seconds is None:
+        return rule
+    minutes = ceil(seconds / 60)
+    if isinstance(seconds, AmbiguousSeconds):
+        reading = f"--for {seconds:g} has no unit, so it counts as seconds"
+        if minutes < old.minutes:
+            minutes = old.minutes
+            reading += f". That would delete changes, so the time stays {format_period(old)}"
+        warn(f"shardkv: {reading}. Add the unit that you mean: {seconds:g}s, {seconds:g}h or {seconds:g}d")
+    return replace(rule, minutes=minutes)
+
+
+def _warn_about_pattern(prefix: str) -> None:
+    """Give a hint if a prefix looks like a wildcard or a list. Keys may contain both characters."""
+    if "*" not in prefix and "," not in prefix:
+        return
+    meant = [part.strip().partition("*")[0] for part in prefix.split(",") if part.strip()]
+    advice = f". You may mean: {shlex.join(meant)}" if meant else ""
+    warn(f"shardkv: {prefix!r} is one literal prefix: stars and commas are ordinary characters{advice}")
 
 
 @click.command()
