@@ -504,11 +504,13 @@ class ControllerMachine(InMemoryMachine):
 
     def export(self) -> pb.ExportedState:
         """All that a backup needs of the controllers."""
+        config = config_to_pb(self.config)
+        config.claims.extend(self.claims())  # They identify the cluster even after all groups were replaced.
         return pb.ExportedState(
             format=EXPORT_FORMAT,
             accounts=self.accounts.encode(),
             auto=self.auto.mode,
-            config=config_to_pb(self.config),
+            config=config,
         )
 
     def _check_not_in_doubt(self) -> None:

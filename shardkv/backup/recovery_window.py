@@ -61,6 +61,13 @@ class RecoveryWindows:
                 ends.append(await self._checked_end_ms(all_series, group_backup))
         return max(ends) if manifest.time_ms < max(ends) <= MAX_TIME_MS else None
 
+    async def watermark_times_ms(self, manifest: Manifest) -> list[int]:
+        """The times at which the archives of the backup's remaining groups end, regardless of gaps."""
+        archived = await self._archive(manifest.cluster)
+        groups = [ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.groups.items()]
+        watermarks = [archived[group][-1].watermark for group in groups if group in archived]
+        return [watermark.time_ms for watermark in watermarks if watermark and not watermark.has_left]
+
     async def _checked_end_ms(self, all_series: Sequence[Series], group_backup: GroupBackup | None) -> int:
         try:
             return await self._group_end_ms(all_series, group_backup)

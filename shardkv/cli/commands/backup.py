@@ -30,6 +30,7 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.retention import set_rule
 from shardkv.admin.session import Session
 from shardkv.backup import catalog
+from shardkv.backup.clusters import cluster_labels
 from shardkv.backup.create import Backup, BackupProgress
 from shardkv.backup.encryption import EncryptedStore, make_key_file, read_key_file
 from shardkv.backup.manifest import BackupError, Damaged, Manifest, format_time
@@ -39,6 +40,7 @@ from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, 
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.release_0_1 import accounts_of
 from shardkv.backup.restore import Restore
+from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime, choose_restore_point, cluster_of
 from shardkv.backup.store import Store
 from shardkv.cli.commands.data import parse_range
 from shardkv.cli.commands.users import new_token, verifier_of
@@ -87,6 +89,12 @@ scratch_option = click.option(
         "Directory with space for the data of all groups. The default is the system's directory for "
         "temporary files."
     ),
+)
+cluster_option = click.option(
+    "--cluster",
+    default="",
+    metavar="CLUSTER",
+    help="Use the backups of this cluster, as `shardkv backup list` shows it, if URL has those of several.",
 )
 
 _opened_stores: list[Store] = []  # The stores that this command has opened.
@@ -319,14 +327,17 @@ def key(file: Path, output: str) -> None:
 @url_argument
 @store_options
 @output_option_with(
-    "a list of archived_until, bytes, chunks, cluster, config_num, groups, id, key, moment, pairs, shards "
-    "(pairs: the number of keys; archived_until: a time, or null; key: the id of the encryption key, or null)"
+    "a list of archived_until, bytes, chunks, cluster, cluster_label, config_num, groups, id, key, moment, "
+    "pairs, shards (pairs: the number of keys; archived_until: a time, or null; key: the id of the encryption "
+    "key, or null; cluster_label: the value for --cluster)"
 )
 @handle_errors
 def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, output: str) -> None:
     """List the backups at URL, the oldest first.
 
     "archived until" is the latest time that `restore --at` can reach from that backup.
+
+    "cluster" is the cluster's name, with a suffix if different clusters at URL have the same name.
 
     "keys" is counted when the copy begins, so it is approximate under load.
 
@@ -335,9 +346,11 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
       shardkv backup list ./backups
     """
     store = open_given_store(url, endpoint, region, key_file)
+    labels: dict[str, str] = {}
 
     async def run() -> tuple[list[tuple[Manifest, str | None]], list[Damaged]]:
         manifests, corrupt = await catalog.scan(store)
+        labels.update(await cluster_labels(store, manifests))
         windows = RecoveryWindows(store)
         found = [(manifest, await windows.end_ms(manifest)) for manifest in manifests]
         return [
@@ -348,10 +361,16 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
     for error in corrupt:
         print_line(f"! {error}", err=True)
     if output == "json":
-        print_json([_manifest_json(manifest, store) | {"archived_until": until} for manifest, until in found])
+        print_json(
+            [
+                _manifest_json(manifest, store)
+                | {"cluster_label": labels[manifest.id], "archived_until": until}
+                for manifest, until in found
+            ]
+        )
         return
     print_table(
-        ("backup", "moment", "groups", "keys", "size", "archived until"),
+        ("backup", "moment", "groups", "keys", "size", "cluster", "archived until"),
         [
             (
                 fields["id"],
@@ -359,6 +378,7 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
                 fields["groups"],
                 f"{fields['pairs']:,}",
                 decimal(manifest.size),
+                labels[manifest.id],
                 until or "-",
             )
             for manifest, until in found
@@ -400,7 +420,7 @@ def verify(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
             f"backup {manifest.id} is complete: "
             f"{plural(len(manifest.digests()), 'chunk matches its checksum', 'chunks match their checksums')}, "
             f"and {fields['pairs']:,} {'key matches' if fields['pairs'] == 1 else 'keys match'} "
-            "the counts and digests of their shards"
+            f"the counts and digests of their shards. It is a backup of cluster {manifest.cluster}"
         )
 
 
@@ -434,23 +454,39 @@ def delete(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
         )
 
 
-def _parse_time(context: click.Context, parameter: click.Parameter, value: str | None) -> int | None:
-    """Parse an ISO 8601 time, UTC by default, into milliseconds since the epoch."""
+def _parse_time(context: click.Context, parameter: click.Parameter, value: str | None) -> TargetTime:
+    """Parse an ISO 8601 time, UTC by default, into milliseconds since the epoch, or the word "latest"."""
     if value is None:
         return None
+    if value == LATEST:
+        return LATEST
     try:
         when = datetime.fromisoformat(value)
         at_ms = int((when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp() * 1000)
         format_time(at_ms)  # This raises if the time zone shifts the time out of the years 1 to 9999.
         return at_ms
     except (ValueError, OverflowError):
-        raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z") from None
+        raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z, or `latest`") from None
 
 
 def _warn(warnings: list[str], line: str) -> None:
     """Print a warning at once, while the user can still interrupt, and keep it for the JSON output."""
     warnings.append(line)
     print_line(f"! {line}", err=True)
+
+
+def _point_json(point: RestorePoint) -> dict[str, object]:
+    """Return the JSON fields that say where restored keys come from."""
+    return {
+        "id": point.manifest.id,
+        "cluster": point.cluster.name,
+        "cluster_label": point.cluster.label,
+        "moment": format_time(point.time_ms),
+    }
+
+
+def _describe_backup(point: RestorePoint) -> str:
+    return f"backup {point.manifest.id} of cluster {point.cluster.label}"
 
 
 def _newer_archive(manifest: Manifest) -> str:
@@ -480,8 +516,10 @@ async def _warn_of_newer_archive(warnings: list[str], store: Store, manifest: Ma
     "--at",
     callback=_parse_time,
     metavar="TIME",
-    help="Restore to this point in time, from the archived log. Give a time in ISO 8601, UTC by default.",
+    help="Restore to this point in time, from the archived log. Give a time in ISO 8601, UTC by default, or "
+    "`latest` for the latest time that the backups and the archive cover.",
 )
+@cluster_option
 @click.option(
     "--merge-users",
     "is_merging",
@@ -493,12 +531,15 @@ async def _warn_of_newer_archive(warnings: list[str], store: Store, manifest: Ma
 @rate_option
 @store_options
 @controllers_option
-@output_option_with("bytes, id, keys, moment, ok, users, warnings (users: a sentence, or null)")
+@output_option_with(
+    "bytes, cluster, cluster_label, id, keys, moment, ok, users, warnings (users: a sentence, or null)"
+)
 @handle_errors
 def restore(
     url: str,
     id: str,
-    at: int | None,
+    at: TargetTime,
+    cluster: str,
     is_merging: bool,
     scratch: Path | None,
     rate: float,
@@ -515,6 +556,8 @@ def restore(
     it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
     fails before it adds a user or admits a client, and can be repeated.
 
+    If URL has backups of several clusters, choose one with --cluster, or give the ID of a backup.
+
     With --at, the command fails if the archive lacks a log entry that it needs. If the archive ends too early,
     choose an earlier time, or wait for the archiver. If it has a gap, choose a time before the gap, or use a
     backup from after it. If writes may have been lost in a recovery, choose one of the times that the error
@@ -524,12 +567,15 @@ def restore(
     The first fencing token after a restore is about twice the current Unix time in microseconds.
 
     \b
-    Example:
+    Examples:
+      shardkv restore s3://bucket/prefix --at latest
       shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
     """
     store, warnings = open_given_store(url, endpoint, region, key_file), list[str]()
 
-    async def run(session: Session, directory: Path) -> tuple[Manifest, int, int, str, str]:
+    async def run(session: Session, directory: Path) -> tuple[RestorePoint, int, int, str, str]:
+        point = await choose_restore_point(store, id, at, cluster, warn=partial(_warn, warnings))
+        manifest = point.manifest
         users, left_out = "", ""
 
         async def finish() -> None:
@@ -547,26 +593,25 @@ def restore(
                 lambda size: bar.advance(writing, size),
             )
             try:
-                manifest = await work.choose(id, at)
                 if at is None:
                     await _warn_of_newer_archive(warnings, store, manifest)
                 if not is_merging:
                     await _warn_of_skipped_users(session, store, manifest)
                 async with catalog.reading(store, manifest):
-                    ranges = await work.rebuild(manifest, at)
-                name = manifest.id if at is None else f"{manifest.id} at {format_time(at)}"
+                    ranges = await work.rebuild(manifest, point.time_ms)
+                name = manifest.id if at is None else f"{manifest.id} at {format_time(point.time_ms)}"
                 keys, size = await work.write(session.controller, session.dialer, ranges, name, finish)
-                return manifest, keys, size, users, left_out
+                return point, keys, size, users, left_out
             finally:
                 work.close()
 
     with _scratch_directory(scratch) as directory:
-        manifest, keys, size, users, left_out = with_session(
+        point, keys, size, users, left_out = with_session(
             controllers, lambda session: run(session, Path(directory))
         )
-    shown = format_time(manifest.time_ms if at is None else at)
+    shown = format_time(point.time_ms)
     if output == "json":
-        fields = {"id": manifest.id, "moment": shown, "keys": keys, "bytes": size}
+        fields = _point_json(point) | {"keys": keys, "bytes": size}
         print_json(
             {
                 "ok": True,
@@ -577,7 +622,8 @@ def restore(
         )
         return
     print_line(
-        f"restored {plural(keys, 'key')} ({decimal(size)}) as they were at {shown}, from backup {manifest.id}"
+        f"restored {plural(keys, 'key')} ({decimal(size)}) as they were at {shown}, "
+        f"from {_describe_backup(point)}"
     )
     if users:
         print_line(users)
@@ -740,10 +786,11 @@ async def _import_user(session: Session, user: ctl.User) -> str:
     callback=_parse_time,
     metavar="TIME",
     help=(
-        "A time before the keys were deleted, in ISO 8601, UTC by default. The default is the time of the "
-        "newest backup."
+        "A time before the keys were deleted, in ISO 8601, UTC by default, or `latest` for the latest time "
+        "that the backups and the archive cover. The default is the time of the newest backup."
     ),
 )
+@cluster_option
 @click.option(
     "--before-loss",
     "is_before_loss",
@@ -757,15 +804,16 @@ async def _import_user(session: Session, user: ctl.User) -> str:
 @store_options
 @controllers_option
 @output_option_with(
-    "keys, locks, missing, moment, ok, other, put_back, warnings (of the keys at that moment, missing are "
-    "absent now, and other have another value; locks were skipped)"
+    "cluster, cluster_label, id, keys, locks, missing, moment, ok, other, put_back, warnings (of the keys at "
+    "that moment, missing are absent now, and other have another value; locks were skipped)"
 )
 @handle_errors
 def put_back_command(
     url: str,
     start: str,
     end: str,
-    at: int | None,
+    at: TargetTime,
+    cluster: str,
     is_before_loss: bool,
     prefix: str,
     dry_run: bool,
@@ -780,7 +828,7 @@ def put_back_command(
 
     It restores all keys of an earlier time, or those with START <= key < END. Keys that exist now keep their
     values. Locks and registrations are never restored. Clients can keep running. A time between two backups
-    must be covered by the archive.
+    must be covered by the archive. If URL has backups of several clusters, the default is the running one.
 
     \b
     Examples:
@@ -789,22 +837,27 @@ def put_back_command(
     """
     if is_before_loss and at is not None:
         raise click.UsageError("give --at or --before-loss, not both")
+    if is_before_loss and cluster:
+        raise click.UsageError("--before-loss always uses the running cluster's backups: leave out --cluster")
     store = open_given_store(url, endpoint, region, key_file)
     key_range, warnings = parse_range(start, end, prefix or None), list[str]()
 
-    async def run(session: Session, directory: Path) -> tuple[int, PutBackCounts]:
+    async def choose(session: Session) -> RestorePoint:
+        warn = partial(_warn, warnings)
+        if is_before_loss:
+            manifest, end_ms = await before_loss(store, session.controller, CONTROLLER_TIMEOUT_SECONDS, warn)
+            return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
+        own_groups = await session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
+        return await choose_restore_point(store, "", at, cluster, own_groups, warn)
+
+    async def run(session: Session, directory: Path) -> tuple[RestorePoint, PutBackCounts]:
+        point = await choose(session)
+        manifest, shown = point.manifest, point.time_ms
         work = Restore(store, directory)
         with _progress_bar() as bar:
             comparing = bar.add_task("compare", total=None)
             clerk = AsyncShardClerk(session.addresses, PUT_BACK_SECONDS, dialer=session.dialer)
             try:
-                if is_before_loss:
-                    manifest, shown = await before_loss(
-                        store, session.controller, CONTROLLER_TIMEOUT_SECONDS, partial(_warn, warnings)
-                    )
-                else:
-                    manifest = await work.choose("", at)
-                    shown = manifest.time_ms if at is None else at
                 lost = await lost_groups(session.controller, manifest, CONTROLLER_TIMEOUT_SECONDS)
                 if at is None and not is_before_loss:
                     await _warn_of_stale_values(warnings, session, store, manifest, lost)
@@ -820,7 +873,7 @@ def put_back_command(
                         (key, left - passed_ms, fence) for key, left, fence in work.ttls(ranges, start, end)
                     )
 
-                return shown, await put_back(
+                return point, await put_back(
                     clerk, pairs, ttls_in, dry_run, lambda size: bar.advance(comparing, size)
                 )
             finally:
@@ -828,16 +881,18 @@ def put_back_command(
                 await clerk.close()
 
     with _scratch_directory(scratch) as directory:
-        shown, found = with_session(controllers, lambda session: run(session, Path(directory)))
+        point, found = with_session(controllers, lambda session: run(session, Path(directory)))
+    shown = point.time_ms
     if not found.missing:
         _warn(warnings, _explain_nothing_missing(found, shown, is_before_loss))
         warn_about_escapes(start, end, prefix)
     if output == "json":
-        print_json({"ok": True, "moment": format_time(shown), **asdict(found), "warnings": warnings})
+        print_json({"ok": True, **_point_json(point), **asdict(found), "warnings": warnings})
         return
     outcome = f"{found.missing:,} would come back" if dry_run else f"{plural(found.put_back, 'is', 'are')} back"
     others = plural(found.other, "has another value now, and keeps it", "have other values now, and keep them")
     print_line(f"of {plural(found.keys, 'key')} at {format_time(shown)}, {outcome}; {others}")
+    print_line(f"the source is {_describe_backup(point)}")
     if found.locks:
         print_line(
             "1 lock or registration was skipped: its holder must acquire it again"

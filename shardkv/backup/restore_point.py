@@ -1,0 +1,118 @@
+"""Chooses the restore point for `restore` and `put-back`: a cluster, one of its backups, and a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from shardkv.backup import catalog
+from shardkv.backup.clusters import BackedUpCluster, GroupIdentity, group_by_cluster
+from shardkv.backup.manifest import BackupError, Manifest, format_time
+from shardkv.backup.recovery_window import RecoveryWindows
+from shardkv.backup.store import Store
+from shardkv.wire.util.text import plural
+
+# The archiver reads one group after the other, so their archives may normally end this far apart.
+MAX_ROUND_MS = 60_000
+LATEST: Final = "latest"
+# This is a Unix time in ms, the latest time that can be restored, or None for the time of the backup.
+TargetTime = int | Literal["latest"] | None
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePoint:
+    """A time in the history of a cluster, and the backup from which it is restored."""
+
+    cluster: BackedUpCluster
+    manifest: Manifest
+    time_ms: int
+
+
+async def choose_restore_point(
+    store: Store,
+    id: str,
+    at: TargetTime,
+    label: str = "",
+    own_groups: Collection[GroupIdentity] = (),
+    warn: Callable[[str], None] = lambda message: None,
+) -> RestorePoint:
+    """Choose the backup with this `id`, or else the best one for the time `at`. Raises BackupError.
+
+    If the store has several clusters, `id` or `label` must select one, or one must have any of `own_groups`.
+    """
+    if id:
+        named = await catalog.find(store, id)
+        cluster = await cluster_of(store, named)
+        if label and not cluster.is_called(label):
+            raise BackupError(f"backup {id} is of cluster {cluster.label}, not of {label}")
+        if isinstance(at, int) and at < named.time_ms:
+            raise BackupError(
+                f"backup {id} shows {format_time(named.time_ms)}, which is after {format_time(at)}"
+            )
+        backups = [named]
+    else:
+        cluster = await _choose_cluster(store, label, own_groups)
+        backups = cluster.backups
+    if at is None:
+        return RestorePoint(cluster, backups[-1], backups[-1].time_ms)
+    if not isinstance(at, int):
+        return await _latest_point(store, cluster, backups, warn)
+    earlier = [manifest for manifest in backups if manifest.time_ms <= at]
+    if not earlier:
+        raise BackupError(
+            f"{store.url}: the oldest backup is later than {format_time(at)}: choose a later moment. The "
+            f"backups of cluster {cluster.label} begin at {format_time(backups[0].time_ms)}"
+        )
+    return RestorePoint(cluster, earlier[-1], at)
+
+
+async def cluster_of(store: Store, manifest: Manifest) -> BackedUpCluster:
+    """The cluster of a backup. Corrupt manifests of other backups are ignored. Raises BackupError."""
+    readable, _ = await catalog.scan(store)
+    others = [other for other in readable if other.id != manifest.id]
+    clusters = await group_by_cluster(store, [*others, manifest])
+    return next(cluster for cluster in clusters if manifest in cluster.backups)
+
+
+async def _choose_cluster(store: Store, label: str, own_groups: Collection[GroupIdentity]) -> BackedUpCluster:
+    clusters = await group_by_cluster(store, await catalog.list_backups(store))
+    if not clusters:
+        raise BackupError(f"{store.url}: there is no backup")
+    matching = [cluster for cluster in clusters if not label or cluster.is_called(label)]
+    own = [cluster for cluster in matching if not cluster.groups.isdisjoint(own_groups)]
+    candidates = own or matching
+    if len(candidates) == 1:
+        return candidates[0]
+    problem = "has backups of several clusters" if candidates else f"has no backup of cluster {label}"
+    listing = "; ".join(map(_describe, clusters))
+    raise BackupError(f"{store.url} {problem}. Choose one of these with --cluster: {listing}")
+
+
+def _describe(cluster: BackedUpCluster) -> str:
+    newest = cluster.backups[-1]
+    return (
+        f"{cluster.label} ({plural(len(cluster.backups), 'backup')}, the newest with "
+        f"{plural(newest.key_count, 'key')} at {format_time(newest.time_ms)})"
+    )
+
+
+async def _latest_point(
+    store: Store, cluster: BackedUpCluster, backups: Sequence[Manifest], warn: Callable[[str], None]
+) -> RestorePoint:
+    """The latest time that any of these backups reaches. Warns if later writes are archived, but unusable."""
+    windows = RecoveryWindows(store)
+    # An older backup reaches further than one whose last writes were lost in `shardkv recover`.
+    points = [RestorePoint(cluster, each, await windows.end_ms(each) or each.time_ms) for each in backups]
+    latest = max(points, key=lambda point: (point.time_ms, point.manifest.time_ms))
+    for error in windows.damaged:
+        warn(str(error))
+    ends = await windows.watermark_times_ms(latest.manifest)
+    has_gap = min(ends, default=0) > latest.time_ms
+    has_lagging_group = max(ends, default=0) > latest.time_ms + MAX_ROUND_MS
+    if has_gap or has_lagging_group:
+        warn(
+            f"the latest time that can be restored is {format_time(latest.time_ms)}, although parts of the "
+            f"archive reach {format_time(max(ends))}: the log of a group has a gap, or ends earlier"
+        )
+    return latest
