@@ -98,9 +98,16 @@ class HistoryPager:
             if not self._logs or not all(log.changes for log in self._logs):
                 return found
             first = min(self._logs, key=lambda log: log.changes[0].version)
-            version, wall_ms, key, value, previous = first.changes.popleft()
-            is_known = previous != UNKNOWN_PREVIOUS
-            found.append(PastChange(key, _time(wall_ms), version, value, unpack_previous(previous), is_known))
+            found.append(self._to_change(first.gid, first.changes.popleft()))
+
+    def _on_page(self, gid: Gid, page: HistoryPage) -> None:
+        """A subclass may inspect each page here, before its changes are converted."""
+
+    def _to_change(self, gid: Gid, logged: LoggedChange) -> PastChange:
+        """Convert a change from the log of this group."""
+        version, wall_ms, key, value, previous, _ = logged
+        is_known = previous != UNKNOWN_PREVIOUS
+        return PastChange(key, _time(wall_ms), version, value, unpack_previous(previous), is_known)
 
     async def _find_logs(
         self, controller: ControllerClient, calls: GroupCalls, deadline: float
@@ -133,6 +140,7 @@ class HistoryPager:
         has_gap = page.is_trimmed or (not request.through and page.covered_from_ms > self._since_ms)
         if has_gap and not self._allows_gaps:
             raise ChangesLost(_describe_gap(log.gid, page))
+        self._on_page(log.gid, page)
         log.changes.extend(page.changes)
         is_last = page.upto >= page.through
         log.request = None if is_last else request._replace(after=page.upto, through=page.through)

@@ -632,7 +632,7 @@ class LogChunk(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ...) -> None: ...
 
 class ChangeRow(_message.Message):
-    __slots__ = ("wall_ms", "keys", "values", "deletions", "versions", "previous", "start", "end", "shard", "epoch", "target")
+    __slots__ = ("wall_ms", "keys", "values", "deletions", "versions", "previous", "start", "end", "shard", "epoch", "target", "previous_ttls")
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -644,6 +644,7 @@ class ChangeRow(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_TTLS_FIELD_NUMBER: _ClassVar[int]
     wall_ms: int
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
@@ -655,7 +656,8 @@ class ChangeRow(_message.Message):
     shard: int
     epoch: int
     target: Peer
-    def __init__(self, wall_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., previous: _Optional[_Iterable[bytes]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., target: _Optional[_Union[Peer, _Mapping]] = ...) -> None: ...
+    previous_ttls: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, wall_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., previous: _Optional[_Iterable[bytes]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., target: _Optional[_Union[Peer, _Mapping]] = ..., previous_ttls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ChangeLogState(_message.Message):
     __slots__ = ("rule", "coverage", "base", "base_wall_ms", "minute", "minute_ms", "slices", "terms", "arrivals")

@@ -7,7 +7,7 @@ from math import inf
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
-from shardkv.state.change_log import values_of
+from shardkv.state.change_log import previous_ttls_of, values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, State
 from shardkv.wire.calls import Code, ok_reply, reject
@@ -33,17 +33,18 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, 
             after = log.index_before(request.since_ms)
         rows, upto = log.rows_after(min(after, machine.applied.index))
     changes = [
-        LoggedChange(version, row.wall_ms, key, value, previous)
+        LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl)
         for index, row in rows
         if index <= through and row.wall_ms >= request.since_ms
-        for key, value, version, previous in zip(
-            row.keys, values_of(row), row.versions, row.previous, strict=True
+        for key, value, version, previous, previous_ttl in zip(
+            row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), strict=True
         )
         if inside(key, *request.span)
     ]
     covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
     first_join = machine.ownership.joins[0]
-    return ok_reply(HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join).pack())
+    page = HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join, replica.wall_ms())
+    return ok_reply(page.pack())
 
 
 def _reject_below_level(gid: int, levels: LevelUpgrader) -> bytes:

@@ -13,12 +13,13 @@ import pytest
 from shardkv import BadRequest
 from shardkv.observe.migrations import _advice
 from shardkv.server.group import GroupServer
+from shardkv.server.migration import tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.oldest_member import OldestMember
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.kv.features import LEVEL, NEW_GROUP_LEVEL
+from shardkv.wire.kv.features import LEVEL, begins_at_newest_level, founder_level, new_incarnation
 from shardkv.wire.status import ReplicaStatus
 from tests.server.test_group_levels import request_level
 from tests.server.test_retained_changes import retain
@@ -27,6 +28,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.world import Process, World, in_world
 
 SILENT = None
+MARK_OF_0_8 = 0x5D1E37
 
 
 @contextmanager
@@ -67,8 +69,20 @@ async def history(world: World) -> list[bytes]:
 
 
 def test_a_new_group_is_known_to_support_the_newest_level() -> None:
-    """A release that adds a level needs another mark for its groups, or they need all replicas for it."""
-    assert NEW_GROUP_LEVEL == LEVEL
+    incarnations = {new_incarnation(Random(seed)) for seed in range(20)}
+    assert len(incarnations) == 20 and all(map(begins_at_newest_level, incarnations))
+    assert set(map(founder_level, incarnations)) == {LEVEL}
+    assert [founder_level(byte << 24 | MARK_OF_0_8) for byte in (0, 5, 7, LEVEL + 1)] == [6, 6, 7, 6]
+    assert founder_level(7 << 24) == 0
+
+
+@in_world(groups=(), controllers=1, shards=1)
+async def test_a_group_that_0_8_has_created_but_not_raised_stops_at_level_6(world: World) -> None:
+    with mock.patch.object(tasks, "new_incarnation", return_value=MARK_OF_0_8):
+        await world.join(1)
+        assert await levels_of(world, 1) == {6}
+    assert await request_level(await world.leader(1)) == (Code.OK, "6")
+    assert await levels_of(world, 1, 1.0) == {LEVEL}
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
@@ -114,13 +128,13 @@ async def test_an_operator_need_not_wait_for_the_absent_replica_of_a_new_group(w
 
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_new_group_stops_at_the_level_of_an_older_member_even_after_that_is_gone(world: World) -> None:
-    with replicas_reporting({"g1-2:1": LEVEL - 1}):
+    with replicas_reporting({"g1-2:1": 5}):
         absent = await start_without_last_replica(world, 1)
         await world.join(1)
-        assert await levels_of(world, 1) == {LEVEL - 1}
+        assert await levels_of(world, 1) == {5}
         world.kill(world.of(1)[1])
     await world.start(absent)
-    assert await levels_of(world, 1) == {LEVEL - 1}
+    assert await levels_of(world, 1) == {5}
     with pytest.raises(BadRequest, match="raise-level"):
         await history(world)
 

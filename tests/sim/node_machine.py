@@ -200,6 +200,8 @@ class SimMachine:
 def _modules_with_level():
     """The product's modules that have a name for the groups' highest feature level."""
     modules = [module for name, module in sys.modules.items() if name.startswith("shardkv.")]
+    # The controllers' highest level has the same name, and may have the same number.
+    modules = [module for module in modules if not module.__name__.startswith("shardkv.shardctrler.")]
     return [module for module in modules if vars(module).get("LEVEL") == LEVEL]
 
 

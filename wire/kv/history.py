@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 from shardkv.wire.kv.watches import Packer, Span, Unpacker
@@ -36,12 +37,25 @@ class HistoryRequest(NamedTuple):
         return cls(unpacker.spans(1)[0], since_ms, config_num, joins, after, through)
 
 
+class PreviousTtl(IntEnum):
+    """The lifetime of the value that a change has replaced. Rows store these numbers.
+
+    A value that had N more milliseconds to live has the number `DUE + N`.
+    """
+
+    UNKNOWN = 0  # The row is from below level 7, or the same log entry has written the key before.
+    NONE = 1  # The key was permanent or absent.
+    LOCK = 2  # The key was a lock, a slot of a semaphore or a registration.
+    DUE = 3  # The key's time was up.
+
+
 class LoggedChange(NamedTuple):
     version: int
     wall_ms: int
     key: bytes
     value: bytes | None
     previous: bytes  # See `watches.pack_previous`.
+    previous_ttl: int = PreviousTtl.UNKNOWN
 
 
 class HistoryPage(NamedTuple):
@@ -51,14 +65,16 @@ class HistoryPage(NamedTuple):
     covered_from_ms: int  # The log has all changes of the requested keys from this wall time on.
     is_trimmed: bool = False  # Whether entries were trimmed between the previous page and this one.
     first_join: int = 0  # The configuration in which the group first joined. It is 0 if the server omits it.
+    now_ms: int = 0  # The server's wall time. Version 0.8 omits it, and the changes' `previous_ttl`.
 
     def pack(self) -> bytes:
         packer = Packer()
         packer.numbers += (self.upto, self.through, self.covered_from_ms, self.is_trimmed, len(self.changes))
-        for version, wall_ms, key, value, previous in self.changes:
+        for version, wall_ms, key, value, previous, _ in self.changes:
             packer.numbers += (version, wall_ms, value is None)
             packer.strings += (key, value or b"", previous)
-        packer.numbers.append(self.first_join)
+        packer.numbers += (self.first_join, self.now_ms)
+        packer.numbers += [change.previous_ttl for change in self.changes]
         return packer.packed()
 
     @classmethod
@@ -70,4 +86,8 @@ class HistoryPage(NamedTuple):
             (version, wall_ms, is_deleted), (key, value, previous) = unpacker.numbers(3), unpacker.strings(3)
             changes.append(LoggedChange(version, wall_ms, key, None if is_deleted else value, previous))
         first_join = 0 if unpacker.is_exhausted else unpacker.numbers(1)[0]
-        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join)
+        now_ms = 0
+        if not unpacker.is_exhausted:
+            now_ms, *ttls = unpacker.numbers(1 + count)
+            changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
+        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join, now_ms)
