@@ -63,6 +63,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.history import PastChange
 from shardkv.client.namespaces import NamespaceBatch
+from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.versions import ANY_VERSION
 from shardkv.wire.security.auth import Login, Operator
@@ -139,6 +140,8 @@ __all__ = [
     "TransactionMisused",
     "TransactionTooLarge",
     "Unavailable",
+    "UndoOutcome",
+    "UndoResult",
     "ValueTooLarge",
     "Watch",
 ]

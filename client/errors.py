@@ -28,7 +28,7 @@ ShardKVError
 │   ├── BatchTooLarge    the failed writes had values that are too large; also a ValueTooLarge
 │   └── BatchDenied      the failed writes were denied to the caller; also a PermissionDenied
 ├── Stale                a watch or mirror may be out of date: see its `age`
-├── ChangesLost          the servers do not have all changes that a watch or `history` has asked for
+├── ChangesLost          the servers do not have all changes that a watch, `history` or `undo` needs
 ├── ClerkClosed          the clerk is closed
 └── ForkedClerk          the lock or open transaction belongs to the parent of this forked process
 
@@ -283,7 +283,7 @@ class Stale(ShardKVError):
 
 
 class ChangesLost(ShardKVError):
-    """The servers do not have all changes that `history`, or a watch with `reset=False`, has asked for.
+    """The servers do not have all changes that `history`, `undo` or a watch with `reset=False` needs.
 
     The watch has ended. To go on, watch without `after`, which lists the current keys.
     """

@@ -48,13 +48,13 @@ class PastChange(Generic[KeyT, ValueT]):
     """False if the log lacks `previous`, because one request replaced more than 16 MiB of values."""
 
 
-def to_wall_ms(since: datetime | float) -> int:
+def to_wall_ms(since: datetime | float, name: str = "since") -> int:
     """Convert a datetime or a Unix time in seconds. Raises TypeError or ValueError."""
     if isinstance(since, bool) or not isinstance(since, datetime | int | float):
-        raise TypeError(f"`since` must be a datetime or a Unix time in seconds, not {since!r}")
+        raise TypeError(f"`{name}` must be a datetime or a Unix time in seconds, not {since!r}")
     seconds = since.timestamp() if isinstance(since, datetime) else since
     if not isfinite(seconds) or seconds > datetime(9999, 1, 1, tzinfo=UTC).timestamp():
-        raise ValueError(f"`since` must be a Unix time in seconds before the year 9999, not {since!r}")
+        raise ValueError(f"`{name}` must be a Unix time in seconds before the year 9999, not {since!r}")
     return max(0, int(seconds * 1000))
 
 

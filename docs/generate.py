@@ -87,7 +87,7 @@ SECTIONS = {
     "Batches": ["Batch"],
     "Transactions": ["Transaction", "Atomic", "Claim"],
     "Snapshots": ["Snapshot"],
-    "Watches": ["Watch", "Change", "Reset", "Synced", "Mirror", "PastChange"],
+    "Watches": ["Watch", "Change", "Reset", "Synced", "Mirror", "PastChange", "UndoResult", "UndoOutcome"],
     "Locks": ["Lock", "Holder"],
     "Namespaces": [
         *("Namespace", "Codec", "NamespaceBatch", "NamespaceTransaction", "NamespaceAtomic"),

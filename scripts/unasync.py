@@ -21,6 +21,7 @@ MADE = {
     "client/_async/clerk.py": "client/_sync/clerk.py",
     "client/_async/snapshots.py": "client/_sync/snapshots.py",
     "client/_async/transactions.py": "client/_sync/transactions.py",
+    "client/_async/undo.py": "client/_sync/undo.py",
 }
 WORDS = (
     (r"for asyncio programs", "for blocking programs"),

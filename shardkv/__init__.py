@@ -82,6 +82,8 @@ if TYPE_CHECKING:
         TransactionMisused,
         TransactionTooLarge,
         Unavailable,
+        UndoOutcome,
+        UndoResult,
         ValueTooLarge,
         Watch,
     )
@@ -159,6 +161,8 @@ __all__ = [
     "TransactionMisused",
     "TransactionTooLarge",
     "Unavailable",
+    "UndoOutcome",
+    "UndoResult",
     "ValueTooLarge",
     "Watch",
     "__version__",

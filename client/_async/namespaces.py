@@ -32,6 +32,7 @@ from shardkv.client.operations import Consistency
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
+from shardkv.client.undo.results import UndoOutcome, UndoResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -528,6 +529,42 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         low, high = self._translator.full_range(start, end, prefix)
         changes = self._clerk.history(since=since, start=low, end=high, allow_gaps=allow_gaps, timeout=timeout)
         return (self._translator.change(change) async for change in changes)
+
+    async def undo(
+        self,
+        prefix: Key | None = None,
+        *,
+        since: datetime | float,
+        until: datetime | float | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        dry_run: bool = False,
+        partial: bool = False,
+        assume_no_ttl: bool = False,
+        on_start: Callable[[datetime], object] | None = None,
+        on_key: Callable[[KeyT, UndoOutcome], object] | None = None,
+        timeout: float | None = None,
+    ) -> UndoResult[KeyT]:
+        """Revert the retained changes in the namespace. See `AsyncShardClerk.undo`.
+
+        It does not use the codec, so it also repairs values that cannot be decoded.
+        """
+        low, high = self._translator.full_range(start, end, prefix)
+        own_key = self._translator.key
+        result = await self._clerk.undo(
+            since=since,
+            until=until,
+            start=low,
+            end=high,
+            dry_run=dry_run,
+            partial=partial,
+            assume_no_ttl=assume_no_ttl,
+            on_start=on_start,
+            on_key=None if on_key is None else lambda key, outcome: on_key(own_key(key), outcome),
+            timeout=timeout,
+        )
+        keys = {outcome: [own_key(key) for key in listed] for outcome, listed in result.keys.items()}
+        return UndoResult(result.until, result.gap, result.counts, keys)
 
     async def mirror(
         self,

@@ -42,6 +42,7 @@ SECTIONS = {
     "Coordinate programs": {
         "watch": "watch:watch",
         "history": "history:history",
+        "undo": "undo:undo",
         "lock": "lock:lock",
         "holder": "lock:holder",
     },

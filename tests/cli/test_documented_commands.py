@@ -76,6 +76,7 @@ admin raise-level
 admin retain config/
 put config/a 1
 history config/ --since 1h
+undo config/ --since 1h --partial --yes
 admin retain --clear
 admin auto off
 admin history

@@ -59,6 +59,7 @@ ARGUMENTS = {
     "get": "k",
     "health": "ADDRESS",
     "history": "k --since 1h",
+    "undo": "k --since 1h",
     "holder": "k",
     "incr": "k",
     "load": "records.jsonl",

@@ -179,6 +179,9 @@ class Calls:
     async def history(self):
         return [change async for change in self._clerk.history(LOW, since=0, allow_gaps=True)]
 
+    async def undo(self):
+        return await self._clerk.undo(LOW, since=0, partial=True)
+
     async def mirror(self):
         with await self._clerk.mirror(LOW) as mirror:
             return mirror[LOW]

@@ -114,6 +114,7 @@ WITH_TIMEOUT_PER_PAGE: dict[str, Call] = {
     "tx.list_keys": in_transaction(lambda tx: tx.list_keys()),
     "clerk.ttls": lambda c, t: first(c.ttls(timeout=t)),
     "clerk.history": lambda c, t: first(c.history(LOW, since=0, allow_gaps=True, timeout=t)),
+    "clerk.undo": lambda c, t: c.undo(LOW, since=0, partial=True, timeout=t),
     "clerk.mirror": lambda c, t: c.mirror(LOW, timeout=t),
 }
 WITH_CLERKS_TIMEOUT: dict[str, Call] = {

@@ -98,6 +98,7 @@ CLERK = (
     (READ, "watch", {"start": START, "end": END}),
     (READ, "watch", PREFIX),
     (READ, "history", {"prefix": PREFIX, "since": 0, "allow_gaps": True}),
+    (READ, "undo", {"prefix": PREFIX, "since": 0, "dry_run": True}),
     (READ, "mirror", PREFIX),
     (WRITE, "put", KEY, "1"),
     (WRITE, "append", KEY, "1"),
@@ -188,6 +189,7 @@ COMMAND = (
     (READ, "count", START, END),
     (READ, "watch", PREFIX),
     (READ, "history", PREFIX),
+    (READ, "undo", PREFIX),
     (WRITE, "put", KEY, "1"),
     (WRITE, "append", KEY, "1"),
     (WRITE, "put-if-absent", KEY, "1"),
@@ -466,7 +468,7 @@ async def by_clerk(clerk, name, *arguments):
     except PermissionDenied as error:
         return error
     except BadRequest:
-        assert name == "history"  # The call was admitted, but this mock of a group has no change log.
+        assert name in ("history", "undo")  # The call was admitted, but this mock has no change log.
         return None
     except PartlyDeleted as error:
         return error.__cause__
@@ -501,7 +503,7 @@ async def by_command(name, *arguments):
         line += ["--prefix", os.fsdecode(arguments[0]["prefix"])]
     elif name == "watch":
         line += ["--limit", "1", "--", os.fsdecode(arguments[0])]
-    elif name == "history":
+    elif name in ("history", "undo"):
         line += ["--since", "1h", "--", os.fsdecode(arguments[0])]
     elif name == "load":
         script = json.dumps({"key": {"base64": b64encode(arguments[0]).decode()}, "value": "1"}).encode()

@@ -13,7 +13,6 @@ from click.testing import CliRunner
 from shardkv import Login, PermissionDenied, ShardClerk, Synced
 from shardkv.cli.main import main
 from shardkv.testing import ThrowawayCluster
-from tests.check.sources import ROOT
 from tests.cli.commands import forget
 from tests.compat.releases import code_of, run_with
 
@@ -78,8 +77,7 @@ def test_a_consumer_resumes_after_a_move_a_split_and_a_restart_of_everything(tmp
             clerk.put("cfg/0-new", "mistake")
             clerk.delete(b"cfg/001\xff")
             mistake = next(iter(clerk.history("cfg/0-new", since=since))).time
-            recipe = re.search(r"def undo.*?(?=```)", (ROOT / "docs/watches.md").read_text(), re.DOTALL)[0]
-            exec(f"{recipe}\nundo('cfg/', mistake)", {"clerk": clerk, "mistake": mistake})
+            clerk.undo("cfg/", since=mistake)
             assert dict(clerk.scan(prefix="cfg/")) == values
 
         listing = run(cluster, "history", "cfg/699", "--since", "1h")

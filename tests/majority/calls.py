@@ -89,6 +89,12 @@ def list_deletions(clerk, cluster) -> bool:
     return cluster.data.items() <= {(change.key, change.previous) for change in changes if change.value is None}
 
 
+def undo_deletions(clerk, cluster) -> bool:
+    changes = clerk.history("data/", since=0, allow_gaps=True)
+    since = min(change.time for change in changes if change.value is None)
+    return clerk.undo("data/", since=since).counts["restored"] == len(KEYS)
+
+
 def holds(lock) -> bool:
     with lock:
         return lock.held
@@ -144,6 +150,7 @@ ROWS = [
     call("mirror", ALWAYS, mirror),
     call("delete_prefix", ALWAYS, lambda clerk, _: clerk.delete_prefix("data/") == len(KEYS)),
     call("history", WITH_CONTROLLERS, list_deletions),
+    call("undo", WITH_CONTROLLERS, undo_deletions),
     call("batch", ALWAYS, write_batch),
     call("atomic", ALWAYS, write_atomically),
     call("transaction", ALWAYS, in_block),

@@ -119,6 +119,9 @@ DATA = [
     command("admin retain data/", WITH_CONTROLLERS, ALL_NODES, shows="are retained"),
     command("delete-range data/ data0", WITH_CONTROLLERS, ALL_NODES, before=[note_time]),
     command("history data/ --since {noted_time}", WITH_CONTROLLERS, ALL_NODES, shows=has_data),
+    command(
+        "undo data/ --since {noted_time} --yes", WITH_CONTROLLERS, ALL_NODES, shows=f"{len(KEYS)} keys restored"
+    ),
     command("load data.jsonl", WITH_CONTROLLERS, ALL_NODES, shows=str(len(KEYS))),
     command("admin retain --clear", WITH_CONTROLLERS, ALL_NODES),
     command("holder job", WITH_CONTROLLERS, shows="mine", before=[hold_lock]),

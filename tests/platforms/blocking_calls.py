@@ -90,6 +90,7 @@ CALLS = {
     "put_if": lambda: clerk.put_if("conditional", "1", 0),
     "delete_if": lambda: clerk.delete_if("conditional", 1),
     "history": lambda: list(clerk.history("k", since=0, allow_gaps=True)),
+    "undo": lambda: clerk.undo("k", since=0, partial=True),
     "incr": lambda: clerk.incr("k"),
     "expire": lambda: clerk.expire("k", 600),
     "get": lambda: clerk.get("k"),

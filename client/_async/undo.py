@@ -1,0 +1,129 @@
+"""The clerk's call `undo`, for asyncio programs: compensating writes from the change log.
+
+It reads the history into a plan, checks that the plan is complete, and then compares and writes the keys page
+by page. The plan and the rules are in `client/undo/`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+
+from shardkv.client._async.transactions import AsyncTransactions
+from shardkv.client.entries import to_entry
+from shardkv.client.errors import ChangesLost
+from shardkv.client.operations import WRITE_TRAFFIC
+from shardkv.client.requests import Key, check_seconds, watch_range
+from shardkv.client.undo.pager import TimedChange, UndoPager
+from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
+from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key
+from shardkv.client.undo.rules import UndoRules, check_complete, incomplete
+from shardkv.wire.kv.entries import FOR_READ
+from shardkv.wire.kv.frames import Status
+
+
+class AsyncUndo(AsyncTransactions):
+    """The method `undo` of `AsyncShardClerk`."""
+
+    async def undo(
+        self,
+        prefix: Key | None = None,
+        *,
+        since: datetime | float,
+        until: datetime | float | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        dry_run: bool = False,
+        partial: bool = False,
+        assume_no_ttl: bool = False,
+        on_start: Callable[[datetime], object] | None = None,
+        on_key: Callable[[bytes, UndoOutcome], object] | None = None,
+        timeout: float | None = None,
+    ) -> UndoResult[bytes]:
+        """Revert the retained changes of the keys that begin with `prefix`, or with start <= key < end.
+
+        Each key that was written from `since` through `until` gets its earlier value and what is left of its
+        TTL, or is deleted. Locks, semaphores, registrations and keys that were written later are skipped. The
+        call is not atomic. After a failure, repeat it with the same `since` and `until`.
+
+        - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
+          clock. A period that is reversed or in the future raises ValueError.
+        - `dry_run`: write nothing, and only report.
+        - `partial`: go on if the log has a gap, or lacks an earlier value or TTL. Otherwise that raises
+          ChangesLost before the first write.
+        - `assume_no_ttl`: below feature level 7, the log records neither TTLs nor registrations. With this,
+          keys that changed there are written back without a TTL, even those that have expired.
+        - `on_start(until)`: called before the first write.
+        - `on_key(key, outcome)`: called for each key, after its write.
+        - `timeout`: applies to each page.
+
+        A large undo keeps the earlier values in a temporary file, and raises OSError if that does not fit.
+        """
+        if prefix is None and start is None and end is None:
+            raise ValueError("name the keys to undo: a prefix (an empty one for all keys), or start and end")
+        span = watch_range(prefix, start, end)
+        seconds = self.timeout if timeout is None else check_seconds(timeout)
+        with temporary_plan() as plan:
+            gap = None
+            try:
+                until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=False), seconds)
+            except ChangesLost as error:
+                gap = str(error)
+                if not partial:
+                    raise incomplete(gap) from None
+                plan.clear()
+                until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
+            rules = UndoRules(assume_no_ttl, gap is not None, self._remaining)
+            if not partial:
+                await self._check_undo(plan, rules, until, seconds)
+            if on_start is not None:
+                on_start(until)
+            result: UndoResult[bytes] = UndoResult(until, gap)
+            for page in plan.pages():
+                outcomes = await self._undo_page(page, rules, seconds, dry_run)
+                for key, outcome in outcomes.items():
+                    count_key(result, key, outcome)
+                    if on_key is not None:
+                        on_key(key, outcome)
+            return result
+
+    async def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:
+        """Read the whole history into the plan, and return the end of the period."""
+        while True:
+            changes = await self._on_loop(lambda: self._core.read_history(pager, timeout))
+            until = pager.end_of_period()
+            for change in changes:
+                assert isinstance(change, TimedChange)
+                plan.add(change, until)
+            if pager.is_done:
+                return until
+
+    async def _check_undo(self, plan: UndoPlan, rules: UndoRules, until: datetime, timeout: float) -> None:
+        """Raise ChangesLost if a key needs a write, but its earlier state is unknown."""
+        found: UndoResult[bytes] = UndoResult(until)
+        for page in plan.pages(only_incomplete=True):
+            outcomes = await self._undo_page(page, rules, timeout, dry_run=True)
+            for key, outcome in outcomes.items():
+                count_key(found, key, outcome)
+        check_complete(found)
+
+    async def _undo_page(
+        self, page: list[KeyRecord], rules: UndoRules, timeout: float, dry_run: bool
+    ) -> dict[bytes, UndoOutcome]:
+        """Compare these keys with their records, write those that need it, and return all outcomes."""
+        deadline = self._deadline(timeout)
+        entries = await self._read_entries([record.key for record in page], FOR_READ, timeout)
+        decisions = {record.key: rules.decide(record, to_entry(entries[record.key])) for record in page}
+        outcomes = {key: decision.outcome for key, decision in decisions.items()}
+        if dry_run:
+            return outcomes
+        writes = [decision.write for decision in decisions.values() if decision.write is not None]
+        # With `return_errors`, all writes have ended by the time that one of them raises.
+        replies = await self._submit_many(writes, WRITE_TRAFFIC, self._remaining(deadline), return_errors=True)
+        for (_, key, _), reply in zip(writes, replies, strict=True):
+            if isinstance(reply, BaseException):
+                raise reply
+            status, _ = reply
+            if status != Status.OK:
+                outcomes[key] = UndoOutcome.WRITTEN_LATER
+        return outcomes

@@ -1,0 +1,99 @@
+"""Lists the history for `undo`, with the lifetimes of previous values and the cluster's time.
+
+The change log is dated by the leaders' clocks. So the end of the period and the ages of TTLs come from those
+too, and a wrong clock on the caller's machine neither misses a recent mistake nor expires a key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+from shardkv.client.history import MAX_SKEW_SECONDS, HistoryPager, PastChange, to_wall_ms
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
+from shardkv.wire.kv.watches import Span
+
+
+class BadPeriod(ValueError):
+    """The period of an undo is reversed, or lies in the future."""
+
+
+@dataclass(frozen=True, slots=True)
+class TimedChange(PastChange[bytes, bytes]):
+    """A change with the lifetime of its previous value."""
+
+    previous_ttl: int = PreviousTtl.UNKNOWN
+    deadline: float | None = None  # When that value would expire, by the clerk's monotonic clock.
+
+
+class UndoPager(HistoryPager):
+    """A listing of `TimedChange`s. It continues past `until`, because later writes must be spared."""
+
+    def __init__(
+        self, span: Span, since: datetime | float, until: datetime | float | None, allows_gaps: bool
+    ) -> None:
+        super().__init__(span, since, allows_gaps)
+        self._since = _to_datetime(to_wall_ms(since))
+        self._until = None if until is None else _to_datetime(to_wall_ms(until, "until"))
+        if self._until is not None and self._until < self._since:
+            raise BadPeriod(
+                f"the period ends at {format_time(self._until)}, before it begins at {format_time(self._since)}"
+            )
+        # For each group, the wall time of its first page, and the monotonic time at which that arrived.
+        self._clocks: dict[Gid, tuple[int, float]] = {}
+
+    def end_of_period(self) -> datetime:
+        """Return `until`, but at most the start of the run. Call it after the first page. Raises BadPeriod.
+
+        A group sends its first page once its committed transactions are in the log. So the newest of those
+        pages' times is not before any write that was acknowledged before the call.
+        """
+        start = _to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
+        until = self._until or start
+        if self._since > start:
+            raise _in_future("begins", self._since, start)
+        # A local time that was read as UTC would revert the writes that `until` is meant to spare.
+        if until > start + timedelta(seconds=MAX_SKEW_SECONDS):
+            raise _in_future("ends", until, start)
+        return min(until, start)
+
+    def _on_page(self, gid: Gid, page: HistoryPage) -> None:
+        wall_ms = page.now_ms or to_wall_ms(time.time())  # A server of 0.8 does not send its time.
+        self._clocks.setdefault(gid, (wall_ms, asyncio.get_running_loop().time()))
+
+    def _to_change(self, gid: Gid, logged: LoggedChange) -> TimedChange:
+        deadline = None
+        if logged.previous_ttl >= PreviousTtl.DUE:
+            wall_ms, arrived = self._clocks[gid]
+            age_ms = max(0, wall_ms - logged.wall_ms)
+            deadline = arrived + (logged.previous_ttl - PreviousTtl.DUE - age_ms) / 1000
+        plain = super()._to_change(gid, logged)
+        return TimedChange(
+            plain.key,
+            plain.time,
+            plain.version,
+            plain.value,
+            plain.previous,
+            plain.is_previous_known,
+            logged.previous_ttl,
+            deadline,
+        )
+
+
+def format_time(when: datetime) -> str:
+    """Format a time in UTC as `--since` and `--until` read it."""
+    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _to_datetime(wall_ms: int) -> datetime:
+    return datetime.fromtimestamp(wall_ms / 1000, UTC)
+
+
+def _in_future(verb: str, when: datetime, now: datetime) -> BadPeriod:
+    return BadPeriod(
+        f"the period {verb} at {format_time(when)}, which is in the future: the cluster's clock shows "
+        f"{format_time(now)}. Both times are in UTC, so check the time zone"
+    )

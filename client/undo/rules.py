@@ -1,0 +1,113 @@
+"""Decides what an undo does with each key, from its record and its current entry. This module is pure.
+
+Each write depends on the version that was read, so it never replaces a concurrent write or a new lock. A key
+in its earlier state is left alone, so a repetition continues where an interrupted run has stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from shardkv.client.entries import Entry
+from shardkv.client.errors import ChangesLost
+from shardkv.client.requests import Request, quoted, with_ttl
+from shardkv.client.undo.plan import KeyRecord
+from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT
+from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from shardkv.wire.kv.versions import ABSENT, pack_if_version
+from shardkv.wire.util.text import plural
+
+# TTLs that differ by at most this count as equal, because a restored TTL starts only when its write commits.
+TTL_TOLERANCE_SECONDS = 2.0
+NAMED_KEYS = 3  # An error names this many keys for each cause.
+
+
+class Decision(NamedTuple):
+    outcome: UndoOutcome
+    write: Request | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class UndoRules:
+    """The rules of one run."""
+
+    assumes_no_ttl: bool
+    has_gap: bool
+    remaining: Callable[[float], float]  # It returns the seconds until a deadline.
+
+    def decide(self, record: KeyRecord, current: Entry | None) -> Decision:
+        if record.was_lock or (current is not None and current.is_lock):
+            return Decision(UndoOutcome.LOCK)
+        ttl = None if record.deadline is None else min(self.remaining(record.deadline), MAX_TTL_MS / 1000)
+        has_expired = ttl is not None and ttl * 1000 < MIN_TTL_MS
+        if has_expired and current is None:
+            return Decision(UndoOutcome.EXPIRED)
+        if self._is_as_before(record, ttl, current):
+            return Decision(UndoOutcome.UNCHANGED)
+        version = ABSENT if current is None else current.version or ABSENT
+        if record.is_written_later or not self._is_as_logged(record, current):
+            return Decision(UndoOutcome.WRITTEN_LATER)
+        if not record.is_value_known and not has_expired:
+            return Decision(UndoOutcome.UNKNOWN_VALUE)
+        if record.previous is None or has_expired:
+            return Decision(UndoOutcome.DELETED, (IF_VERSION, record.key, pack_if_version(version, DELETE)))
+        if not self._knows_ttl(record):
+            return Decision(UndoOutcome.UNKNOWN_TTL)
+        put = pack_if_version(version, *with_ttl(PUT, record.previous, ttl))
+        return Decision(UndoOutcome.RESTORED, (IF_VERSION, record.key, put))
+
+    def _knows_ttl(self, record: KeyRecord) -> bool:
+        return record.is_ttl_known or self.assumes_no_ttl
+
+    def _is_as_before(self, record: KeyRecord, ttl: float | None, current: Entry | None) -> bool:
+        """Whether the key has its earlier value, and `ttl` if the earlier TTL is known."""
+        value = None if current is None else current.value
+        if not record.is_value_known or value != record.previous:
+            return False
+        if current is None or not self._knows_ttl(record):
+            return True
+        if ttl is None or current.ttl is None:
+            return ttl == current.ttl
+        return abs(ttl - current.ttl) <= TTL_TOLERANCE_SECONDS
+
+    def _is_as_logged(self, record: KeyRecord, current: Entry | None) -> bool:
+        """Whether nobody has written the key since its last logged change."""
+        if current is None:
+            return record.version == ABSENT
+        if current.version == record.version:
+            return True
+        # A recovery leaves a gap, and gives all keys new versions. Then only the value can tell.
+        return self.has_gap and hash(current.value) == record.value_hash
+
+
+def check_complete(found: UndoResult[bytes]) -> None:
+    """Raise ChangesLost if the log lacks the earlier value or TTL of any of these keys."""
+    causes = []
+    if found.counts[UndoOutcome.UNKNOWN_VALUE]:
+        causes.append(
+            f"the previous value is unknown for {_name_keys(found, UndoOutcome.UNKNOWN_VALUE)}, because more "
+            "than 16 MiB of values were replaced at once"
+        )
+    if found.counts[UndoOutcome.UNKNOWN_TTL]:
+        causes.append(
+            f"{_name_keys(found, UndoOutcome.UNKNOWN_TTL)} changed below feature level 7, where the log "
+            "records neither TTLs nor registrations (`shardkv admin raise-level` fixes that for later "
+            "changes). To write such keys back as permanent ones, give --assume-no-ttl (`assume_no_ttl=True`)"
+        )
+    if causes:
+        raise incomplete("; ".join(causes))
+
+
+def incomplete(cause: str) -> ChangesLost:
+    return ChangesLost(
+        f"nothing was written, because not everything can be undone: {cause}. To undo the remainder, give "
+        "--partial (`partial=True`)"
+    )
+
+
+def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> str:
+    count, names = found.counts[outcome], ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
+    return f"{plural(count, 'key')} ({names}{', …' if count > NAMED_KEYS else ''})"

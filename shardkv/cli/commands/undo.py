@@ -1,0 +1,123 @@
+"""The command `undo`, which reverts the retained changes of a period."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import click
+
+from shardkv.cli.commands.data import open_clerk
+from shardkv.cli.common import handle_errors, output_option_with, timeout_option
+from shardkv.cli.keys import escaped_option, format_key, key_bytes
+from shardkv.cli.options import controllers_option
+from shardkv.cli.output import json_bytes, print_json, print_line, warn
+from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
+from shardkv.client.undo.pager import BadPeriod, format_time
+from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.wire.util.text import plural
+
+LABELS = {
+    UndoOutcome.RESTORED: "restored",
+    UndoOutcome.DELETED: "deleted",
+    UndoOutcome.UNCHANGED: "already as before",
+    UndoOutcome.EXPIRED: "skipped (TTL has expired)",
+    UndoOutcome.LOCK: "skipped (lock, semaphore or registration)",
+    UndoOutcome.WRITTEN_LATER: "skipped (written later)",
+    UndoOutcome.UNKNOWN_VALUE: "skipped (previous value unknown)",
+    UndoOutcome.UNKNOWN_TTL: "skipped (previous TTL unknown)",
+}
+PREVIEW_LABELS = LABELS | {UndoOutcome.RESTORED: "to restore", UndoOutcome.DELETED: "to delete"}
+
+
+@click.command()
+@click.argument("prefix")
+@click.option("--since", metavar="TIME", required=True, callback=parse_time, help=TIME_HELP)
+@click.option(
+    "--until",
+    metavar="TIME",
+    callback=parse_time,
+    help="The end of the mistake. Default: the start of this run.",
+)
+@click.option(
+    "--yes", is_flag=True, help="Write the keys. Without it, the command only shows what it would do."
+)
+@click.option("--partial", is_flag=True, help="Go on even if not everything can be undone.")
+@click.option(
+    "--assume-no-ttl",
+    is_flag=True,
+    help="Also write back keys that changed below feature level 7, where the log records no TTLs. They become "
+    "permanent, even if they have expired or were registrations.",
+)
+@escaped_option
+@controllers_option
+@timeout_option
+@output_option_with("counts, dry_run, gap, keys, since, until (keys has the first 1,000 of each outcome)")
+@handle_errors
+def undo(
+    prefix: str,
+    since: TimeOption,
+    until: TimeOption | None,
+    yes: bool,
+    partial: bool,
+    assume_no_ttl: bool,
+    controllers: str | None,
+    timeout: float,
+    output: str,
+) -> None:
+    """Revert the retained changes of keys.
+
+    Each key that begins with PREFIX and was written in the period gets its earlier value and what is left of
+    its TTL, or is deleted; '' stands for all keys. Locks, semaphores, registrations and keys that were written
+    later are skipped and listed. `shardkv admin retain` chooses the retained keys.
+
+    If the log has a gap, or lacks an earlier value or TTL, the command writes nothing, and exits with status 1.
+    It is not atomic. After an interruption, repeat it with the --since and --until that it has printed.
+
+    \b
+    Examples:
+      shardkv undo config/ --since 15m
+      shardkv undo config/ --since 15m --until 10m --yes
+    """
+    labels = LABELS if yes else PREVIEW_LABELS
+    since_text = format_time(datetime.fromtimestamp(since.seconds, UTC))
+
+    def period(end: datetime) -> str:
+        return f"--since {since_text} --until {format_time(end)}"
+
+    def print_period(end: datetime) -> None:
+        print_line(f"to repeat this run and spare later writes, give {period(end)}", err=output == "json")
+
+    def print_key(key: bytes, outcome: UndoOutcome) -> None:
+        if outcome is not UndoOutcome.UNCHANGED:
+            click.echo(f"{labels[outcome]}\t{format_key(key)}")
+
+    with open_clerk(controllers, timeout) as clerk:
+        try:
+            result = clerk.undo(
+                key_bytes(prefix),
+                since=since.seconds,
+                until=None if until is None else until.seconds,
+                dry_run=not yes,
+                partial=partial,
+                assume_no_ttl=assume_no_ttl,
+                on_start=print_period if yes else None,
+                on_key=None if output == "json" else print_key,
+            )
+        except BadPeriod as error:
+            raise click.UsageError(f"{error} (--since, --until)") from None
+    if result.gap is not None:
+        warn(f"shardkv: {result.gap}")
+    if "*" in prefix and not any(result.counts.values()):
+        warn("shardkv: a star is an ordinary character in PREFIX, so give only what precedes it")
+    if output == "json":
+        print_json({"dry_run": not yes, "since": since_text, **_document(result)})
+        return
+    totals = [f"{plural(result.counts[each], 'key')} {labels[each]}" for each in labels if result.counts[each]]
+    print_line(", ".join(totals) or "no retained key with this prefix has changed in the period")
+    if not yes:
+        print_line(f"this was a preview; to write, repeat the command with {period(result.until)} --yes")
+
+
+def _document(result: UndoResult[bytes]) -> dict[str, object]:
+    keys = {outcome: [json_bytes(key) for key in listed] for outcome, listed in result.keys.items()}
+    return {"until": format_time(result.until), "gap": result.gap, "counts": result.counts, "keys": keys}

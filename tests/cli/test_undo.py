@@ -1,0 +1,67 @@
+"""`shardkv undo` against real processes, as a user who may write only the prefix."""
+
+import json
+import re
+import time
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv import Login, ShardClerk
+from shardkv.cli.main import main
+from shardkv.testing import ThrowawayCluster
+from tests.cli.commands import forget
+
+pytestmark = pytest.mark.processes
+
+
+def next_millisecond():
+    """A time after all earlier writes."""
+    time.sleep(0.002)
+    return time.time()
+
+
+def test_the_command_previews_writes_and_can_be_repeated():
+    def run(line, user=None):
+        forget()
+        login = {"SHARDKV_USER": user, "SHARDKV_TOKEN": tokens[user]} if user else {}
+        return CliRunner().invoke(main, line.split(), env={**cluster.environment, **login})
+
+    with ThrowawayCluster() as cluster:
+        run("admin retain app/")
+        roles = {"root": "admin", "app": "read-write --prefix app/", "reader": "read-only"}
+        tokens = {
+            name: json.loads(run(f"admin user add {name} --role {role} -o json").stdout)["token"]
+            for name, role in roles.items()
+        }
+        cluster.run("admin", "access", "enable")
+        with ShardClerk(cluster.controllers, login=Login("app", tokens["app"])) as clerk:
+            clerk.put(b"app/\xff", "good")
+            since = next_millisecond()
+            clerk.put(b"app/\xff", "bad")
+            clerk.put("app/new", "bad")
+            mistake = next(clerk.history("app/", since=since)).time.isoformat()
+
+            refused = run("undo app/ --since 1h --yes", "app")
+            assert refused.exit_code == 1 and "nothing was written" in refused.stderr
+            partial = run("undo app/* --since 1h --partial", "app")
+            assert partial.exit_code == 0 and "incomplete" in partial.stderr and "a star" in partial.stderr
+            future = run("undo app/ --since 2200-01-01T00:00Z --yes", "app")
+            assert future.exit_code == 2 and "in the future" in future.stderr
+            assert "PermissionDenied" in run(f"undo app/ --since {mistake} --yes", "reader").stderr
+            preview = run(f"undo app/ --since {mistake}", "app").stdout
+            assert preview.startswith("to delete\tapp/new\nto restore\tapp/\\xff\n1 key to restore, 1 key to")
+            assert clerk.get(b"app/\xff") == b"bad"
+
+            period = re.search(r"--since \S+ --until \S+", preview)[0]
+            next_millisecond()
+            clerk.put("app/new", "wanted")
+            done = run(f"undo app/ {period} --yes -o json", "app")
+            assert json.loads(done.stdout)["keys"]["restored"] == [{"base64": "YXBwL/8="}]
+            assert period in done.stderr
+            assert run(f"undo app/ {period} --yes", "app").stdout.splitlines() == [
+                f"to repeat this run and spare later writes, give {period}",
+                "skipped (written later)\tapp/new",
+                "1 key already as before, 1 key skipped (written later)",
+            ]
+            assert dict(clerk.scan(prefix="app/")) == {b"app/new": b"wanted", b"app/\xff": b"good"}
