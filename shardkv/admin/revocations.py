@@ -14,7 +14,7 @@ from cryptography import x509
 from shardkv.admin.errors import Failed
 from shardkv.process.certificates import RECORDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import FORCE_ADVICE
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role
 from shardkv.shardctrler.client import (
     AccessDenied,
     AdminRefused,
@@ -105,13 +105,17 @@ def _canonical_host(host: str) -> str:
         return host.lower().removesuffix(".")
 
 
+def _own_certificate(tls: Tls | None) -> bytes:
+    return certificate_id(tls.shown() if tls is not None else None)
+
+
 async def send_revocations(
     controller: ControllerClient, request: pb.Revoke, tls: Tls | None, timeout: float
 ) -> str:
     """Returns a warning, which may be empty. Raises AdminRefused, AccessDenied, BadQuery,
     ControllerUnavailable.
     """
-    request.caller = certificate_id(tls.shown() if tls is not None else None)
+    request.caller = _own_certificate(tls)
     _, warning = await controller.change(pb.AdminRequest(revoke=request.SerializeToString()), timeout)
     return warning
 
@@ -127,6 +131,11 @@ async def restore_revocations(
     # This is not forced, because the new cluster may itself use one of the certificates.
     request = pb.Revoke(certificates=revoked, allows_silent=True)
     try:
+        if _own_certificate(tls) not in {each.id for each in revoked}:
+            # The caller can still administer the cluster. If it has logged in with the secret, the controllers
+            # cannot know that, and would take an admin's old certificate for the last one.
+            users = (await controller.users(timeout))["users"]
+            request.certified.extend(user["name"] for user in users if user["role"] == Role.ADMIN.value)
         warning = await send_revocations(controller, request, tls, timeout)
     except (AdminRefused, AccessDenied, BadQuery, ControllerUnavailable) as error:
         reason = str(error).removesuffix(FORCE_ADVICE)
