@@ -32,7 +32,8 @@ from shardkv.wire.util.text_files import UnreadableText, read_entries
 KEY_ID_FILE = "encryption.json"
 FORMAT = 1
 CIPHER = "AES-256-GCM"
-ENCRYPTED_PREFIXES = ("backups/", "archive/", "chunks/")  # Objects with these prefixes may be encrypted.
+# Objects with these prefixes may be encrypted.
+ENCRYPTED_PREFIXES = ("backups/", "archive/", "chunks/", "accounts/")
 
 
 class EncryptedStore(Store):

@@ -39,11 +39,7 @@ async def merge_users(
         if (quota.user, quota.prefix) not in limited:
             what = f"the quota of {quota.user or quota.prefix!r}"
             quotas += await add(what, pb.AdminRequest(set_quota=quota))
-    left = [
-        "users and tokens that were removed after the backup have returned, and later users and revocations "
-        "are missing: check `shardkv admin user list` and `shardkv admin revoke --list`",
-        *rejected,
-    ]
+    left = list(rejected)
     if saved.enabled and not own.enabled:
         left.append("access control was on, and is OFF here: run `shardkv admin access enable`")
     done = f"added {plural(users, 'user')} and {plural(quotas, 'quota')}; existing users are unchanged"

@@ -41,6 +41,7 @@ from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.release_0_1 import accounts_of
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime, choose_restore_point, cluster_of
+from shardkv.backup.restored_accounts import RestoredAccounts, read_accounts
 from shardkv.backup.store import Store
 from shardkv.cli.commands.data import parse_range
 from shardkv.cli.commands.users import new_token, verifier_of
@@ -72,8 +73,16 @@ CONTROLLER_TIMEOUT_SECONDS = 10.0
 PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.
 PROGRESS_SECONDS = 10.0  # The interval between two progress lines if there is no progress bar.
 LATER_REVOCATIONS = (
-    "revocations made after the backup were not restored: check `shardkv admin revoke --list`, and repeat "
-    "those that are missing"
+    "revocations made after the backup were not restored, unless a later backup has them: check `shardkv admin "
+    "revoke --list`, and repeat those that are missing"
+)
+LATER_USERS = (
+    "users and tokens that were removed after the newest backup have returned, and later users and revocations "
+    "are missing: check `shardkv admin user list` and `shardkv admin revoke --list`"
+)
+UNARCHIVED_CHANGES = (
+    "changes of users and revocations after the archiver's last round are unknown: check `shardkv admin user "
+    "list` and `shardkv admin revoke --list`"
 )
 
 url_argument = click.argument("url", metavar="URL")
@@ -525,14 +534,16 @@ async def _warn_of_newer_archive(warnings: list[str], store: Store, manifest: Ma
     "is_merging",
     is_flag=True,
     help="Add the backup's users and quotas that the cluster lacks. Existing users and access control stay as "
-    "they are. Users and tokens that were removed after the backup return, also with --at.",
+    "they are.",
 )
 @scratch_option
 @rate_option
 @store_options
 @controllers_option
 @output_option_with(
-    "bytes, cluster, cluster_label, id, keys, moment, ok, users, warnings (users: a sentence, or null)"
+    "applied_changes, bytes, cluster, cluster_label, id, keys, moment, ok, skipped_grants, users, warnings "
+    "(users: a sentence, or null; applied_changes and skipped_grants: lists that describe the access that was "
+    "withdrawn and granted after that moment)"
 )
 @handle_errors
 def restore(
@@ -556,6 +567,9 @@ def restore(
     it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
     fails before it adds a user or admits a client, and can be repeated.
 
+    Users and quotas are those of the restored time. Later revocations, removals of users or permissions, and
+    replaced tokens apply too, if the archive or a later backup has them. Later grants are only listed.
+
     If URL has backups of several clusters, choose one with --cluster, or give the ID of a backup.
 
     With --at, the command fails if the archive lacks a log entry that it needs. If the archive ends too early,
@@ -572,16 +586,21 @@ def restore(
       shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
     """
     store, warnings = open_given_store(url, endpoint, region, key_file), list[str]()
+    applied_changes, skipped_grants = list[str](), list[str]()
 
     async def run(session: Session, directory: Path) -> tuple[RestorePoint, int, int, str, str]:
         point = await choose_restore_point(store, id, at, cluster, warn=partial(_warn, warnings))
         manifest = point.manifest
+        accounts = await read_accounts(store, point, partial(_warn, warnings))
+        if accounts is not None:
+            applied_changes.extend(accounts.applied_changes())
+            skipped_grants.extend(accounts.skipped_grants())
         users, left_out = "", ""
 
         async def finish() -> None:
             nonlocal users, left_out
             await _restore_retention(warnings, session, store, manifest)
-            users, left_out = await _restore_users(session, store, manifest, is_merging)
+            users, left_out = await _restore_users(session, store, manifest, is_merging, accounts)
 
         with _progress_bar() as bar:
             loading, writing = bar.add_task("load", total=None), bar.add_task("write", total=None)
@@ -596,7 +615,7 @@ def restore(
                 if at is None:
                     await _warn_of_newer_archive(warnings, store, manifest)
                 if not is_merging:
-                    await _warn_of_skipped_users(session, store, manifest)
+                    await _warn_of_skipped_users(session, store, manifest, accounts)
                 async with catalog.reading(store, manifest):
                     ranges = await work.rebuild(manifest, point.time_ms)
                 name = manifest.id if at is None else f"{manifest.id} at {format_time(point.time_ms)}"
@@ -617,6 +636,8 @@ def restore(
                 "ok": True,
                 **fields,
                 "users": users or None,
+                "applied_changes": applied_changes,
+                "skipped_grants": skipped_grants,
                 "warnings": warnings + ([left_out] if left_out else []),
             }
         )
@@ -627,6 +648,10 @@ def restore(
     )
     if users:
         print_line(users)
+    for change in applied_changes:
+        print_line(f"applied a later change to the restored accounts: {change}")
+    for grant in skipped_grants:
+        print_line(f"! not restored, because it was first recorded after that time: {grant}")
     if left_out:
         print_line(f"! {left_out}")
 
@@ -650,13 +675,20 @@ async def _restore_retention(warnings: list[str], session: Session, store: Store
         )
 
 
-async def _warn_of_skipped_users(session: Session, store: Store, manifest: Manifest) -> None:
+async def _state_to_restore(store: Store, manifest: Manifest, accounts: RestoredAccounts | None) -> bytes:
+    """The `ExportedState` with the given accounts, or else with the backup's own. Raises BackupError."""
+    return accounts.exported_state() if accounts is not None else await store.get_chunk(manifest.controllers)
+
+
+async def _warn_of_skipped_users(
+    session: Session, store: Store, manifest: Manifest, accounts: RestoredAccounts | None = None
+) -> None:
     """Warn, while the restore can still be repeated, if the cluster will reject the backup's users."""
-    if not manifest.controllers:
+    if accounts is None and not manifest.controllers:
         return
     # The later steps of the restore report these errors.
     with suppress(AccessDenied, BadQuery, ControllerUnavailable, BackupError):
-        state = ctl.ExportedState.FromString(await store.get_chunk(manifest.controllers))
+        state = ctl.ExportedState.FromString(await _state_to_restore(store, manifest, accounts))
         saved = ctl.Accounts.FromString(state.accounts)
         if not saved.users and not saved.quotas:
             return
@@ -668,7 +700,11 @@ async def _warn_of_skipped_users(session: Session, store: Store, manifest: Manif
 
 
 async def _restore_users(
-    session: Session, store: Store, manifest: Manifest, is_merging: bool
+    session: Session,
+    store: Store,
+    manifest: Manifest,
+    is_merging: bool,
+    accounts: RestoredAccounts | None = None,
 ) -> tuple[str, str]:
     """Restore revocations, users and quotas. Returns a message about what was restored, and one about what was
     not. Raises Failed or BackupError if the cluster must stay closed.
@@ -677,11 +713,11 @@ async def _restore_users(
         "`shardkv admin user add` and `shardkv admin quota set` create them, and `shardkv admin access enable` "
         "turns access control on"
     )
-    if not manifest.controllers:
+    if accounts is None and not manifest.controllers:
         return "", f"this backup has no users, quotas and access control: {by_hand}"
     revoked = warning = ""
     try:
-        state = await store.get_chunk(manifest.controllers)
+        state = await _state_to_restore(store, manifest, accounts)
     except BackupError as error:
         if isinstance(error, Damaged) and not is_merging:  # No repetition can help, and the keys are intact.
             return "", (
@@ -706,9 +742,16 @@ async def _restore_users(
         if isinstance(error, AdminRefused) and error.kind == RejectionCode.USER_EXISTS:
             by_hand += ". Or restore into an empty cluster again, with --merge-users"
         done, left = "", f"users, quotas and access control were not restored: {error}. By hand, {by_hand}"
-    # A merge has its own warning, and a cluster without TLS has no certificates to revoke.
-    later = LATER_REVOCATIONS if not is_merging and find_tls() is not None else ""
+    later = _describe_unknown_changes(is_merging, is_archived=accounts is not None and accounts.is_archived)
     return "; ".join(filter(None, (done, revoked))), "; ".join(filter(None, (left, warning, later)))
+
+
+def _describe_unknown_changes(is_merging: bool, is_archived: bool) -> str:
+    if not is_merging and find_tls() is None:
+        return ""  # The cluster has no certificates to revoke, and the restore leaves access control off.
+    if is_archived:
+        return UNARCHIVED_CHANGES
+    return LATER_USERS if is_merging else LATER_REVOCATIONS
 
 
 @click.command()
