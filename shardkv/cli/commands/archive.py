@@ -15,6 +15,7 @@ import click
 
 from shardkv.admin.errors import explain_error
 from shardkv.admin.session import Session
+from shardkv.backup.account_records import AccountRecorder
 from shardkv.backup.archive import Archiver, ForeignArchive, RoundResult
 from shardkv.backup.create import Backup
 from shardkv.backup.encryption import WrongKey
@@ -94,6 +95,8 @@ def archive(
 ) -> None:
     """Archive the logs of all groups for `restore --at`, until Ctrl-C.
 
+    Each round also records the users, quotas and revocations if they have changed.
+
     With --backup-every, the command also makes backups, at the speed of --rate. It reads each one back before
     it deletes an older one, and replaces a corrupt one. It never deletes another cluster's backups. It reports
     failures of the cluster or the store on stderr, and retries them. Two copies may run at once.
@@ -128,9 +131,7 @@ def archive(
     addresses = given = find_controllers(controllers)
 
     async def start(session: Session) -> Archiver:
-        archiver = Archiver(
-            session.controller, session.dialer, await create_store(session, url, endpoint, region, key_file)
-        )
+        archiver = _new_archiver(session, await create_store(session, url, endpoint, region, key_file))
         await archiver.start()
         return archiver
 
@@ -148,7 +149,7 @@ def archive(
     async def run_scheduled(store: Store, every: float, session: Session) -> None:
         nonlocal addresses
         controller, dialer = session.controller, session.dialer
-        archiver = Archiver(controller, dialer, store)
+        archiver = _new_archiver(session, store)
 
         def new_backup() -> Backup:
             speed, login = rate * MEGABYTE, encryption_login()
@@ -186,6 +187,11 @@ def archive(
         await in_session(controllers and ",".join(addresses), work)
 
     run_async(partial(_retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS))
+
+
+def _new_archiver(session: Session, store: Store) -> Archiver:
+    accounts = AccountRecorder(session.controller, session.dialer, store, encryption_login)
+    return Archiver(session.controller, session.dialer, store, accounts=accounts)
 
 
 async def _start_or_announce(session: Session, archiver: Archiver, periods: dict[str, float]) -> None:
