@@ -94,6 +94,7 @@ class LoadTracker:
             cluster_shards += shards
         locks = sum(load.locks for load in loads.values())
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
+        lacks_group |= overview.failure is not None  # Without the map, whole groups may be unknown.
         total = _load(cluster_shards, cluster_delta, seconds, locks, lacks_group)
         return loads | {0: replace(total, shards=sum(load.shards for load in loads.values()))}
 

@@ -49,8 +49,9 @@ function drawChart(chart, data) {
     shape("line", {x1: left, x2: right, y1: y(level), y2: y(level), class: level ? "" : "axis"}),
     shape("text", {x: left - 7, y: y(level) + 4, "text-anchor": "end"}, tickLabel(level)),
   ]);
+  const endLabel = data.isStale ? clock(data.receivedAt, {second: "2-digit"}) : "now";
   for (let ago = 0; ago <= span; ago += span > 60 ? 60 : 15) {
-    const at = x(data.seconds - ago), label = !ago ? "now" : span > 60 ? `−${ago / 60} min` : `−${ago} s`;
+    const at = x(data.seconds - ago), label = !ago ? endLabel : span > 60 ? `−${ago / 60} min` : `−${ago} s`;
     shapes.push(shape("line", {x1: at, x2: at, y1: bottom, y2: bottom + 4, class: "axis"}),
       shape("text", {x: at, y: height - 3, "text-anchor": ago ? "middle" : "end"}, label));
   }
@@ -60,9 +61,9 @@ function drawChart(chart, data) {
   }
 
   // The legend has the values under the pointer, or else the latest ones.
-  let shown = points.at(-1);
+  let shown = data.isStale ? undefined : points.at(-1);
   const legend = [];
-  if (shown && chart.pointedX !== null) {
+  if (points.length && chart.pointedX !== null) {
     const distance = point => Math.abs(x(point[0]) - chart.pointedX);
     shown = points.reduce((best, point) => distance(point) < distance(best) ? point : best);
     shapes.push(shape("line", {x1: x(shown[0]), x2: x(shown[0]), y1: MARGIN.top, y2: bottom, class: "axis"}));

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, replace
+from math import inf
 from typing import NamedTuple
 
 from shardkv.observe.load import Load, LoadTracker
@@ -23,6 +24,8 @@ class HistoryOptions:
     # While no browser shows the page, the controller takes a sample at this interval. A sample costs one status
     # request to each process.
     idle_interval_seconds: float = 5.0
+    # No rate is computed over a longer gap, as after an outage, because that average would pass for current.
+    max_interval_seconds: float = 15.0
 
 
 class Point(NamedTuple):
@@ -45,8 +48,11 @@ class History:
 
     def record(self, overview: Overview, now: float) -> None:
         """Add a point, unless the last one is too recent. The overview does not need sizes."""
-        if self._points and now - self._points[-1].seconds < self._options.min_interval_seconds:
+        interval = now - self._points[-1].seconds if self._points else inf
+        if interval < self._options.min_interval_seconds:
             return
+        if interval > self._options.max_interval_seconds:
+            self._tracker = LoadTracker()
         self._latest = self._tracker.update(overview, now)
         total = self._latest[0]
         self._points.append(Point(now, total.reads, total.writes, total.read_ms, total.write_ms))

@@ -38,6 +38,7 @@ function segment(shard, width, isFaded) {
 
 // `found` is the set of shards that match the filter.
 function drawKeySpace(data, found) {
+  byId("bar").hidden = byId("boundaries").hidden = !data.hasMap;
   const {shards} = data, width = byId("bar").clientWidth / shards.length;
   byId("bar").className = width >= SEPARATOR ? "separated" : "";
   update(byId("bar"), shards.map(shard => segment(shard, width, !found.has(shard))));
@@ -58,8 +59,8 @@ function drawKeySpace(data, found) {
     element("li", [swatch(gid), element("b", groupName(gid)), `: ${plural(number, "shard")}`])));
 
   const pointed = shards.find(shard => shard.id === pointedShard);
-  setText("range", pointed
-    ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
+  setText("range", !data.hasMap ? "The shards are unknown until the controllers serve the map again."
+    : pointed ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
       + `${measured(size, pointed.bytes, pointed)}, ${count(pointed.speed.reads)} reads/s, ${count(pointed.speed.writes)} writes/s`
     : `Each shard begins at the key below its left edge${prefix && `, where … stands for ${prefix}`}. Point at a shard for details.`);
 }

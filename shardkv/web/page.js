@@ -24,6 +24,7 @@ function sample(shard, now) {
 
 function annotate(data) {
   data.receivedAt = Date.now();
+  data.hasMap = data.total !== null;
   data.moves = data.moves.filter(move => move.state !== "RESTORING");  // The verdict reports a restore.
   counters = new Map(data.shards.map(shard => [shard.id, sample(shard, data.seconds)]));
   const unavailable = new Set(data.health.unavailable_shards), moving = new Set(data.moves.map(move => move.shard));
@@ -66,7 +67,8 @@ function drawHealth(data) {
   const {verdict, problems, unavailable_shards: unavailable, replicas, replicas_up: up} = data.health;
   const moving = new Set(data.moves.map(move => move.shard)).size;
   const facts = [
-    data.outage ? data.outage : unavailable.length ? `${count(unavailable.length)} of ${plural(data.total, "shard")} unavailable`
+    !data.hasMap ? data.outage || "the shard map is unknown"
+      : unavailable.length ? `${count(unavailable.length)} of ${plural(data.total, "shard")} unavailable`
       : `${count(data.total)} of ${plural(data.total, "shard")} available`,
     `${count(up)} of ${plural(replicas, "replica")} up`,
     ...moving ? [`${plural(moving, "shard")} moving`] : [],
@@ -77,6 +79,19 @@ function drawHealth(data) {
 function drawFailure(error) {
   const note = last ? ` The figures below are from ${clock(last.receivedAt, {second: "2-digit"})}.` : "";
   drawVerdict("unknown", "", `Cannot get the cluster's status: ${error.message}. Retrying.${note}`, []);
+  if (!last) return;
+  forgetRates(last);
+  drawTotals(last);
+  drawGroups(last);
+  drawInteractive();
+}
+
+// An old size is still a fair estimate, but an old rate says nothing about the present.
+function forgetRates(data) {
+  data.isStale = true;
+  for (const load of Object.values(data.loads)) Object.assign(load, {reads: null, writes: null, read_ms: null, write_ms: null});
+  for (const shard of data.shards) shard.speed = {};
+  counters.clear();
 }
 
 // ---- Totals, migrations and groups
@@ -88,9 +103,10 @@ function age(seconds) {
 
 function drawTotals(data) {
   const load = {...data.loads[0], partial: data.loads[0].partial || data.health.unavailable_shards.length > 0};
+  load.unknown ||= !data.hasMap && !load.keys;
   const totals = {"Reads/s": short(load.reads), "Writes/s": short(load.writes), Keys: measured(short, load.keys, load),
-    "Data size": measured(size, load.size, load), Shards: data.outage ? short(null) : count(data.total),
-    Groups: count(data.groups.length - 1),
+    "Data size": measured(size, load.size, load), Shards: count(data.total),
+    Groups: count(data.hasMap ? data.groups.length - 1 : null),
     "Last backup": data.backup_age_seconds === null ? "none known" : `${age(data.backup_age_seconds)} ago`};
   update(byId("totals"), Object.entries(totals).map(([name, value]) => element("div", [element("dt", name), element("dd", value)], "card")));
 }
@@ -105,22 +121,25 @@ function drawMoves(data) {
     item.dataset.move = move.shard;
     return item;
   });
-  update(byId("moves"), items.length ? items : [element("li", "none in progress", "quiet")]);
+  const knowsMoves = data.hasMap && data.shards.every(shard => !shard.gid || shard.state !== "UNKNOWN");
+  update(byId("moves"), items.length ? items : [element("li", knowsMoves ? "none in progress" : "unknown", "quiet")]);
   update(byId("automatic"), data.automatic.length ? data.automatic.map(line => element("li", line))
-    : [element("li", "no changes in the last hour", "quiet")]);
+    : [element("li", data.hasMap ? "no changes in the last hour" : "unknown", "quiet")]);
 }
 
-function drawNodes({nodes, node_notes: notes}) {
+function drawNodes({nodes, node_notes: notes, outage}) {
   byId("machines").hidden = !nodes.length;
   update(byId("nodes"), nodes.map(node => element("tr", [
     element("td", [element("span", [], `light ${!node.is_reachable ? "bad" : node.problems.length ? "warn" : "good"}`), node.address]),
     element("td", node.state),
     element("td", node.zone || "–", "spare"),
-    element("td", `${node.used_slots} of ${node.slots}`, node.used_slots > node.slots ? "number warn" : "number"),
+    element("td", node.slots === null ? "–" : `${node.used_slots} of ${node.slots}`,
+      node.used_slots > node.slots ? "number warn" : "number"),
     element("td", count(node.leaders), "number spare"),
     element("td", size(node.is_reachable ? node.spare_bytes : null), "number spare"),
   ])));
-  update(byId("planner"), notes.length ? notes.map(line => element("li", line)) : [element("li", "the planner has nothing to do", "quiet")]);
+  const idle = outage ? "the planner can do nothing until the controllers are back" : "the planner has nothing to do";
+  update(byId("planner"), notes.length ? notes.map(line => element("li", line)) : [element("li", idle, "quiet")]);
 }
 
 function replicaRow(replica) {
@@ -158,6 +177,11 @@ function groupCard({gid, replicas}, load) {
     element("table", [header, ...replicas.map(replicaRow)])], "card group scrolls");
   card.dataset.group = gid;
   return card;
+}
+
+function drawGroups(data) {
+  const [controllers, ...groups] = data.groups;
+  update(byId("groups"), [...groups, controllers].map(group => groupCard(group, data.loads[group.gid])));
 }
 
 // ---- Shards
@@ -209,13 +233,13 @@ function draw(data) {
   annotate(data);
   last = data;
   setText("cluster", `cluster ${data.cluster}`);
-  setText("caption", data.outage || `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`);
+  setText("caption", !data.hasMap ? "unknown"
+    : `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`);
   drawHealth(data);
   drawTotals(data);
   drawMoves(data);
   drawNodes(data);
-  const [controllers, ...groups] = data.groups;
-  update(byId("groups"), [...groups, controllers].map(group => groupCard(group, data.loads[group.gid])));
+  drawGroups(data);
   drawInteractive();
 }
 

@@ -26,6 +26,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from shardkv.observe.diagnosis import balancer_notes, headline, problems
 from shardkv.observe.load import Load
 from shardkv.observe.logs import TracebackToWarning
+from shardkv.observe.node_reports import NodeReports, report_rows
 from shardkv.observe.nodes import node_notes, node_rows
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -34,7 +35,7 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions, Point, visible_rate
-from shardkv.web.verdict import health_json
+from shardkv.web.verdict import health_json, is_map_known
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
@@ -149,8 +150,7 @@ class Page:
             if loop.time() - self._cached_at >= CACHE_SECONDS:
                 try:
                     self._overview = await self._fetch_with_retry()
-                    if self._overview.failure is None:
-                        self._history.record(self._overview, loop.time())
+                    self._history.record(self._overview, loop.time())
                 except (ControllerUnavailable, AccessDenied) as error:
                     return web.json_response({"error": str(error)}, status=503)
                 self._cache, self._cached_at = {}, loop.time()
@@ -262,20 +262,25 @@ def page_json(
     loads: Mapping[int, Load],
     history: Iterable[Point] = (),
 ) -> dict[str, Any]:
-    """Build the page's JSON document. The shards' counters only grow, and the page computes their rates."""
-    serving, total = overview.served_counts()
-    owners = {shard.id: shard.gid for shard in overview.config.shards()}
+    """Build the page's JSON document. The shards' counters only grow, and the page computes their rates.
+
+    While the map is unknown, its numbers are null and no shards are listed.
+    """
     found = problems(overview)
+    has_map = is_map_known(overview, found)
+    serving, total = overview.served_counts() if has_map else (None, None)
+    shards = list(overview.config.shards()) if has_map else []
+    owners = {shard.id: shard.gid for shard in shards}
     return {
         "cluster": cluster,
-        "config_num": overview.config.num,
+        "config_num": overview.config.num if has_map else None,
         "seconds": now,
         "serving": serving,
         "outage": headline(overview) if overview.failure is not None else "",
         "problems": found,
         "health": health_json(overview, found),
         "automatic": balancer_notes(overview),
-        "nodes": node_rows(overview.nodes),
+        "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
         "node_notes": node_notes(overview.nodes),
         "shards": [
             {
@@ -285,7 +290,7 @@ def page_json(
                 "gid": shard.gid,
                 **_at_owner(overview.leader(shard.gid) if shard.gid else None, shard.id),
             }
-            for shard in overview.config.shards()
+            for shard in shards
         ],
         "moves": [
             {
@@ -310,6 +315,22 @@ def page_json(
         "history": list(history),
         "history_seconds": HISTORY.span_seconds,
     }
+
+
+def _reported_nodes(reports: NodeReports) -> list[dict[str, Any]]:
+    """Rows like those of `node_rows`, from the nodes' own replies. What only the controllers know is null."""
+    unknown = dict.fromkeys(("id", "zone", "slots", "used_slots", "leaders", "has_controller", "spare_bytes"))
+    return [
+        {
+            **unknown,
+            "address": address,
+            "state": state,
+            "is_reachable": reports[address] is not None,
+            "replicas": [],
+            "problems": [],
+        }
+        for address, state, _ in report_rows(reports)
+    ]
 
 
 def _backup_age_seconds(overview: Overview) -> float | None:

@@ -27,14 +27,21 @@ CRITICAL_KINDS = frozenset(
 )
 
 
+def is_map_known(overview: Overview, problems: Sequence[Problem]) -> bool:
+    """False if the overview has only the initial map, because the controllers are down or have lost theirs."""
+    is_lost = not overview.config.groups and any(each.kind is ProblemKind.LOST_MAP for each in problems)
+    return overview.failure is None and not is_lost
+
+
 def health_json(overview: Overview, problems: Sequence[Problem]) -> dict[str, Any]:
     """The verdict ("healthy", "degraded" or "critical") and its evidence. Critical problems come first."""
     listed = [
         {"kind": problem.kind, "critical": problem.kind in CRITICAL_KINDS, "text": problem}
         for problem in sorted(problems, key=lambda problem: problem.kind not in CRITICAL_KINDS)
     ]
-    unavailable = _unavailable_shards(overview)
-    is_critical = unavailable or any(problem["critical"] for problem in listed)
+    has_map = is_map_known(overview, problems)
+    unavailable = _unavailable_shards(overview) if has_map else []
+    is_critical = not has_map or unavailable or any(problem["critical"] for problem in listed)
     groups = [overview.controllers, *overview.groups.values()]
     return {
         "verdict": "critical" if is_critical else "degraded" if listed else "healthy",

@@ -29,17 +29,21 @@ from selenium.webdriver.support.ui import WebDriverWait
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
 from shardkv.observe.diagnosis import problems
 from shardkv.observe.load import LoadTracker
+from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import ShardLoad
+from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import Point
 from shardkv.web.server import MAX_CONNECTIONS, heat_routes, page_json
+from shardkv.wire.status import NodeReport
 from tests.observe.statuses import overview_of, parsed
 
 pytestmark = pytest.mark.timeout(180)
+DASH = "\N{EN DASH}"
 BROWSER, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 in_a_browser = pytest.mark.skipif(
     not (BROWSER and DRIVER), reason="takes Debian's chromium and chromium-driver (.ci/run installs them)"
@@ -271,6 +275,23 @@ def test_the_page_draws_an_outage_its_history_and_a_lost_controller(
         "#groups td:has(.light.bad)": ["b:1"],
         "#load-legend li": ["reads 1,200", "writes 300"],
         "#latency-legend li": ["reads 1.5 ms", "writes 8.0 ms"],
+    }
+    assert browser.execute_script(script, json.dumps(document), list(expected)) == list(expected.values())
+
+    # After a failed request, no old rate passes for current.
+    document["loads"]["0"]["writes"] = 300.0
+    failing = script.replace(";", "; drawFailure(new Error('no reply'));", 1)
+    totals, legend = browser.execute_script(failing, json.dumps(document), ["#totals dd", "#load-legend b"])
+    assert totals[:2] == legend == [DASH, DASH]
+
+    outage = Overview(Config(), reports={"m:1": NodeReport(address="m:1", is_member=True), "n:1": None})
+    outage.failure = ControllerUnavailable("no leader")
+    document = page_json("name", outage, 100.0, LoadTracker().update(outage, 100.0))
+    expected = {
+        "#bar div, #legend li, #shards tr": [],
+        "#totals dd": [*[DASH] * 6, "none known"],
+        "#nodes td": ["m:1", "running", *[DASH] * 4, "n:1", "no answer", *[DASH] * 4],
+        "#moves, #automatic, #caption": ["unknown"] * 3,
     }
     assert browser.execute_script(script, json.dumps(document), list(expected)) == list(expected.values())
 

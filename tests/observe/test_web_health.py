@@ -12,13 +12,16 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from shardkv.observe.load import LoadTracker
 from shardkv.observe.metrics import problem_metrics
+from shardkv.observe.nodes import node_rows
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions
+from shardkv.wire.status import NodeReport
 from tests.observe.statuses import overview_of
 
 CONFIG = Config.of(
@@ -133,6 +136,49 @@ def test_the_first_request_gets_the_history_from_before_it(monkeypatch: pytest.M
 
     history = asyncio.run(open_later())["history"]
     assert len(history) >= 4 and all(len(point) == 5 for point in history)
+
+
+@pytest.mark.parametrize(("gap", "rate"), [(15.0, 100), (15.1, None)])
+def test_no_rate_is_averaged_over_a_long_gap(gap, rate):
+    history = History(HistoryOptions())
+    history.record(cluster(), 0.0)
+    history.record(cluster(b1=leader({2: {"writes": 1500}})), gap)
+    assert history.points(ALL_KEYS)[-1].writes == rate
+
+
+@pytest.mark.parametrize(("survivor", "rate"), [(FOLLOWER, None), (leader({2: {"writes": 500}}), 0)])
+def test_an_outage_has_current_rates_the_nodes_and_no_invented_shard(monkeypatch, survivor, rate):
+    monkeypatch.setattr(server, "HISTORY", HistoryOptions(min_interval_seconds=0.0))
+    monkeypatch.setattr(server, "CACHE_SECONDS", 0.0)
+    outage = overview_of(Config(), {"c:1": FOLLOWER}, {2: {"b:1": survivor}})
+    outage.failure = ControllerUnavailable("no leader")
+    outage.reports = {"m:1": None, "n:1": NodeReport(address="n:1", is_member=True)}
+    overviews = [cluster(), cluster(b1=leader({2: {"writes": 500}})), outage]
+
+    async def fetch(with_sizes):
+        return overviews.pop(0)
+
+    async def admit(login, address):
+        return ""
+
+    async def poll():
+        async with TestClient(TestServer(server.Page("name", fetch, admit).application())) as browser:
+            return [await (await browser.get("/api/cluster")).json() for _ in range(3)]
+
+    _, before, during = asyncio.run(poll())
+    assert before["loads"]["0"]["writes"] > 0
+    assert during["loads"]["0"]["writes"] == during["history"][-1][2] == rate
+    assert during["shards"] == during["health"]["unavailable_shards"] == []
+    assert during["total"] is during["serving"] is during["config_num"] is None
+    assert during["health"]["verdict"] == "critical"
+    assert {node["address"]: node["is_reachable"] for node in during["nodes"]} == {"m:1": False, "n:1": True}
+    assert during["nodes"][0].keys() == node_rows(NodeList(nodes=[NodeStatus()]))[0].keys()
+
+
+@pytest.mark.parametrize(("strangers", "total"), [([], 1), ([{"gid": 1}], None)])
+def test_an_empty_map_is_drawn_only_if_no_other_was_lost(strangers, total):
+    overview = overview_of(Config(), {"c:1": leader({}) | {"strangers": strangers}})
+    assert server.page_json("name", overview, 0.0, {})["total"] == total
 
 
 def test_an_open_port_samples_the_load_without_a_browser_until_it_is_closed() -> None:
