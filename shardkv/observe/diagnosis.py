@@ -9,6 +9,7 @@ from __future__ import annotations
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.node_advice import (
+    has_revocations,
     leaderless_problem,
     machine_problems,
     missing_voters,
@@ -16,6 +17,7 @@ from shardkv.observe.node_advice import (
     quoted_part,
     rebuild_problems,
     recovery_problems,
+    running_replicas,
     voter_problems,
 )
 from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems, planner_lines
@@ -100,7 +102,8 @@ def problems(overview: Overview) -> list[Problem]:
         Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
     ]
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
-    found += _exposed_processes(overview) + node_problems(overview.nodes, leaderless)
+    found += _exposed_processes(overview)
+    found += node_problems(overview.nodes, leaderless, running_replicas(overview), has_revocations(overview))
     found += machine_problems(overview)
     if overview.failure is None:
         found += placement_problems(overview.voters(), overview.nodes)
@@ -180,12 +183,11 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)
-    commit_index = max((status.commit_index for status in statuses.values()), default=0)
     for address, status in replicas.items():
         if address in logins:
             own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
         elif status:
-            own = replica_problems(status, commit_index, bool(leader), has_nodes)
+            own = replica_problems(status, replicas, has_nodes)
             if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
                 own[0] = Problem(own[0].kind, f"{own[0]}. {planner_text(overview, gid)}")
             own += stale_users_problems(status, overview.leader(0))
@@ -243,7 +245,7 @@ def _undecided_transactions(overview: Overview, gid: Gid) -> list[Problem]:
     return [
         Problem(
             ProblemKind.UNDECIDED,
-            f"group {gid}: {what} {held}. It is decided when all groups reply: start them",
+            f"group {gid}: {what} {held}. It is decided when all groups reply: start any that have stopped",
         )
     ]
 

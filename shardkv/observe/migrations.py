@@ -220,8 +220,10 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         fix = f"Give group {gid} space"
     elif "needs_upgrade" in reasons:
         fix = f"The move continues once all replicas of group {gid} run and are upgraded"
+    elif status.peer in overview.groups and overview.leader(status.peer):
+        fix = f"Group {status.peer} runs: check its disks and their space, and the network between the groups"
     else:
-        fix = f"Start group {status.peer}, or give it space"
+        fix = f"Start group {status.peer} if it has stopped, or give it space"
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
         return f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
     return f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`"

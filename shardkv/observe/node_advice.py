@@ -14,9 +14,16 @@ from pathlib import PurePosixPath
 
 from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
 from shardkv.observe.node_reports import UNKNOWN_DATA, node_of
-from shardkv.observe.nodes import NEW_DISK_ADVICE
+from shardkv.observe.nodes import NEW_DISK_ADVICE, REVOKED_ADVICE, RUNNING_NODE_ADVICE
 from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import FREE_SPACE, Problem, ProblemKind, lost_group_advice
+from shardkv.observe.replica_problems import (
+    FREE_SPACE,
+    Problem,
+    ProblemKind,
+    disk_hangs,
+    election_advice,
+    lost_group_advice,
+)
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
 from shardkv.shardctrler.nodes.planner import PAUSED
@@ -27,8 +34,24 @@ from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 
 MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
-START_NODE = "start the machine and its node, or check the network"
-START_FIRST = "First start their machines on their old disks, and check the network"
+START_NODE = "start the machine and its node if they have stopped. If they run, they are frozen or cut off"
+START_FIRST = "First start their machines on their old disks or, if those run, check the nodes and the network"
+MAY_REPAIR = "The planner repairs the group if this lasts and a node can take a new replica"
+
+
+def running_replicas(overview: Overview) -> set[str]:
+    """The addresses of the replicas that have replied, even if only with a rejection."""
+    return {
+        address
+        for replicas in (overview.controllers, *overview.groups.values())
+        for address, status in replicas.items()
+        if status or address in overview.rejections
+    }
+
+
+def has_revocations(overview: Overview) -> bool:
+    """Whether the cluster has revoked any certificate. Its holder may still reply to a command."""
+    return any(status.revoked_certificates for status in reachable(overview.controllers).values())
 
 
 def _hosted(overview: Overview, gid: Gid, address: str) -> tuple[NodeReport | None, HostedReplica | None]:
@@ -72,7 +95,7 @@ def planner_text(overview: Overview, gid: Gid) -> str:
     own = [each for each in lines if re.search(rf"{name_of(gid)}\b", each[1])]
     general = [each for each in lines if not re.search(r"group \d|controller group", each[1])]
     quoted = [f"The planner {prefix} {quoted_part(line)}" for prefix, line in own or general]
-    return ". ".join(quoted[:MAX_PLANNER_LINES]) or "The planner repairs the group if this lasts"
+    return ". ".join(quoted[:MAX_PLANNER_LINES]) or MAY_REPAIR
 
 
 def quoted_part(line: str) -> str:
@@ -104,10 +127,14 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
         if not leader and not _hosted(overview, gid, address)[0] and address in _survey(overview, gid)[1]:
             return []  # `leaderless_problem` names it, with the same remedy.
         return [Problem(ProblemKind.SILENT, f" does not answer{_silence(overview, gid, address)}{planner}")]
+    if disk_hangs(status):
+        return []  # Its replies to the leader wait for the disk, which `replica_problems` reports.
     # A partition may block only one direction, so the views of both ends count.
     is_cut_off = leader and (not status.leader or status.replica in leader.silent_followers)
     if is_cut_off and not status.is_leader and not status.has_wrong_disk:
         text = " runs, but has no contact with its leader. If this lasts, check the network between them"
+        if has_revocations(overview):
+            text += f". {REVOKED_ADVICE}"
         return [Problem(ProblemKind.BEHIND, text + planner)]
     return []
 
@@ -130,7 +157,10 @@ def _silence(overview: Overview, gid: Gid, address: str) -> str:
         return f": it keeps exiting ({hosted.failure}). Read {log} on that machine"
     if report.lacks_space:
         return f": its node lacks disk space, and a replica stops while its disk is full. {FREE_SPACE}"
-    return f": its node runs, and restarts it. If this lasts, check the firewall, and read {log} there"
+    return (
+        ": its node runs, but restarts only replicas that exit. If this lasts, the process is frozen, waits "
+        f"for its disk, or is behind a firewall: read {log} there, and end a frozen process with `kill -9`"
+    )
 
 
 # ---- Groups without a leader
@@ -169,7 +199,7 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     has_machines = bool(lost) and all(_hosted(overview, gid, address)[0] for address in lost)
     first = "First try to bring back their old directories" if has_machines else START_FIRST
     if alive and not lost:
-        advice = "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+        advice = election_advice(overview.replicas(gid))
         return Problem(ProblemKind.NO_LEADER, f"{text}: {advice}")
     if alive:
         return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {down}. {first}")
@@ -265,10 +295,14 @@ def machine_problems(overview: Overview) -> list[Problem]:
         return []
     found = []
     has_members = any(report and report.is_member for report in overview.reports.values())
+    running_nodes = {node_of(overview.reports, replica) for replica in running_replicas(overview)}
     for address, report in overview.reports.items():
         if report is None and address in overview.rejections:
             text = f"node {address} {describe_rejection(overview.rejections[address])}. {LOGIN_ADVICE}"
             found.append(Problem(ProblemKind.LOGIN, text))
+        elif report is None and address in running_nodes:
+            text = f"node {address} does not answer, although it still runs. {RUNNING_NODE_ADVICE}"
+            found.append(Problem(ProblemKind.NODE, text))
         elif report is None:
             text = f"node {address} does not answer: {START_NODE}"
             found.append(Problem(ProblemKind.NODE, text))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from shardkv.observe.replica_problems import Problem, ProblemKind
+from shardkv.observe.replica_problems import START_IF_STOPPED, Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
@@ -18,6 +18,8 @@ STATES = ("active", "unreachable", "dead", "decommissioning")
 STATE_NAMES = {pb.Node.DEAD: "dead", pb.Node.DRAINING: "decommissioning"}
 MAX_NAMED_GROUPS = 5  # A problem names no more than this many groups.
 NEW_DISK_ADVICE = "If its disk has only failed to mount, stop the node, mount the disk, and start the node"
+RUNNING_NODE_ADVICE = "It is frozen, waits for its disk, or is cut off: read its log"
+REVOKED_ADVICE = "If its certificate is revoked (`shardkv admin revoke --list`), give it a new one"
 
 
 def state_of(status: pb.NodeStatus) -> str:
@@ -139,8 +141,16 @@ def node_notes(listed: pb.NodeList) -> list[str]:
     return lines
 
 
-def node_problems(listed: pb.NodeList, leaderless: Collection[Gid] = ()) -> list[Problem]:
-    """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned."""
+def node_problems(
+    listed: pb.NodeList,
+    leaderless: Collection[Gid] = (),
+    running: Collection[str] = (),
+    has_revocations: bool = False,
+) -> list[Problem]:
+    """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned.
+
+    `running` has the addresses of the replicas that are known to run.
+    """
     texts, successors, explained = list[str](), _successors(listed), set[str]()
     for status in _present(listed):
         node, successor = status.node, successors.get(status.node.address)
@@ -150,9 +160,9 @@ def node_problems(listed: pb.NodeList, leaderless: Collection[Gid] = ()) -> list
             remedy = f"If the disk is lost for good, {_decommission(status)} lets the new one get replicas"
             explained.add(f"node {node.address} {NEW_DISK}")
         elif _is_silent(status) and _has_replicas(status):
-            text = f"node {node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s: start it"
-            if listed.is_recovering:
-                text += ", unless the recovery has given up its disk, which must then never start again"
+            text = _describe_silence(status, running, listed.is_recovering)
+            if has_revocations:
+                text += f". {REVOKED_ADVICE}"
             usable = sum(each.state == pb.Node.ACTIVE for each in successors.values())
             first = "add a machine, because no other can take its replicas. Then " if usable < REPLICAS else ""
             remedy = f"If it is gone for good, {first}{_decommission(status)} replaces its replicas at once"
@@ -163,6 +173,19 @@ def node_problems(listed: pb.NodeList, leaderless: Collection[Gid] = ()) -> list
         )
         texts.append(text if is_stuck or node.state == pb.Node.DRAINING else f"{text}. {remedy}")
     return [Problem(ProblemKind.NODE, text) for text in texts if text not in explained]
+
+
+def _describe_silence(status: pb.NodeStatus, running: Collection[str], is_recovering: bool) -> str:
+    """Describe a node whose heartbeats have stopped. Replicas exit with their node, so they show if it runs."""
+    text = f"node {status.node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s"
+    if any(replica.address in running for replica in status.replicas):
+        return f"{text}, although it still runs. {RUNNING_NODE_ADVICE}"
+    if is_recovering:
+        return (
+            f"{text}: start it if it has stopped, unless the recovery has given up its disk, which must then "
+            "never start again"
+        )
+    return f"{text}: {START_IF_STOPPED}"
 
 
 # ---- Placement

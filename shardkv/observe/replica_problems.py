@@ -2,6 +2,9 @@
 
 A *problem* needs action, and is shown until it is solved. It lists the remedies in order, starting with the one
 that loses the least data. A *note* needs no action. Most notes report a past event, and are shown for a day.
+
+A text claims only what the replies prove. A process that does not reply may have stopped, be frozen, or be cut
+off, so the advice to start it always has a condition.
 """
 
 from __future__ import annotations
@@ -24,9 +27,11 @@ CERTIFICATE_DAYS = 30  # A certificate that expires within this time is a proble
 MAX_CLOCK_SKEW_MS = 2000  # A wall clock that is further from its group's median is a problem.
 
 NO_USERS = (
-    "does not know the users yet, so it rejects every client: it needs a reply from the controllers. Start them"
+    "does not know the users yet, so it rejects every client: it needs a reply from the controllers. "
+    "Start them if they have stopped, and make sure that it can reach them"
 )
 FREE_SPACE = "Free some space there"
+START_IF_STOPPED = "start it if it has stopped. If it runs, it is frozen or cut off: read its log"
 
 
 class ProblemKind(StrEnum):
@@ -87,20 +92,17 @@ class Problem(str):
 # ---- Problems of one replica
 
 
-def replica_problems(
-    status: ReplicaStatus, commit_index: int, has_leader: bool, has_nodes: bool = False
-) -> list[Problem]:
-    """The problems of a reachable replica, each worded to follow its address.
-
-    `commit_index` is the highest one that any replica of its group reports.
-    """
+def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool = False) -> list[Problem]:
+    """The problems of a reachable one of a group's `replicas`, each worded to follow its address."""
+    commit_index = max(each.commit_index for each in reachable(replicas).values())
+    has_leader = leader_among(replicas.values()) is not None
     found = []
     if status.space != "ENOUGH":
         found.append(Problem(ProblemKind.SPACE, f" {_describe_space(status)}. {FREE_SPACE}"))
     if not status.knows_users:
         found.append(Problem(ProblemKind.NO_USERS, f" {NO_USERS}"))
-    if status.disk != "ok":
-        text = f": {status.disk}, so another replica leads. Replace the disk if this lasts"
+    if disk_hangs(status):
+        text = f": {status.disk}, {_effect_of_hang(status, replicas)}. Replace the disk if this lasts"
         found.append(Problem(ProblemKind.DISK_HANGS, text))
     found += [
         Problem(ProblemKind.CONNECTIONS, f" {text}: raise its limit of open files")
@@ -111,14 +113,55 @@ def replica_problems(
     ]
     found += [problem.with_prefix(" ") for problem in _disk_identity_problems(status, has_leader, has_nodes)]
     found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
-    if (lag := commit_index - status.applied_index) > MAX_LAG_ENTRIES:
+    lag = commit_index - status.applied_index
+    # Without a working disk or a leader, the replica does not catch up, and another problem names the cause.
+    can_catch_up = has_leader and not disk_hangs(status) and status.space != "FULL"
+    if lag > MAX_LAG_ENTRIES and can_catch_up:
         text = (
             f" is {lag:,} entries behind. It catches up by itself; "
-            "if the number grows, its disk or network is too slow: "
-            + ("decommission its node" if has_nodes else "move it to another machine")
+            f"if the number grows, its disk or network is too slow: {relocation_advice(has_nodes)}"
         )
         found.append(Problem(ProblemKind.BEHIND, text))
     return found
+
+
+def relocation_advice(has_nodes: bool) -> str:
+    """How to take a replica off its machine."""
+    if has_nodes:
+        return "decommission its node once another one can take its replicas"
+    return "move it to another machine"
+
+
+def disk_hangs(status: ReplicaStatus) -> bool:
+    return status.disk != "ok"
+
+
+def _effect_of_hang(status: ReplicaStatus, replicas: Statuses) -> str:
+    """What the hung disk of this replica means for its group."""
+    leader = leader_among(replicas.values())
+    if leader is None:
+        return "and its group has no leader"
+    if leader is status:
+        return "and this replica is the leader, so its group's writes wait"
+    if disk_hangs(leader) or _blocking_voters(leader, replicas):
+        return "and too few other replicas work, so its group's writes wait"
+    return "but another replica leads"
+
+
+def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
+    """Describe each voter that is unreachable or has a hung disk. Empty if the other voters are a majority."""
+    by_number = {str(status.replica): status for status in reachable(replicas).values()}
+    for voters in (member.members.voters, member.members.outgoing):
+        reasons = []
+        for number, address in voters.items():
+            name = address or f"replica {number}"
+            if number not in by_number:
+                reasons.append(f"{name} does not answer")
+            elif disk_hangs(by_number[number]):
+                reasons.append(f"the disk of {name} hangs")
+        if reasons and 2 * len(reasons) >= len(voters):
+            return reasons
+    return []
 
 
 def _describe_space(status: ReplicaStatus) -> str:
@@ -259,9 +302,9 @@ def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
     """Advice for an unreachable replica, given the status of its group's leader."""
     number = leader and next((node for node, at in leader.members.voters.items() if at == address), "")
     if not leader or not number:
-        return "start it"
+        return START_IF_STOPPED
     return (
-        "start it. If its disk is lost, start it on an empty directory, then run "
+        f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
         f"`shardkv admin member replace {leader.gid} {number} {number}={address}`"
     )
 
@@ -277,13 +320,21 @@ def lost_group_advice(gid: int) -> str:
     )
 
 
+def election_advice(replicas: Statuses) -> str:
+    """Advice for a group without a leader, most of whose voters run."""
+    newest = max(reachable(replicas).values(), key=lambda status: status.log_position, default=None)
+    reasons = _blocking_voters(newest, replicas) if newest else []
+    if reasons:
+        return f"an election needs a majority, but {', and '.join(reasons)}"
+    return "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+
+
 def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
     """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
     intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}
     if not intact:
-        text = (
-            f"{name} has no leader that replies: start its replicas ({', '.join(replicas) or 'none is known'})"
-        )
+        addresses = ", ".join(replicas) or "none is known"
+        text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
         if gid:
             text += f". If all of their disks are lost, {lost_group_advice(gid)}"
         return Problem(ProblemKind.SILENT_GROUP, text)
@@ -292,15 +343,14 @@ def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
     present = {str(status.replica) for status in intact.values()}
     lost = [address or f"replica {node}" for node, address in voters.items() if node not in present]
     if not lost or 2 * len(lost) < len(voters):
-        text = "wait some seconds for an election, and read the replicas' logs if it fails"
-        return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {text}")
+        return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {election_advice(replicas)}")
     verb, pronoun = ("is", "it") if len(lost) == 1 else ("are", "them")
     return Problem(
         ProblemKind.NO_MAJORITY,
         f"{name} has no leader that replies, because it has no majority: {', '.join(lost)} {verb} down or "
-        f"without the old disk. Start {pronoun} on the old data. Only if that is lost for good, stop the "
-        f"replica at {survivor}, which has the newest log, run `shardkv recover DATA --writes-may-be-lost "
-        f"--address {survivor}` on its directory, and start it again",
+        f"without the old disk. Start or restart {pronoun} on the old data. Only if that is lost for good, "
+        f"stop the replica at {survivor}, which has the newest log, run `shardkv recover DATA "
+        f"--writes-may-be-lost --address {survivor}` on its directory, and start it again",
     )
 
 

@@ -100,7 +100,7 @@ def test_a_survivor_that_is_still_starting_is_not_recovered_again():
     report = NodeReport(address="a:1", is_member=True, replicas=[HostedReplica(gid=1, address="a:4")])
     overview = Overview(Config(), groups={1: dict.fromkeys(["a:4", "b:4", "c:4"])}, reports={"a:1": report})
     shown = "\n".join(problems(overview))
-    assert "its node runs, and restarts it" in shown and "shardkv recover" not in shown
+    assert "restarts only replicas that exit" in shown and "shardkv recover" not in shown
 
 
 @with_nodes()
