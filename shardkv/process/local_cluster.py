@@ -85,10 +85,11 @@ class Process:
         """Whether this process is running. Another program that has reused its pid does not count."""
         if self.pid <= 0:
             return False
-        if self.pid in _children:
-            # For a child of this process, use its exit status. For a moment after its start, its command line
-            # is still empty, and it would look like another program.
-            return _children[self.pid].poll() is None
+        # For a moment after a child's start, its command line is still empty, and it would look like another
+        # program. A child that has exited proves nothing, because a later process may have got its pid.
+        child = _children.get(self.pid)
+        if child is not None and child.poll() is None:
+            return True
         arguments = command_line(self.pid)
         if not arguments:
             return arguments is not None  # A process that is exiting still has its files and its port.

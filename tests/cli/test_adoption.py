@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -174,3 +176,17 @@ def test_a_group_that_was_started_by_hand_belongs_to_the_cluster_once_it_has_joi
     ]
     assert cluster.addresses("group", 2) == ["127.0.0.1:11"], "the other one runs elsewhere"
     assert cluster.members[-1].data == "/x/two"
+
+
+@pytest.mark.smoke
+def test_a_process_is_stopped_although_an_earlier_child_had_its_pid(cluster, monkeypatch):
+    earlier = subprocess.Popen([sys.executable, "-S", "-c", ""])
+    earlier.wait()
+    command = [sys.executable, "-S", "-c", "print(flush=True); input()"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as later:
+        later.stdout.readline()
+        monkeypatch.setitem(local_cluster._children, later.pid, earlier)
+        process = cluster.processes[0]
+        process.pid, process.started_as = later.pid, command
+        assert cluster.stop([process]) == 1
+        assert later.wait() == -signal.SIGTERM
