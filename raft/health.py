@@ -37,6 +37,7 @@ class GroupHealth:
     # These members have all entries that were committed when the check began, and could lead.
     caught_up: frozenset[NodeId]
     followers: Mapping[NodeId, Replication]
+    slow: frozenset[NodeId] = frozenset()  # These followers are much slower than the leader (`pace.py`).
 
 
 def own_incarnation(replica: Replica) -> int:
@@ -72,6 +73,9 @@ async def check_health(replica: Replica) -> GroupHealth:
             is_committed = not membership.is_joint and core.memberships.index <= core.commit_index
             is_changing = bool(replica.membership_changes) or not is_committed
             followers = {node: _replication(replica, node, peer) for node, peer in role.progress.items()}
-            return GroupHealth(membership, is_changing, frozenset(reached), frozenset(caught_up), followers)
+            slow = frozenset(node for node, peer in role.progress.items() if replica.node.pace.is_slow(peer))
+            return GroupHealth(
+                membership, is_changing, frozenset(reached), frozenset(caught_up), followers, slow
+            )
         await asyncio.sleep(POLL_SECONDS)
     raise NotLeader(core.leader)

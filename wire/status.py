@@ -107,6 +107,32 @@ class CatchUp(Document):
     reason: str = ""
 
 
+class LinkStatus(Document):
+    """The RTT of heartbeats from a leader to one follower."""
+
+    rtt_seconds: float = 0.0  # The mean of the last few seconds.
+    min_rtt_seconds: float = 0.0  # The shortest that this leader has seen.
+
+
+class GaveWay(Document):
+    """Why a replica gave up the leadership. It reports this for as long as leadership avoids it."""
+
+    reason: str = ""  # A value of `raft/protocol/pace.py::Reason`.
+    wait_seconds: float = 0.0
+    age_seconds: float = 0.0
+
+
+class PaceStatus(Document):
+    """How long a replica waits for its parts (`raft/protocol/pace.py`). A time is 0 without a recent sample."""
+
+    sync_seconds: float = 0.0  # The duration of a sync of the log.
+    apply_seconds: float = 0.0  # How long a committed entry waits to be applied.
+    pause_seconds: float = 0.0  # How late a timer fires, because the process is busy or gets no CPU.
+    links: dict[Number, LinkStatus] = {}  # Only a leader has these, by follower.
+    gave_way: GaveWay | None = None
+    handovers: dict[str, int] = {}  # How often this process gave way, by reason.
+
+
 class DamageEvent(Document):
     """One file that failed its checksum. See `raft/corruption.py`."""
 
@@ -310,6 +336,7 @@ class ReplicaStatus(Document):
     members: Members = Members()
     lost_replicas: list[int] = []  # `shardkv recover` has removed these voters.
     silent_followers: list[int] = []  # The leader has had no reply from these for an election timeout.
+    pace: PaceStatus | None = None  # Releases before 0.9 send none.
 
     # ---- Storage
     space: str = _SPACE_OF_OLDER_RELEASE  # ENOUGH, LOW or FULL.

@@ -52,6 +52,10 @@ class Options:
     # If positive, a leader serves reads under a leader lease of this length, and a follower makes the lease
     # promise on which its leader's lease depends.
     lease_seconds: float = 0.0
+    # An election or a leadership transfer allows another replica at most this long for its syncs.
+    max_awaited_sync_ticks: int = 100
+    # Consecutive terms without a leader double the election timeout at most this often.
+    max_timeout_doublings: int = 3
 
 
 @immutable

@@ -517,10 +517,11 @@ class _Round:
                 or group.gid in self._seen.transferred
             ):
                 continue
+            slow = {member.replica for member in report.members if member.is_slow}
             candidates = [
                 ((site.leaders + 1) / site.slots, number)
                 for number, site in group.voters.items()
-                if not site.obstacle
+                if not site.obstacle and number not in slow
             ]
             share, number = min(candidates, default=(0.0, 0))
             if number and share <= (source.leaders - 1) / source.slots and self._is_calm(group):

@@ -34,6 +34,7 @@ async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupRepo
                 is_voter=membership.is_voter(number),
                 is_reached=number in health.reached,
                 is_caught_up=number in health.caught_up,
+                is_slow=number in health.slow,
                 replication=asdict(health.followers[number]) if number in health.followers else None,
             )
     report.leader, report.preferred_leader = replica.leader_address, replica.preferred_leader

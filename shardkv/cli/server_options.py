@@ -83,6 +83,16 @@ read_lease_option = click.option(
         "Takes effect once a majority of the group has it."
     ),
 )
+replace_leader_option = click.option(
+    "--replace-leader",
+    type=click.Choice(["slow", "hung"]),
+    default="slow",
+    show_default=True,
+    help=(
+        "When a leader gives way to a faster replica. slow: if its disk, link or CPU is much slower than the "
+        "other replicas'. hung: only if its disk hangs."
+    ),
+)
 reserve_mb_option = click.option(
     "--reserve-mb",
     type=click.IntRange(1, 1 << 40),

@@ -42,8 +42,8 @@ MAX_KEYS_PER_READ = 4
 LARGE_VALUE_BYTES = 16 << 10
 # A request lets later ones pass for this long per key. So short ones go first, and long ones do not starve.
 YIELD_SECONDS_PER_KEY = 0.001
-# If no read ends for this long, the callers stop waiting. Their own reads then hang the replica, so that
-# another one takes over.
+# If no read ends for this long, clients' reads stop waiting for their prefetch. They then hang the replica, so
+# that another one takes over. Committed entries keep waiting, which `raft/protocol/pace.py` notices.
 HANG_SECONDS = 2.0
 
 
@@ -111,7 +111,8 @@ class Prefetcher:
     ) -> asyncio.Future[None] | None:
         """Begin to load keys from `cold_keys`. Returns a future that never fails, or None if there is no work.
 
-        The caller cancels the future if it gives up. An urgent request lets no later one pass.
+        The caller cancels the future if it gives up. An urgent request is one for committed entries. It lets
+        no later one pass, and lasts for as long as the disk hangs.
         """
         return self._cache.load(keys, max_bytes, is_urgent) if keys and self._cache is not None else None
 
@@ -218,10 +219,11 @@ class RocksBlockCache:
             heapq.heappush(self._queue, (due, self._requests, request))
             added = min(len(keys), THREADS - self._workers)
             self._workers += added
-        self._unfinished.add(request.done)
-        request.done.add_done_callback(self._unfinished.discard)
-        if self._hang_timer is None:
-            self._watch_for_hang(None)
+        if not is_urgent:
+            self._unfinished.add(request.done)
+            request.done.add_done_callback(self._unfinished.discard)
+            if self._hang_timer is None:
+                self._watch_for_hang(None)
         with suppress(RuntimeError):  # The system has no more threads, so the present ones do the work.
             while len(self._threads) < self._workers:
                 thread = threading.Thread(target=self._run, name="prefetch", daemon=True)

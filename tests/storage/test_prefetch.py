@@ -230,9 +230,11 @@ def test_a_request_ends_at_its_limit_in_bytes():
     with_gated_cache(scenario, bytes(1 << 18))
 
 
-def test_callers_stop_waiting_for_a_disk_that_hangs(monkeypatch):
+def test_reads_stop_waiting_for_a_disk_that_hangs_but_committed_entries_do_not(monkeypatch):
     async def scenario(database, cache):
-        await cache.load(KEYS, inf, True)
+        for_entries = cache.load(KEYS, inf, True)
+        await cache.load(KEYS, inf, False)
+        assert not for_entries.done()
 
     monkeypatch.setattr(prefetch, "HANG_SECONDS", 0.01)
     with_gated_cache(scenario)

@@ -31,7 +31,7 @@ from shardkv.wire.util.address import bare_host, single_address, split_address, 
 from shardkv.wire.util.extras import install_advice
 
 # These options are passed on to all processes, to the groups' replicas, and to the controller.
-FOR_ALL = ("reserve-mb", "read-lease", "log-format", "log-level")
+FOR_ALL = ("reserve-mb", "read-lease", "replace-leader", "log-format", "log-level")
 FOR_GROUPS = ("max-key-bytes", "max-value-bytes", "scrub-rate", "cache-mb")
 FOR_CONTROLLER = ("web-host", "web-open")
 
@@ -108,6 +108,7 @@ def _parse_listen(value: str) -> tuple[str, int]:
     "memory by --slots, subtracts 512 MiB, and takes a quarter of the result, but at least 64.",
 )
 @server.read_lease_option
+@server.replace_leader_option
 @server.log_format_option
 @server.log_level_option
 @server.config_option

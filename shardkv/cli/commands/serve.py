@@ -29,6 +29,7 @@ from shardkv.cli.server_options import (
     max_key_bytes_option,
     max_value_bytes_option,
     read_lease_option,
+    replace_leader_option,
     reserve_mb_option,
     scrub_rate_option,
     web_host_option,
@@ -38,6 +39,7 @@ from shardkv.process.child import founding_from_node, handoff_from_node
 from shardkv.process.options import ProcessOptions
 from shardkv.process.run import CannotServe, run
 from shardkv.process.secret_file import local_cluster_secret_file
+from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.raft.replica import ReplicaOptions, with_leases
 from shardkv.resp import PREFIX
 from shardkv.shardctrler.balance.state import DRY_RUN, MODES
@@ -132,6 +134,7 @@ def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
             ),
         ),
         read_lease_option,
+        replace_leader_option,
         reserve_mb_option,
         click.option(
             "--metrics",
@@ -172,6 +175,8 @@ def _process_options(given: dict[str, Any], **more: Any) -> ProcessOptions:
     given.pop("output")
     reserve_mb = given.pop("reserve_mb")
     raft = with_leases() if given.pop("read_lease") else ReplicaOptions()
+    pace = PaceOptions(only_if_hung=given.pop("replace_leader") == "hung")
+    raft = replace(raft, node=replace(raft.node, pace=pace))
     given["secret_file"] = given["secret_file"] or local_cluster_secret_file(given["data"])
     given["founding"], given["handoff"] = founding_from_node(), handoff_from_node()
     return ProcessOptions(**given, **more, reserve_bytes=reserve_mb << 20, raft=raft)

@@ -1,0 +1,91 @@
+"""Latency measurement: how long the work of one replica waits, and for what. `pace.py` acts on the results.
+
+The module is pure. All times are seconds on one monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+
+# A measurement stands for this long if no newer one follows.
+HOLD_SECONDS = 2.0
+# The recent RTT to a follower is taken from this many heartbeats, which are those of a few seconds.
+RTT_SAMPLES = 16
+
+
+class Wait:
+    """Times one kind of wait, with one sample in progress at a time.
+
+    It gives a low and a high estimate. Both include the age of the sample in progress, because a wait that
+    never ends would otherwise never be noticed.
+    """
+
+    def __init__(self) -> None:
+        self._began_at = inf  # It is infinite while no sample is in progress.
+        self._goal = 0  # The value of the counter that ends the sample of `follow`, or 0.
+        self._last = 0.0
+        self._before_last = 0.0
+        self._ended_at = -inf
+
+    def begin(self, now: float) -> None:
+        self._began_at = now
+
+    def end(self, now: float) -> None:
+        self._before_last = self._last
+        self._last = now - self._began_at
+        self._began_at = inf
+        self._ended_at = now
+
+    def follow(self, reached: int, goal: int, now: float) -> None:  # Hot path: runs per `Ready`.
+        """Time how long a counter, such as the applied index, takes to reach the present `goal`."""
+        if self._goal:
+            if reached < self._goal:
+                return
+            self._goal = 0
+            self.end(now)
+        if goal > reached:
+            self._goal = goal
+            self._began_at = now
+
+    def low(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
+        """The shorter of the last two samples. So a single long wait stops counting when it ends."""
+        return self._estimate(min(self._last, self._before_last), now, hold_seconds)
+
+    def high(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
+        """The longer of the last two samples."""
+        return self._estimate(max(self._last, self._before_last), now, hold_seconds)
+
+    def _estimate(self, earlier: float, now: float, hold_seconds: float) -> float:
+        if self._began_at < inf:
+            return max(now - self._began_at, earlier)
+        return earlier if now - self._ended_at < hold_seconds else 0.0
+
+
+class RoundTrips:
+    """The RTT from a leader to one follower. It is timed with heartbeats, whose replies wait for no disk."""
+
+    def __init__(self) -> None:
+        self.min_seconds = inf  # This stands for the distance: what the link takes when nothing is wrong.
+        self.awaited_seq: float = inf  # The number of the heartbeat that is being timed, if any.
+        self._sent_at = 0.0
+        self._samples: deque[float] = deque(maxlen=RTT_SAMPLES)
+
+    def on_heartbeat(self, seq: int, now: float) -> None:
+        """Time this heartbeat, unless an earlier one is still unanswered."""
+        if self.awaited_seq == inf:
+            self.awaited_seq = seq
+            self._sent_at = now
+
+    def on_reply(self, now: float) -> None:
+        """Record that the follower has echoed `awaited_seq` or a later number."""
+        seconds = now - self._sent_at
+        self.awaited_seq = inf
+        self.min_seconds = min(self.min_seconds, seconds)
+        self._samples.append(seconds)
+
+    @property
+    def recent_seconds(self) -> float | None:
+        """The mean of the recent samples without the longest, which may span a restart of the follower."""
+        usual = sorted(self._samples)[:-1]
+        return sum(usual) / len(usual) if usual else None
