@@ -1,13 +1,15 @@
-"""The client side of `history`: a k-way merge of all groups' change logs, by version.
+"""The client side of `history`: a k-way merge of the groups' change logs, by version.
 
-A change stays in the log of the group that made it, so every group is read. Versions ascend within each log,
-and those of one key ascend across migrations. The merge therefore yields each key's changes in order, while it
-holds only one page per group.
+A change stays in the log of the group that made it, so each group that held the keys during the period is read
+(`history_plan.py`). Versions ascend within each log, and those of one key ascend across migrations. The merge
+therefore yields each key's changes in order, while it holds only one page per group.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections import deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
@@ -15,16 +17,19 @@ from datetime import UTC, datetime
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
-from shardkv.client.errors import BadRequest, ChangesLost, PermissionDenied, Unavailable
+from shardkv.client.errors import ChangesLost, DeadlineExceeded, PermissionDenied, Unavailable
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotsUnsupported
+from shardkv.client.history_plan import HistoryPlanner, Plan
+from shardkv.client.history_survey import NOT_READ, read_page
+from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
-LAST_ENTRY = (1 << 64) - 1  # The page after this entry is empty.
+logger = logging.getLogger(__name__)
+
 MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
 
 T = TypeVar("T")
@@ -64,6 +69,14 @@ def describe_future(subject: str, seconds: float, now: float) -> str:
     return f"{subject} was read as {read}, which is in the future: this machine's clock shows {current}"
 
 
+def _warn_if_future(since: datetime) -> None:
+    """A datetime is read in some time zone, and a wrong one can make the listing empty."""
+    now = time.time()
+    if since.timestamp() > now + MAX_SKEW_SECONDS:
+        subject = f"the start of the history, {since}{'' if since.tzinfo else ' in local time'},"
+        logger.warning("%s", describe_future(subject, since.timestamp(), now))
+
+
 @dataclass(slots=True)
 class _GroupLog:
     """The position of a listing in one group's log."""
@@ -71,6 +84,7 @@ class _GroupLog:
     gid: Gid
     request: HistoryRequest | None  # The request for the next page, or None after the last one.
     changes: deque[LoggedChange] = field(default_factory=deque)
+    has_begun: bool = False  # Whether a page has been read.
 
 
 class HistoryPager:
@@ -79,6 +93,8 @@ class HistoryPager:
     def __init__(self, span: Span, since: datetime | float, allows_gaps: bool) -> None:
         self._span, self._since_ms, self._allows_gaps = span, to_wall_ms(since), allows_gaps
         self._logs: list[_GroupLog] | None = None
+        if isinstance(since, datetime):
+            _warn_if_future(since)
 
     @property
     def is_done(self) -> bool:
@@ -112,34 +128,38 @@ class HistoryPager:
     async def _find_logs(
         self, controller: ControllerClient, calls: GroupCalls, deadline: float
     ) -> list[_GroupLog]:
-        """The logs of all groups, by the latest shard map. The clerk's cached map may lack a group."""
-        try:
-            config = await controller.query(None, deadline - calls.now(), is_firm=True)
-        except AccessDenied as error:
-            raise PermissionDenied(str(error)) from None
-        except (BadQuery, ControllerUnavailable) as error:
-            raise Unavailable(f"the shard map was not loaded: {error}") from None
-        if not config.groups:
-            raise Unavailable("the history was not read, because the cluster has no groups")
-        for group in config.groups.values():
-            calls.router.learn_addresses(group.gid, group.addresses)
-        joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(self._span, self._since_ms, config.num, joins)
-        # A group keeps its log when it joins again, as all do in `rebuild-map`. Any page has its first join.
-        empty = request._replace(after=LAST_ENTRY, through=LAST_ENTRY).pack()
-        pages = await _gather(calls, [_call(calls, gid, empty, deadline) for gid in config.groups])
-        firsts = zip(config.groups, [HistoryPage.unpack(page).first_join for page in pages], strict=True)
-        request = request._replace(joins=joins + [(gid, first) for gid, first in firsts if first])
-        return [_GroupLog(gid, request) for gid in config.groups]
+        """The logs of the groups that held the keys during the period."""
+        plan = await self._plan(controller, calls, deadline)
+        if plan.gaps and not self._allows_gaps:
+            gid = max(plan.gaps, key=plan.gaps.__getitem__)  # A listing from the last gap's end is complete.
+            raise ChangesLost(_describe_gap(gid, plan.gaps[gid]))
+        return [_GroupLog(gid, request) for gid, request in plan.requests.items()]
+
+    async def _plan(self, controller: ControllerClient, calls: GroupCalls, deadline: float) -> Plan:
+        retries, failure = calls.retries(deadline), None
+        while True:
+            try:
+                config = await _latest_map(controller, calls, deadline)
+                joins = [(group.gid, group.joined) for group in config.groups.values()]
+                request = HistoryRequest(self._span, self._since_ms, config.num, joins)
+                return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
+            except Retriable as error:
+                failure = error
+            except (DeadlineExceeded, Unavailable):
+                # An attempt that the deadline has cut short says less about the cause than the one before.
+                if failure is None:
+                    raise
+            if not await retries.pause():
+                raise failure.as_timeout(NOT_READ)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
         """Read the next page of a group's log."""
         request = log.request
         assert request is not None
-        page = HistoryPage.unpack(await _call(calls, log.gid, request.pack(), deadline))
-        has_gap = page.is_trimmed or (not request.through and page.covered_from_ms > self._since_ms)
-        if has_gap and not self._allows_gaps:
-            raise ChangesLost(_describe_gap(log.gid, page))
+        page = await read_page(calls, log.gid, request, deadline)
+        if not self._allows_gaps:
+            _check_page(log, request, page)
+        log.has_begun = True
         self._on_page(log.gid, page)
         log.changes.extend(page.changes)
         is_last = page.upto >= page.through
@@ -159,31 +179,44 @@ async def _gather(calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list
             task.cancel()
 
 
-async def _call(calls: GroupCalls, gid: Gid, payload: bytes, deadline: float) -> bytes:
-    retries = calls.retries(deadline)
-    while True:
-        try:
-            return await calls.call_leader(gid, "kv.history", payload, deadline)
-        except SnapshotsUnsupported:  # `GroupCalls` raises this for any call that the server does not know.
-            raise BadRequest(f"group {gid} has no history: {NO_VERSIONS_REASON}") from None
-        except Retriable as error:
-            if not await retries.pause(error.retry_after):
-                raise error.as_timeout("the history was not read") from None
+async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline: float) -> Config:
+    """Load the shard map, because the clerk's cached one may lack a group."""
+    try:
+        config = await controller.query(None, deadline - calls.now(), is_firm=True)
+    except AccessDenied as error:
+        raise PermissionDenied(str(error)) from None
+    except (BadQuery, ControllerUnavailable) as error:
+        raise Unavailable(f"the shard map was not loaded: {error}") from None
+    if not config.groups:
+        raise Unavailable(f"{NOT_READ}, because the cluster has no groups")
+    for group in config.groups.values():
+        calls.router.learn_addresses(group.gid, group.addresses)
+    return config
 
 
 def _time(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
 
-def _describe_gap(gid: Gid, page: HistoryPage) -> str:
-    if page.is_trimmed:
-        return f"the history is incomplete: group {gid} has trimmed its change log during the listing"
-    if page.covered_from_ms == NOT_COVERED:
+def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> None:
+    """Raise ChangesLost if changes are missing before this page."""
+    begins_late = page.covered_from_ms > request.since_ms
+    # A first page often starts at the oldest entry, so a routine trim of older changes is no gap.
+    if page.is_trimmed and (log.has_begun or begins_late):
+        raise ChangesLost(
+            f"the history is incomplete: group {log.gid} has trimmed its change log during the listing"
+        )
+    if begins_late and not request.through:  # Without a summary, only the first page can report a gap.
+        raise ChangesLost(_describe_gap(log.gid, page.covered_from_ms))
+
+
+def _describe_gap(gid: Gid, covered_from_ms: int) -> str:
+    if covered_from_ms == NOT_COVERED:
         return (
             f"the history is incomplete: group {gid} does not retain the changes of all these keys "
             "(`shardkv admin retain` shows the retained prefixes)"
         )
     return (
         f"the history is incomplete: the change log of group {gid} covers these keys only from "
-        f"{_time(page.covered_from_ms).isoformat(timespec='milliseconds')} on"
+        f"{_time(covered_from_ms).isoformat(timespec='milliseconds')} on"
     )

@@ -9,11 +9,14 @@ from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.state.change_log import previous_ttls_of, values_of
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import Event, State
+from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import after_prefix
-from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
+from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest, LoggedChange
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.log_summary import Arrival, LogSummary
+from shardkv.wire.kv.watches import Span
 from shardkv.wire.status import ChangeLogStatus
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
@@ -41,10 +44,49 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, 
         )
         if inside(key, *request.span)
     ]
-    covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
+    if request.through:  # The caller has already accounted for the keys that came from elsewhere.
+        covered_from_ms = log.covered_from_ms(request.span)
+    else:
+        covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
     first_join = machine.ownership.joins[0]
     page = HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join, replica.wall_ms())
+    if request.after == LAST_ENTRY:
+        with replica.guard_read():
+            page = page._replace(summary=_summarize(machine, request).pack())
     return ok_reply(page.pack())
+
+
+def _summarize(machine: ShardMachine, request: HistoryRequest) -> LogSummary:
+    log, participants = machine.change_log, machine.participants.by_shard
+    serving = [each for each in machine.ownership.descriptors.values() if each.serves]
+    all_served = KeyRanges.of((each.start, each.end) for each in serving)
+    lock_tables = [participants[each.shard].lock_table for each in serving if each.shard in participants]
+    return LogSummary(
+        served=KeyRanges.of(all_served.clip(*request.span)),
+        arrivals=_arrivals(machine, request.span),
+        after=max(log.index_before(request.since_ms), log.state.base),
+        through=machine.applied.index,
+        trimmed_ms=log.state.base_wall_ms,
+        tail=(log.size_bytes, log.newest_ms),
+        has_prepared=not all(table.allows_range_read(*request.span) for table in lock_tables),
+    )
+
+
+def _arrivals(machine: ShardMachine, span: Span) -> list[Arrival]:
+    """The arrivals of these keys that the log has, and then those that are not complete."""
+    found = [
+        Arrival((each.start, each.end), each.source, each.joined, each.epoch, each.index, each.wall_ms)
+        for each in machine.change_log.state.arrivals
+    ]
+    incoming = list[QueuedEvent | ShardDescriptor](machine.ownership.in_state(State.PULLING))
+    for descriptor in machine.ownership.descriptors.values():
+        incoming += [each for each in descriptor.queue if each.event is Event.GAINED]
+    found += [
+        Arrival((each.start, each.end), each.peer.gid, each.peer.joined, each.epoch, entry=0, wall_ms=0)
+        for each in incoming
+        if each.peer is not None
+    ]
+    return [each for each in found if overlap(*each.span, *span)]
 
 
 def _reject_below_level(gid: int, levels: LevelUpgrader) -> bytes:
@@ -63,23 +105,9 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     """
     times = [machine.change_log.covered_from_ms(request.span)]
     first_joins = dict(sorted(request.joins, reverse=True))  # An earlier join of that id was another group's.
-    for arrival in machine.change_log.state.arrivals:
-        is_unread = arrival.joined < first_joins.get(arrival.source, inf)
-        if is_unread and overlap(arrival.start, arrival.end, *request.span):
-            times.append(arrival.wall_ms)
-    for descriptor in machine.ownership.descriptors.values():
-        incoming = [
-            (each.peer, each.start, each.end) for each in descriptor.queue if each.event is Event.GAINED
-        ]
-        if descriptor.state is State.PULLING:
-            incoming.append((descriptor.peer, descriptor.start, descriptor.end))
-        for source, start, end in incoming:
-            if (
-                source
-                and source.joined < first_joins.get(source.gid, inf)
-                and overlap(start, end, *request.span)
-            ):
-                times.append(now_ms)
+    for arrival in _arrivals(machine, request.span):
+        if arrival.joined < first_joins.get(arrival.source, inf):
+            times.append(arrival.wall_ms or now_ms)
     return max(times)
 
 

@@ -133,3 +133,16 @@ async def test_a_group_that_the_clerk_does_not_know_yet_is_read_until_another_gr
             await anext(clerk.history("a/", since=0))
         await asyncio.sleep(1)
     assert len(group.replies) == 2, "the first group was not asked again"
+
+
+def test_a_trim_before_the_first_page_is_a_gap_only_if_it_reaches_into_the_period():
+    assert run(ScriptedLog(page(5, 5, 2000, is_trimmed=True)).versions(since=2)) == [5]
+    with pytest.raises(ChangesLost, match="has trimmed"):
+        run(ScriptedLog(page(5, 5, 2001, is_trimmed=True)).versions(since=2))
+
+
+def test_a_datetime_in_the_future_is_logged_as_it_was_read(caplog):
+    run(ScriptedLog(page(5, 5)).versions(since=datetime.now(UTC) + timedelta(seconds=59)))
+    assert not caplog.text
+    run(ScriptedLog(page(5, 5)).versions(since=datetime.fromisoformat("3000-01-01T14:00+02:00")))
+    assert "was read as 3000-01-01 12:00:00 UTC, which is in the future" in caplog.text

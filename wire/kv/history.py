@@ -9,6 +9,7 @@ from typing import NamedTuple
 from shardkv.wire.kv.watches import Packer, Span, Unpacker
 
 NOT_COVERED = (1 << 64) - 1  # As `covered_from_ms`, this means that the log covers no period.
+LAST_ENTRY = (1 << 64) - 1  # The page after this entry has a summary instead of changes.
 
 
 class HistoryRequest(NamedTuple):
@@ -17,8 +18,8 @@ class HistoryRequest(NamedTuple):
     config_num: int  # The group waits until it has learned this configuration, and so its retention rule.
     # The id of each group that the caller reads, once with its first join and once with its last.
     joins: Sequence[tuple[int, int]]
-    after: int = 0  # The page has the entries after this one. It is 0 for the first page.
-    through: int = 0  # The last entry to read, as reported by the first page.
+    after: int = 0  # The page has the entries after this one. It counts only together with `through`.
+    through: int = 0  # The last entry to read, or 0 to let the group choose both.
 
     def pack(self) -> bytes:
         packer = Packer()
@@ -66,6 +67,7 @@ class HistoryPage(NamedTuple):
     is_trimmed: bool = False  # Whether entries were trimmed between the previous page and this one.
     first_join: int = 0  # The configuration in which the group first joined. It is 0 if the server omits it.
     now_ms: int = 0  # The server's wall time. Version 0.8 omits it, and the changes' `previous_ttl`.
+    summary: bytes = b""  # A packed `LogSummary`, in the page after `LAST_ENTRY`. Version 0.8 omits it.
 
     def pack(self) -> bytes:
         packer = Packer()
@@ -75,6 +77,7 @@ class HistoryPage(NamedTuple):
             packer.strings += (key, value or b"", previous)
         packer.numbers += (self.first_join, self.now_ms)
         packer.numbers += [change.previous_ttl for change in self.changes]
+        packer.strings.append(self.summary)
         return packer.packed()
 
     @classmethod
@@ -90,4 +93,5 @@ class HistoryPage(NamedTuple):
         if not unpacker.is_exhausted:
             now_ms, *ttls = unpacker.numbers(1 + count)
             changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
-        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join, now_ms)
+        summary = unpacker.strings(1)[0] if unpacker.has_strings else b""
+        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join, now_ms, summary)

@@ -1,0 +1,117 @@
+"""Chooses the part of each group's log that `history` lists, so that the parts end at a consistent cut.
+
+A cross-group transaction is acknowledged once it is prepared everywhere, but each group logs its writes only
+when it resolves it. So the logs' present ends may omit it, or divide it.
+
+The ends are first tried by a double collect, which disturbs nobody. A transaction that is acknowledged, or
+resolved anywhere, before the first survey ends was prepared everywhere by then. If the second survey finds
+nothing prepared and no new rows, all its writes lie before the ends. Otherwise a read snapshot, which waits for
+prepared transactions and cannot starve, provides the cut. It is closed at once.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import NamedTuple
+
+from shardkv.client.errors import ShardKVError
+from shardkv.client.history_survey import NoSummary, Survey, Trail
+from shardkv.client.snapshots.calls import GroupCalls, Retriable
+from shardkv.client.snapshots.coordinator import MIGRATING, SnapshotCoordinator, close_snapshot
+from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.wire.kv.history import HistoryRequest
+from shardkv.wire.kv.key_ranges import KeyRanges
+
+SNAPSHOT_SECONDS = 5.0  # A snapshot gets this long, but at most half of the remaining time.
+
+
+class Plan(NamedTuple):
+    requests: dict[Gid, HistoryRequest]  # The request for the first page of each log.
+    gaps: dict[Gid, int]  # See `Trail.gaps`.
+
+
+class HistoryPlanner:
+    """Plans one listing with one version of the shard map."""
+
+    def __init__(self, calls: GroupCalls, config: Config, request: HistoryRequest, deadline: float) -> None:
+        self._calls, self._config, self._request, self._deadline = calls, config, request, deadline
+
+    async def plan(self, allows_gaps: bool) -> Plan:
+        """Raises ShardKVError, or Retriable if the caller should try again with the latest shard map."""
+        with closing(self._new_survey()) as survey:
+            try:
+                trail = await survey.follow_trail()
+                if trail.gaps and not allows_gaps:
+                    return Plan({}, trail.gaps)
+                trail, ends = await self._find_cut(trail)
+            except NoSummary:
+                return await self._plan_without_summaries(survey)
+            requests = dict[Gid, HistoryRequest]()
+            if trail.is_broken:
+                requests = dict.fromkeys(await survey.responsive_groups(), self._request)
+        for gid, summary in trail.summaries.items():
+            # Beyond a break in the trail, the group may have held the keys once before.
+            after = summary.after if trail.is_broken else max(summary.after, trail.held_after[gid])
+            requests[gid] = self._request._replace(after=after, through=ends.get(gid, summary.through))
+        return Plan(requests, trail.gaps)
+
+    async def _plan_without_summaries(self, survey: Survey) -> Plan:
+        """Read the logs of all groups, whose first pages report the gaps."""
+        # A group keeps its log when it joins again, as all do in `rebuild-map`.
+        request = self._request._replace(joins=[*self._request.joins, *await survey.first_joins()])
+        return Plan(dict.fromkeys(self._config.groups, request), {})
+
+    async def _find_cut(self, first: Trail) -> tuple[Trail, dict[Gid, int]]:
+        """Return the trail to list, and the last entries of those logs that must end before their summaries."""
+        if not _preparing(first):
+            if len(_tails(first)) <= 1:  # One group's summary describes a single instant.
+                return first, {}
+            second = await self._follow_trail()
+            if not _preparing(second) and _tails(second) == _tails(first):
+                return second, {}
+        ends = await self._snapshot_indexes()
+        last = await self._follow_trail()
+        if _migrations(last) - _migrations(first):  # The cut may lack a group, or a key's last changes there.
+            raise Retriable(MIGRATING)
+        # Without a snapshot, the listing still has all of each transaction that was acknowledged before it.
+        if not ends and _preparing(last):
+            raise Retriable(
+                f"group {_preparing(last)[0]} has an unresolved transaction on these keys, which may be "
+                "committed (`shardkv status` shows what it waits for)"
+            )
+        return last, ends
+
+    async def _snapshot_indexes(self) -> dict[Gid, int]:
+        """The entries at which the groups open a snapshot of the keys. Empty if they cannot."""
+        calls = self._calls
+        deadline = calls.now() + min(SNAPSHOT_SECONDS, (self._deadline - calls.now()) / 2)
+        try:
+            snapshot = await SnapshotCoordinator(calls, deadline).take(KeyRanges.of([self._request.span]))
+        except ShardKVError:
+            return {}
+        indexes = {part.gid: part.log_index for part in snapshot.parts}
+        await close_snapshot(calls, snapshot.id, indexes)
+        return indexes
+
+    async def _follow_trail(self) -> Trail:
+        with closing(self._new_survey()) as survey:
+            return await survey.follow_trail()
+
+    def _new_survey(self) -> Survey:
+        return Survey(self._calls, self._config, self._request, self._deadline)
+
+
+def _preparing(trail: Trail) -> list[Gid]:
+    return [gid for gid, summary in trail.summaries.items() if summary.has_prepared]
+
+
+def _tails(trail: Trail) -> dict[Gid, tuple[KeyRanges, tuple[int, int]]]:
+    """The keys and the end of the log of each group that serves some of the keys."""
+    return {gid: (summary.served, summary.tail) for gid, summary in trail.summaries.items() if summary.served}
+
+
+def _migrations(trail: Trail) -> set[tuple[Gid, int]]:
+    """The group and the entry of each complete migration on the trail."""
+    return {
+        (gid, each.entry) for gid, summary in trail.summaries.items() for each in summary.arrivals if each.entry
+    }

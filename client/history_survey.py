@@ -1,0 +1,248 @@
+"""Finds the groups that held some keys during a period, by following their migrations backwards.
+
+Every group is asked for a summary of its log, but only those on the *trail* are awaited. The trail begins at
+the groups that serve the keys. Each one knows when its keys arrived, and from where. If that was within the
+period, the trail continues at the source. So no other group can cause a gap, or hold up the listing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+from shardkv.client.errors import BadRequest
+from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotsUnsupported
+from shardkv.client.snapshots.coordinator import MIGRATING
+from shardkv.shardctrler.shard_map import Config, Gid, overlap
+from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.log_summary import Arrival, LogSummary
+from shardkv.wire.kv.watches import Span
+from shardkv.wire.upgrades import NO_VERSIONS_REASON
+from shardkv.wire.util.tasks import cancel
+
+NOT_READ = "the history was not read"
+
+# A group that is not known to have held the keys is skipped unless it replies within these times.
+CLOCK_CHECK_SECONDS = 0.5  # It gave the keys away before the period, unless its clock is ahead.
+BROKEN_TRAIL_SECONDS = 5.0  # Any group may have held the keys. This outlasts an election.
+
+
+class NoSummary(Exception):
+    """A server runs version 0.8, which sends no summary."""
+
+
+@dataclass
+class Trail:
+    """The groups that held the keys during the period."""
+
+    summaries: dict[Gid, LogSummary] = field(default_factory=dict)
+    held_after: dict[Gid, int] = field(default_factory=dict)  # The entry after which each first held some.
+    gaps: dict[Gid, int] = field(default_factory=dict)  # The wall time at which each group's last gap ends.
+    is_broken: bool = False  # Whether a gap may hide further groups.
+
+
+class _Reply(NamedTuple):
+    page: HistoryPage
+    summary: LogSummary | None
+    # The group's wall clock is ahead of the event loop's clock by an amount between these.
+    min_offset_ms: float
+    max_offset_ms: float
+
+
+class _Tenure(NamedTuple):
+    """A group's last possession of some keys before a migration."""
+
+    gid: Gid
+    keys: KeyRanges
+    until_epoch: float = inf
+
+
+class Survey:
+    """One round of requests to all groups. Its coroutines raise ShardKVError. Call `close` at the end."""
+
+    def __init__(self, calls: GroupCalls, config: Config, request: HistoryRequest, deadline: float) -> None:
+        calls.check_open()
+        self._calls, self._config, self._request = calls, config, request
+        self._started_at, self._deadline = calls.now(), deadline
+        self._keys = KeyRanges.of([request.span])
+        self._tasks: dict[Gid, asyncio.Task[_Reply]] = {
+            gid: calls.spawn(self._ask(gid)) for gid in config.groups
+        }
+        self._trail = Trail()
+
+    def close(self) -> None:
+        cancel(*self._tasks.values())
+
+    async def follow_trail(self) -> Trail:
+        """Raises NoSummary, or Retriable if some keys are between two groups."""
+        tenures = await self._current_tenures()
+        while tenures:  # This ends, because the epochs fall with each step.
+            tenures += await self._visit(tenures.pop())
+        return self._trail
+
+    async def responsive_groups(self) -> list[Gid]:
+        """The groups that reply in time for a listing with a broken trail."""
+        return [gid for gid in self._tasks if await self._reply_within(gid, BROKEN_TRAIL_SECONDS)]
+
+    async def first_joins(self) -> list[tuple[Gid, int]]:
+        """The first join of each group that reports it. This waits for all groups."""
+        pages = {gid: (await self._reply(gid)).page for gid in self._tasks}
+        return [(gid, page.first_join) for gid, page in pages.items() if page.first_join]
+
+    # ---- The trail
+
+    async def _current_tenures(self) -> list[_Tenure]:
+        """Wait until the groups that have replied account for all keys.
+
+        The shard map alone cannot name them: a source serves a shard until the target, which may be down, has
+        copied it.
+        """
+        shards = self._config.in_order
+        expected = {shard.gid for shard in shards if overlap(shard.start, shard.end, *self._request.span)}
+        while True:
+            tenures, orphans = list[_Tenure](), list[tuple[Gid, Span]]()
+            for gid, summary in self._summaries_so_far().items():
+                if summary.served:
+                    tenures.append(_Tenure(gid, summary.served))
+                for incoming in (each for each in summary.arrivals if not each.entry):
+                    expected.add(incoming.source)
+                    if self._has_left(incoming):
+                        orphans += [(gid, span) for span in self._keys.clip(*incoming.span)]
+            served = [span for tenure in tenures for span in tenure.keys]
+            if KeyRanges.of(served + [span for _, span in orphans]) == self._keys:
+                for gid, _ in orphans:  # These keys are still at a group whose log cannot be read.
+                    self._trail.summaries[gid] = await self._summary(gid)
+                    self._add_holder(gid, 0)
+                    self._break_trail(gid, (await self._reply(gid)).page.now_ms)
+                return tenures
+            await self._wait_for_more(sorted(expected & self._tasks.keys()))
+
+    async def _wait_for_more(self, expected: list[Gid]) -> None:
+        """Wait for any further reply, unless the groups that should have the keys are all done."""
+        if all(self._tasks[gid].done() for gid in expected):
+            for gid in expected:
+                await self._summary(gid)  # This raises the group's error, if it had one.
+            raise Retriable(MIGRATING)
+        await self._wait(task for task in self._tasks.values() if not task.done())
+
+    async def _visit(self, tenure: _Tenure) -> list[_Tenure]:
+        """Add a tenure to the trail, and return those just before it that reach into the period."""
+        gid, keys, earlier = tenure.gid, tenure.keys, list[_Tenure]()
+        summary = self._trail.summaries[gid] = await self._summary(gid)
+        covered_from_ms = (await self._reply(gid)).page.covered_from_ms
+        for arrival in reversed(summary.arrivals):
+            if not arrival.source:
+                # A recovery may have lost a whole tenure, so it counts even if the keys arrived later.
+                if tenure.keys.overlaps(*arrival.span):
+                    self._break_trail(gid, arrival.wall_ms)
+            elif arrival.entry and arrival.epoch < tenure.until_epoch and keys.overlaps(*arrival.span):
+                self._add_holder(gid, arrival.entry - 1)
+                if covered_from_ms > arrival.wall_ms:
+                    self._add_gap(gid, covered_from_ms)
+                if await self._leads_to_source(gid, arrival):
+                    earlier.append(
+                        _Tenure(arrival.source, KeyRanges.of(keys.clip(*arrival.span)), arrival.epoch)
+                    )
+                keys = _without(keys, arrival.span)
+        if keys:  # The group had these before its log begins.
+            self._add_holder(gid, 0)
+            self._add_gap(gid, covered_from_ms)
+            self._break_trail(gid, min(summary.trimmed_ms, covered_from_ms))
+        return earlier
+
+    async def _leads_to_source(self, gid: Gid, arrival: Arrival) -> bool:
+        """Whether the source has a log that may have changes of the period. If that is gone, record the gap."""
+        source = None
+        is_in_period = arrival.wall_ms >= self._request.since_ms
+        if arrival.source in self._tasks and is_in_period:
+            source = await self._reply(arrival.source)
+        elif arrival.source in self._tasks:
+            source = await self._reply_within(arrival.source, CLOCK_CHECK_SECONDS)
+        if source is None or self._has_left(arrival):
+            self._break_trail(gid, arrival.wall_ms)
+            return False
+        # The source has dated its changes by its own clock, which may be ahead of the target's.
+        skew_ms = source.min_offset_ms - (await self._reply(gid)).max_offset_ms
+        return is_in_period or arrival.wall_ms + skew_ms >= self._request.since_ms
+
+    def _has_left(self, arrival: Arrival) -> bool:
+        """Whether the source is known to have left. Another group may have joined with its id since."""
+        if arrival.source not in self._tasks:
+            return True
+        reply = self._reply_so_far(arrival.source)
+        return reply is not None and arrival.joined < reply.page.first_join
+
+    def _add_holder(self, gid: Gid, after: int) -> None:
+        self._trail.held_after[gid] = min(after, self._trail.held_after.get(gid, after))
+
+    def _add_gap(self, gid: Gid, until_ms: int) -> None:
+        """Record that changes before this time may be missing, unless that is before the period."""
+        if until_ms > self._trail.gaps.get(gid, self._request.since_ms):
+            self._trail.gaps[gid] = until_ms
+
+    def _break_trail(self, gid: Gid, until_ms: int) -> None:
+        """Like `_add_gap`, but it is also unknown which groups held the keys before this time."""
+        self._add_gap(gid, until_ms)
+        self._trail.is_broken |= until_ms > self._request.since_ms
+
+    # ---- Replies
+
+    async def _ask(self, gid: Gid) -> _Reply:
+        request = self._request._replace(after=LAST_ENTRY, through=LAST_ENTRY)
+        page = await read_page(self._calls, gid, request, self._deadline)
+        summary = LogSummary.unpack(page.summary) if page.summary else None
+        return _Reply(
+            page, summary, page.now_ms - 1000 * self._calls.now(), page.now_ms - 1000 * self._started_at
+        )
+
+    async def _summary(self, gid: Gid) -> LogSummary:
+        summary = (await self._reply(gid)).summary
+        if summary is None:
+            raise NoSummary
+        return summary
+
+    async def _reply(self, gid: Gid) -> _Reply:
+        await self._wait([self._tasks[gid]])
+        return self._tasks[gid].result()
+
+    async def _reply_within(self, gid: Gid, seconds: float) -> _Reply | None:
+        """The reply, if it comes this soon after the request. Most of the timeout is kept for the listing."""
+        until = self._started_at + min(seconds, (self._deadline - self._started_at) / 3)
+        await self._wait([self._tasks[gid]], until - self._calls.now())
+        return self._reply_so_far(gid)
+
+    def _reply_so_far(self, gid: Gid) -> _Reply | None:
+        task = self._tasks[gid]
+        return task.result() if task.done() and task.exception() is None else None
+
+    def _summaries_so_far(self) -> dict[Gid, LogSummary]:
+        replies = {gid: self._reply_so_far(gid) for gid in self._tasks}
+        return {gid: reply.summary for gid, reply in replies.items() if reply and reply.summary}
+
+    async def _wait(self, tasks: Iterable[asyncio.Task[_Reply]], seconds: float | None = None) -> None:
+        await asyncio.wait(list(tasks), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        self._calls.check_open()  # Closing the clerk cancels the tasks.
+
+
+async def read_page(calls: GroupCalls, gid: Gid, request: HistoryRequest, deadline: float) -> HistoryPage:
+    """Call `kv.history` until the group's leader replies. Raises ShardKVError."""
+    retries = calls.retries(deadline)
+    while True:
+        try:
+            return HistoryPage.unpack(await calls.call_leader(gid, "kv.history", request.pack(), deadline))
+        except SnapshotsUnsupported:  # `GroupCalls` raises this for any call that the server does not know.
+            raise BadRequest(f"group {gid} has no history: {NO_VERSIONS_REASON}") from None
+        except Retriable as error:
+            if not await retries.pause(error.retry_after):
+                raise error.as_timeout(NOT_READ) from None
+
+
+def _without(keys: KeyRanges, span: Span) -> KeyRanges:
+    start, end = span
+    below = keys.clip(b"", start) if start else ()
+    above = keys.clip(end, b"") if end else ()
+    return KeyRanges.of([*below, *above])

@@ -1,0 +1,216 @@
+"""`history` in simulated clusters: it lists whole transactions, and needs only the holders of the keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from unittest import mock
+
+import pytest
+
+from shardkv import ChangesLost, DeadlineExceeded
+from shardkv.client import history_plan, history_survey
+from shardkv.client.errors import OutOfSpace
+from shardkv.state import commands
+from shardkv.wire.kv.log_summary import LogSummary
+from tests.server.test_retained_changes import listed, passed_time, retain
+from tests.sim.world import in_world
+
+three_groups = in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
+
+
+async def begin(world):
+    """Retain everything, with `a` at group 1 and `z` at group 2. Returns a clerk and the time."""
+    await world.split(1, b"m")
+    await move(world, b"a", 1)
+    await move(world, b"z", 2)
+    await retain(world, b"")
+    return world.clerk(), await passed_time(world)
+
+
+async def move(world, key, gid):
+    shard = (await world.config()).lookup(key)
+    if shard.gid != gid:
+        await world.move(shard.id, gid)
+    await world.settle()
+
+
+async def trim(world, gid):
+    await world.of(gid)[0].server.replica.propose(commands.trim_changes(0))
+
+
+async def values(clerk, prefix, since, **options):
+    return b"".join(value for _, _, value in await listed(clerk, prefix, since, **options))
+
+
+async def commit_and_abandon(world, value):
+    """Commit a transaction with a clerk that never tells the groups its decision."""
+    writer = world.clerk()
+    await writer.get("a")
+    writer._core._coordinator._resolve = writer._core._coordinator._resolve_committed = mock.Mock()
+    assert await writer.atomic().put("a", value).put("z", value).commit()
+    assert any(each.lock_table for each in world.of(1)[0].server.machine.participants.by_shard.values())
+
+
+# ---- Transactions
+
+
+@three_groups
+async def test_an_acknowledged_transaction_is_listed_although_its_clerk_has_died(world):
+    clerk, since = await begin(world)
+    await commit_and_abandon(world, "1")
+    assert await values(clerk, "", since) == b"11"
+    await commit_and_abandon(world, "2")
+    assert await values(clerk, "a", since) == b"12"
+    await commit_and_abandon(world, "3")
+    with mock.patch.object(history_plan.SnapshotCoordinator, "take", side_effect=OutOfSpace("full")):
+        assert await values(clerk, "z", since) == b"123"
+
+
+@three_groups
+async def test_a_stuck_transaction_fails_only_the_history_of_its_own_keys(world):
+    clerk, since = await begin(world)
+    await commit_and_abandon(world, "1")
+    await world.crash(world.of(2)[0])
+    for allow_gaps in False, True:
+        with pytest.raises(DeadlineExceeded, match="group 1 has an unresolved transaction"):
+            await listed(clerk, "a", since, timeout=2, allow_gaps=allow_gaps)
+    assert await listed(clerk, "b", since) == []
+
+
+@three_groups
+async def test_no_listing_ends_within_a_concurrent_transaction(world):
+    clerk, since = await begin(world)
+    writer, acknowledged, read_page = world.clerk(), [], history_survey.read_page
+
+    async def commit_between_summaries(calls, gid, *arguments):
+        if gid == 2:
+            await asyncio.sleep(0.1)
+            value = str(len(acknowledged))
+            acknowledged.append(await writer.atomic().put("a", value).put("z", value).commit())
+            await asyncio.sleep(0.1)
+        return await read_page(calls, gid, *arguments)
+
+    with mock.patch.object(history_survey, "read_page", commit_between_summaries):
+        assert set(Counter(await values(clerk, "", since)).values()) == {2}
+    assert not world.of(1)[0].server.snapshots.status(with_holders=False).open
+
+
+@three_groups
+async def test_a_move_just_after_the_cut_leaves_no_hole_in_a_keys_changes(world):
+    clerk, since = await begin(world)
+    close = history_plan.close_snapshot
+
+    async def close_and_move(*arguments):
+        await close(*arguments)
+        await clerk.put("a", "2")
+        await move(world, b"a", 3)
+        await clerk.put("a", "3")
+
+    await commit_and_abandon(world, "1")
+    with mock.patch.object(history_plan, "close_snapshot", close_and_move):
+        assert await values(clerk, "a", since) == b"123"
+
+
+@three_groups
+async def test_a_listing_of_quiet_keys_writes_nothing(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    with mock.patch.object(history_plan, "SnapshotCoordinator", None):
+        assert await values(clerk, "", since) == b"1"
+
+
+# ---- The groups that held the keys
+
+
+@three_groups
+async def test_a_group_that_never_held_the_keys_causes_no_gap_and_no_wait(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    await clerk.put("z", "1")
+    await trim(world, 2)
+    with pytest.raises(ChangesLost, match="group 2 covers"):
+        await listed(clerk, "", since)
+    await world.crash(world.of(3)[0])
+    async with asyncio.timeout(0.4):
+        assert await values(clerk, "a", since) == await values(clerk, "a", 0, allow_gaps=True) == b"1"
+    await world.move(1, 3)  # The shard map now names a group that is down.
+    await asyncio.sleep(1)
+    async with asyncio.timeout(0.4):
+        assert await values(clerk, "a", since) == b"1"
+
+
+@three_groups
+async def test_a_former_holder_matters_only_for_the_time_before_the_move(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    await move(world, b"a", 3)
+    later = await passed_time(world)
+    await clerk.put("a", "2")
+    await move(world, b"z", 1)
+    await trim(world, 1)
+    with pytest.raises(ChangesLost, match="group 1 covers"):
+        await listed(clerk, "a", since)
+    assert await values(clerk, "a", later) == b"2"
+    await world.crash(world.of(1)[0])
+    async with asyncio.timeout(1):
+        assert await values(clerk, "a", later) == b"2"
+    with pytest.raises(DeadlineExceeded, match="group 1"):
+        await listed(clerk, "a", since, timeout=1)
+
+
+@three_groups
+async def test_the_trail_follows_splits_merges_and_returns_and_ignores_a_trim_before_an_arrival(world):
+    clerk, since = await begin(world)
+    await clerk.put("z", "0")
+    await trim(world, 2)
+    await world.split(1, b"a5")
+    for number, (key, gid) in enumerate([(b"a1", 2), (b"a1", 1), (b"a9", 3), (b"a9", 2), (b"a1", 2)]):
+        await clerk.put(key, str(number))
+        await move(world, key, gid)
+    await world.merge(1)
+    await world.settle()
+    assert bytes(sorted(await values(clerk, "a", since))) == b"01234"
+    await world.crash(world.of(3)[0])
+    assert await values(clerk, "a1", since) == b"014"
+
+
+@three_groups
+async def test_with_gaps_allowed_the_changes_beyond_a_trimmed_arrival_are_listed(world):
+    clerk, since = await begin(world)
+    for gid in 2, 1:
+        await clerk.put("a", str(gid))
+        await move(world, b"a", gid)
+        await clerk.put("a", "x")
+        await trim(world, 2)
+    await world.crash(world.of(3)[0])
+    assert await values(clerk, "a", since, allow_gaps=True) == b"2x"
+
+
+@three_groups
+async def test_a_target_whose_clock_is_behind_hides_no_changes_of_its_source(world):
+    clerk, since = await begin(world)
+    world.of(3)[0].skew_ms -= 60_000
+    await clerk.put("a", "1")
+    await move(world, b"a", 3)
+    assert await values(clerk, "a", since) == b"1"
+
+
+@three_groups
+async def test_keys_that_are_still_at_a_departed_group_are_a_gap(world):
+    clerk, since = await begin(world)
+    await world.crash(world.of(1)[0])
+    await world.leave(1, force=True)
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(clerk, "a", since)
+    assert await listed(clerk, "z", since) == []
+
+
+@three_groups
+async def test_all_groups_are_read_if_the_servers_send_no_summaries(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    await move(world, b"a", 2)
+    await clerk.put("a", "2")
+    with mock.patch.object(LogSummary, "pack", return_value=b""):
+        assert await values(clerk, "a", since) == b"12"

@@ -1,0 +1,51 @@
+"""The wire format of a group's summary, from which a clerk chooses the logs that `history` reads. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.watches import Packer, Span, Unpacker
+
+
+class Arrival(NamedTuple):
+    """A range that has migrated to the group, or is about to. Its earlier changes are in the source's log."""
+
+    span: Span
+    source: int  # It is 0 if the earlier changes are lost: after a restore, a recovery or the loss of a shard.
+    joined: int  # The configuration in which the source joined.
+    epoch: int  # The configuration in which the migration began.
+    entry: int  # The entry that completed it, or 0 if it is not complete.
+    wall_ms: int  # The time of that entry, or 0.
+
+
+class LogSummary(NamedTuple):
+    """What a group knows about the requested keys and period, apart from their changes."""
+
+    served: KeyRanges  # The requested keys that the group serves.
+    arrivals: Sequence[Arrival]  # Those that overlap the requested keys. Complete ones are in log order.
+    after: int  # The changes of the period come after this entry.
+    through: int  # The last applied entry.
+    trimmed_ms: int  # Neither changes nor arrivals from this wall time on were trimmed.
+    tail: tuple[int, int]  # The log's size and the time of its newest row, which show whether it has grown.
+    has_prepared: bool  # Whether an unresolved transaction writes one of the served keys.
+
+    def pack(self) -> bytes:
+        packer = Packer()
+        packer.numbers += (self.after, self.through, self.trimmed_ms, *self.tail, self.has_prepared)
+        packer.strings.append(self.served.pack())
+        packer.numbers.append(len(self.arrivals))
+        for each in self.arrivals:
+            packer.numbers += (each.source, each.joined, each.epoch, each.entry, each.wall_ms)
+            packer.strings += each.span
+        return packer.packed()
+
+    @classmethod
+    def unpack(cls, data: bytes) -> LogSummary:
+        """Raises MalformedFrame."""
+        unpacker = Unpacker(data)
+        after, through, trimmed_ms, size_bytes, newest_ms, has_prepared, count = unpacker.numbers(7)
+        served = KeyRanges.unpack(unpacker.strings(1)[0])
+        arrivals = [Arrival(span, *unpacker.numbers(5)) for span in unpacker.spans(count)]
+        return cls(served, arrivals, after, through, trimmed_ms, (size_bytes, newest_ms), bool(has_prepared))
