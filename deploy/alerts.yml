@@ -101,7 +101,8 @@ groups:
           summary: "a file of {{ $labels.instance }} was corrupt within the last hour; the replica repairs itself, or has stopped"
           do: "Read its log, and check the disk and the memory of that machine."
       - alert: ShardkvBackupOld
-        expr: time() - max(shardkv_backup_time_seconds) > 2 * 86400
+        # Unlike the times, the ages do not depend on any wall clock.
+        expr: time() - max(shardkv_backup_time_seconds) > 2 * 86400 or min(shardkv_backup_age_seconds) > 2 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -109,7 +110,9 @@ groups:
           do: "Run `shardkv backup create`, and check the scheduled backup job."
       - alert: ShardkvArchiveStopped
         # The metric is 0 in a cluster that has never archived its logs, which must not raise the alert.
-        expr: time() - max(shardkv_archive_time_seconds) > 600 and max(shardkv_archive_time_seconds) > 0
+        expr: >-
+          time() - max(shardkv_archive_time_seconds) > 600 and max(shardkv_archive_time_seconds) > 0
+          or min(shardkv_archive_age_seconds) > 600
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -13,6 +13,7 @@ from pathlib import Path
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.client import ShardClerk
+from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.departed import find_departed
 from shardkv.observe.diagnosis import problems, restore_problems
 from shardkv.observe.overview import Overview, fetch_controller_statuses, wait_until_served
@@ -183,7 +184,8 @@ async def wait_ready(
             await on_join(session, num)
     if not await wait_until_served(observe, deadline - time.monotonic(), check_quorums, all_replicas=True):
         overview = await session.overview()
-        reasons = list[str](problems(overview))
+        unrelated = backup_problems(overview.controllers)  # Any long stop of the cluster causes these.
+        reasons: list[str] = [problem for problem in problems(overview) if problem not in unrelated]
         if overview.is_migrating() and not reasons:
             return overview
         reasons = reasons or ["each process has a file `log` in its directory"]

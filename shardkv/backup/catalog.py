@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from operator import lt
 
+from shardkv.backup.account_records import prune_records
 from shardkv.backup.archive import ArchivedGroup, list_segments, read_watermark, watermark_name
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
@@ -175,6 +176,7 @@ async def collect_garbage(store: Store) -> tuple[int, int] | None:
                 await lock.check()
                 await store.delete(item.name)
                 chunks += 1
+        await prune_records(store, remaining)
         return chunks, await _prune_archive(store, remaining, lock)
 
 

@@ -150,6 +150,8 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]
         if not (0 < seconds < math.inf or (self._may_be_zero and seconds == 0)):
             bound = "of 0 or more" if self._may_be_zero else "above 0"
             self.fail(f"{value} is not a {self._noun} {bound}", param, ctx)
+        if _lacks_unit(value) and seconds < AmbiguousSeconds.BELOW:
+            return AmbiguousSeconds(seconds)
         return min(seconds, float(1 << 31))  # Timers do not accept much larger values.
 
     def _number(self, value: Any) -> float:
@@ -186,6 +188,17 @@ class AmbiguousSeconds(float):
 
     BELOW = 100
 
+    def warning(self, option: str, consequence: str = "") -> str:
+        """Say how the option was read. `consequence` continues that sentence."""
+        return (
+            f"shardkv: {option} {self:g} has no unit, so it counts as seconds{consequence}. Add the unit that "
+            f"you mean: {self:g}s, {self:g}m, {self:g}h or {self:g}d"
+        )
+
+
+def _lacks_unit(value: object) -> bool:
+    return isinstance(value, str) and not value.endswith(tuple(UNITS))
+
 
 class Duration(FiniteRange):
     """Seconds as a number, or with a unit: 90, 250ms, 90s, 5m, 12h, 7d."""
@@ -195,7 +208,7 @@ class Duration(FiniteRange):
             seconds = parse_seconds(value) if isinstance(value, str) else value
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        lacks_unit = isinstance(value, str) and not value.endswith(tuple(UNITS))
+        lacks_unit = _lacks_unit(value)
         if lacks_unit and 0 < seconds < (self.min or 0):
             self.fail(
                 f"{value} has no unit, so it counts as seconds, and the minimum is {self.min:g}s. Add one of "

@@ -6,6 +6,7 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
+from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.node_advice import (
@@ -117,6 +118,7 @@ def problems(overview: Overview) -> list[Problem]:
         found += _wrong_incarnation(overview, gid) + _undecided_transactions(overview, gid)
     if overview.failure is None:
         found += restore_problems(overview) + stuck_migrations(overview)
+        found += backup_problems(overview.controllers)
     return found + (recovery_problems(overview) if overview.has_nodes else [])
 
 

@@ -213,6 +213,17 @@ class Metrics:
                 for name, (kind, help_text) in gauges.items()
             ]
         )
+        ages = {
+            "backup": ("backup_age_seconds", "Age of the latest complete backup, if one is known"),
+            "archive": ("archive_age_seconds", "Time since the archive was last complete, if it ever was"),
+        }
+        self.export(
+            lambda: [
+                _gauge(*ages[kind], status.age_ms / 1000)
+                for kind, status in backup_times.status().items()
+                if status.has_succeeded
+            ]
+        )
 
 
 class _LoopCollector(Collector):

@@ -399,6 +399,7 @@ async def _listen(
         status.lacks = listeners.missing_protections(authorizer) + ["strong secret"] * secrets.any_guessable
         if isinstance(server, ControllerServer):
             status.backup_ms = backed_up.until_ms["backup"]
+            status.backups = backed_up.status()
         return status if certificates is None else status | ReplicaStatus(certificates=certificates.status())
 
     server.process_status = process_status

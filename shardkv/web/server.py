@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from shardkv.observe.backup_problems import backup_age_seconds
 from shardkv.observe.diagnosis import balancer_notes, headline, problems
 from shardkv.observe.load import Load
 from shardkv.observe.logs import TracebackToWarning
@@ -40,7 +41,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
-from shardkv.wire.status import ReplicaStatus, Statuses, reachable
+from shardkv.wire.status import ReplicaStatus, Statuses
 
 log = logging.getLogger(__name__)
 
@@ -310,7 +311,7 @@ def page_json(
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
         ],
         "total": total,
-        "backup_age_seconds": _backup_age_seconds(overview),
+        "backup_age_seconds": backup_age_seconds(overview.controllers),
         "loads": {str(gid): asdict(load) for gid, load in loads.items()},
         "history": list(history),
         "history_seconds": HISTORY.span_seconds,
@@ -331,14 +332,6 @@ def _reported_nodes(reports: NodeReports) -> list[dict[str, Any]]:
         }
         for address, state, _ in report_rows(reports)
     ]
-
-
-def _backup_age_seconds(overview: Overview) -> float | None:
-    """The age of the latest backup that any controller knows, or None if they know none."""
-    statuses = reachable(overview.controllers).values()
-    return min(
-        (max(0, each.wall_ms - each.backup_ms) / 1000 for each in statuses if each.backup_ms), default=None
-    )
 
 
 def _key_text(key: bytes) -> str:

@@ -22,6 +22,7 @@ from shardkv.admin.errors import UNREACHABLE
 from shardkv.backup import restore_run
 from shardkv.client import OutcomeUnknown
 from shardkv.observe import diagnosis, replica_problems
+from shardkv.observe.backup_times import BackupTimes, announce_periods
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.process.listeners import Listeners
 from shardkv.process.secret_file import fresh_secret
@@ -41,7 +42,9 @@ from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
+from tests.server.test_versions import inline
 from tests.sim.console import NAMED, Console
+from tests.sim.loop import world_time
 from tests.sim.network import SimDialer
 from tests.sim.node_world import with_nodes
 from tests.sim.processes import Process
@@ -523,6 +526,19 @@ async def other_machines_reach_a_process_without_a_login(operator: Operator) -> 
     line = await operator.wait_for_problem(ProblemKind.NO_ACCESS_CONTROL)
     await operator.follow(line, nth=0, NAME="ada")
     await operator.follow(line, nth=1)
+
+
+@scenario_for(ProblemKind.ARCHIVE_STOPPED, groups=(1,), replicas=1, controllers=1)
+@scenario_for(ProblemKind.BACKUP_OVERDUE, groups=(1,), replicas=1, controllers=1)
+async def an_archiver_was_turned_off(operator: Operator) -> None:
+    world, times = operator.world, BackupTimes(operator.directory, monotonic=world_time)
+    server = world.of(0)[0].server
+    server.on_backup, server.process_status = times.record, lambda: ReplicaStatus(backups=times.status())
+    with mock.patch.object(asyncio, "to_thread", inline):
+        await announce_periods(world._dialer, world.controllers, {"archive": 1, "backup": 1})
+        await asyncio.sleep(30)
+        await operator.wait_for_problem(ProblemKind.BACKUP_OVERDUE)
+        await operator.follow(await operator.wait_for_problem(ProblemKind.ARCHIVE_STOPPED))
 
 
 @scenario_for(ProblemKind.GUESSABLE_SECRET)

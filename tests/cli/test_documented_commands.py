@@ -107,6 +107,7 @@ admin rebuild-map
 backup key {scratch}/key
 backup create file://{scratch}/backup
 backup archive file://{scratch}/backup --once
+backup forget-archiver
 backup list file://{scratch}/backup
 backup put-back file://{scratch}/backup --at MOMENT
 backup verify file://{scratch}/backup

@@ -75,6 +75,7 @@ ARGUMENTS = {
 WITHOUT_TIMEOUT = {
     *("up", "down", "upgrade", "certs", "monitoring", "recover", "restore", "admin abort-restore"),
     *(f"backup {name}" for name in ("archive", "create", "delete", "key", "list", "put-back", "verify")),
+    "backup forget-archiver",
     *("serve controller", "serve group", "node"),
 }
 OPTIONS = {

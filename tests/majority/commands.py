@@ -194,6 +194,7 @@ BACKUPS = [
         ALL_NODES,
         before=["load data.jsonl"],
     ),
+    command("backup forget-archiver", WITH_CONTROLLERS, shows="expects no archiver"),
     command("backup list ./earlier", ALWAYS, shows=str(len(KEYS))),
     command("backup verify ./earlier", ALWAYS, shows="is complete"),
     command(

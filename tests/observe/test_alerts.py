@@ -119,6 +119,11 @@ CASES = {
     ),
     "a follower is silent": (HEALTHY | replica("c", 1, raft_follower_silent=1), "FollowerLags"),
     "the archiver has stopped": (HEALTHY | leader("b", "bcd", archive_time_seconds=1), "ArchiveStopped"),
+    "the clocks are ahead": (
+        HEALTHY
+        | leader("b", "bcd", archive_time_seconds=10**9, archive_age_seconds=601, backup_age_seconds=10**6),
+        "ArchiveStopped BackupOld",
+    ),
     "corruption was repaired": (HEALTHY | replica("c", 1, damage_found_time_seconds=100 * 60), "StateDamaged"),
     "that was over an hour ago": (HEALTHY | replica("c", 1, damage_found_time_seconds=80 * 60), ""),
 }

@@ -15,6 +15,7 @@ import click
 
 from shardkv.admin.errors import explain_error
 from shardkv.admin.session import Session
+from shardkv.backup import catalog
 from shardkv.backup.account_records import AccountRecorder
 from shardkv.backup.archive import Archiver, ForeignArchive, RoundResult
 from shardkv.backup.create import Backup
@@ -35,9 +36,9 @@ from shardkv.cli.commands.backup import (
     store_options,
     url_argument,
 )
-from shardkv.cli.common import Seconds, handle_errors, output_option_with
+from shardkv.cli.common import AmbiguousSeconds, Seconds, handle_errors, output_option_with
 from shardkv.cli.options import controllers_option, find_controllers, run_async
-from shardkv.cli.output import print_json, print_line, print_result
+from shardkv.cli.output import print_json, print_line, print_result, warn
 from shardkv.cli.server_options import config_option
 from shardkv.cli.session import in_session, with_session
 from shardkv.node.systemd import notify_ready
@@ -103,7 +104,8 @@ def archive(
 
     After each `shardkv recover` or loss of a group, the last intact backup before it is held in addition to
     --keep, with its archive, until the schedule has run for a week. If the store is full, the backups beyond
-    --keep are deleted without waiting for a new one.
+    --keep are deleted without waiting for a new one. A --backup-every without a unit means seconds. If that
+    number is below 100, the command warns, and deletes no backup that existed when it started.
 
     `shardkv status` reports a problem if no round has succeeded for 3 times --interval, or no backup for 1.25
     times --backup-every, plus 30 seconds in both cases.
@@ -128,7 +130,11 @@ def archive(
         raise click.UsageError("--backup-every and --install keep the command running: leave out --once")
     if (keep or rate) and not backup_every:
         raise click.UsageError("--keep and --rate apply to scheduled backups: add --backup-every")
+    if isinstance(backup_every, AmbiguousSeconds):
+        consequence = ", and --keep deletes none of the backups that exist now" if keep else ""
+        warn(backup_every.warning("--backup-every", consequence))
     addresses = given = find_controllers(controllers)
+    spared: set[str] | None = None  # The store is listed only once, even if the command has to reconnect.
 
     async def start(session: Session) -> Archiver:
         archiver = _new_archiver(session, await create_store(session, url, endpoint, region, key_file))
@@ -147,7 +153,7 @@ def archive(
                     await asyncio.sleep(interval)
 
     async def run_scheduled(store: Store, every: float, session: Session) -> None:
-        nonlocal addresses
+        nonlocal addresses, spared
         controller, dialer = session.controller, session.dialer
         archiver = _new_archiver(session, store)
 
@@ -155,10 +161,14 @@ def archive(
             speed, login = rate * MEGABYTE, encryption_login()
             return Backup(controller, dialer, store, Random(), speed, on_note=print_note, login=login)
 
-        schedule = Schedule(controller, dialer, store, archiver, new_backup, every, keep, print_note)
         periods = {"archive": interval, "backup": every}
         try:
             await _start_or_announce(session, archiver, periods)
+            if spared is None:
+                spared = await _backups_to_spare(store, every)
+            schedule = Schedule(
+                controller, dialer, store, archiver, new_backup, every, keep, print_note, spared
+            )
             announcing = announcing_periods(dialer, controller, periods)
             async with announcing, archiver.retaining_logs(), asyncio.TaskGroup() as tasks:
                 tasks.create_task(_keep_backing_up(schedule))
@@ -169,7 +179,7 @@ def archive(
             addresses = tuple(dict.fromkeys((*given, *controller.addresses)))
 
     if install:
-        settings = {"interval": interval, "backup-every": backup_every, "keep": keep, "rate": rate}
+        settings = {"interval": interval, "backup-every": _as_setting(backup_every), "keep": keep, "rate": rate}
         check = partial(with_session, controllers, start)
         name = install_archiver(url, endpoint, region, key_file, given, settings, check)
         print_result(output, {"ok": True}, f"the service {name} runs: `journalctl -u {name}` shows its log")
@@ -192,6 +202,21 @@ def archive(
 def _new_archiver(session: Session, store: Store) -> Archiver:
     accounts = AccountRecorder(session.controller, session.dialer, store, encryption_login)
     return Archiver(session.controller, session.dialer, store, accounts=accounts)
+
+
+async def _backups_to_spare(store: Store, every: float) -> set[str]:
+    """The ids of all existing backups if the operator may have meant hours or days, and otherwise none."""
+    if not isinstance(every, AmbiguousSeconds):
+        return set()
+    manifests, _ = await catalog.scan(store)
+    return {manifest.id for manifest in manifests}
+
+
+def _as_setting(seconds: float | None) -> float | str | None:
+    """A duration for the service's file, where it must be ambiguous exactly if it was on the command line."""
+    if seconds is None or isinstance(seconds, AmbiguousSeconds) or seconds >= AmbiguousSeconds.BELOW:
+        return seconds
+    return f"{seconds}s"
 
 
 async def _start_or_announce(session: Session, archiver: Archiver, periods: dict[str, float]) -> None:

@@ -33,6 +33,7 @@ from shardkv.backup import catalog
 from shardkv.backup.clusters import cluster_labels
 from shardkv.backup.create import Backup, BackupProgress
 from shardkv.backup.encryption import EncryptedStore, make_key_file, read_key_file
+from shardkv.backup.holds import Hold, active_holds
 from shardkv.backup.manifest import BackupError, Damaged, Manifest, format_time
 from shardkv.backup.merge_users import merge_users
 from shardkv.backup.open import open_store
@@ -58,12 +59,12 @@ from shardkv.cli.options import (
 from shardkv.cli.output import console, print_json, print_line, print_result, print_table, warn
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
-from shardkv.observe.backup_times import report_backup
+from shardkv.observe.backup_times import forget_archiver, report_backup
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_duration, plural
 
 T = TypeVar("T")
 MEGABYTE = 1_000_000
@@ -336,9 +337,10 @@ def key(file: Path, output: str) -> None:
 @url_argument
 @store_options
 @output_option_with(
-    "a list of archived_until, bytes, chunks, cluster, cluster_label, config_num, groups, id, key, moment, "
-    "pairs, shards (pairs: the number of keys; archived_until: a time, or null; key: the id of the encryption "
-    "key, or null; cluster_label: the value for --cluster)"
+    "a list of archived_until, bytes, chunks, cluster, cluster_label, config_num, groups, holds, id, key, "
+    "moment, pairs, shards (pairs: the number of keys; archived_until: a time, or null; key: the id of the "
+    "encryption key, or null; cluster_label: the value for --cluster; holds: a list of backup, reason, "
+    "seconds_left)"
 )
 @handle_errors
 def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, output: str) -> None:
@@ -348,6 +350,8 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
 
     "cluster" is the cluster's name, with a suffix if different clusters at URL have the same name.
 
+    "held" appears if the schedule keeps a backup in addition to --keep, and says for how long and why.
+
     "keys" is counted when the copy begins, so it is approximate under load.
 
     \b
@@ -356,10 +360,12 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
     """
     store = open_given_store(url, endpoint, region, key_file)
     labels: dict[str, str] = {}
+    holds: dict[str, list[Hold]] = {}
 
     async def run() -> tuple[list[tuple[Manifest, str | None]], list[Damaged]]:
         manifests, corrupt = await catalog.scan(store)
         labels.update(await cluster_labels(store, manifests))
+        holds.update(await active_holds(store))
         windows = RecoveryWindows(store)
         found = [(manifest, await windows.end_ms(manifest)) for manifest in manifests]
         return [
@@ -374,12 +380,23 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
             [
                 _manifest_json(manifest, store)
                 | {"cluster_label": labels[manifest.id], "archived_until": until}
+                | {"holds": [asdict(hold) for hold in holds.get(manifest.id, [])]}
                 for manifest, until in found
             ]
         )
         return
+    has_holds = any(manifest.id in holds for manifest, _ in found)
     print_table(
-        ("backup", "moment", "groups", "keys", "size", "cluster", "archived until"),
+        (
+            "backup",
+            "moment",
+            "groups",
+            "keys",
+            "size",
+            "cluster",
+            *(["held"] if has_holds else []),
+            "archived until",
+        ),
         [
             (
                 fields["id"],
@@ -388,12 +405,42 @@ def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, ou
                 f"{fields['pairs']:,}",
                 decimal(manifest.size),
                 labels[manifest.id],
+                *([_describe_holds(holds.get(manifest.id, []))] if has_holds else []),
                 until or "-",
             )
             for manifest, until in found
             if (fields := _manifest_json(manifest, store))
         ],
     )
+
+
+def _describe_holds(holds: list[Hold]) -> str:
+    if not holds:
+        return "-"
+    left = format_duration(max(hold.seconds_left for hold in holds))
+    return f"{left}: {'; '.join(sorted({hold.reason for hold in holds}))}"
+
+
+@backup.command("forget-archiver")
+@controllers_option
+@output_option_with("ok")
+@handle_errors
+def forget_archiver_command(controllers: str | None, output: str) -> None:
+    """Stop reporting an archiver that is off for good.
+
+    `shardkv status` then expects neither an archive nor scheduled backups, until an archiver announces them
+    again. A running archiver does that within 30 seconds. Nothing is deleted.
+
+    \b
+    Example:
+      shardkv backup forget-archiver
+    """
+
+    async def run(session: Session) -> None:
+        await forget_archiver(session.dialer, session.controller, CONTROLLER_TIMEOUT_SECONDS)
+
+    with_session(controllers, run)
+    print_result(output, {"ok": True}, "the cluster expects no archiver until one runs again")
 
 
 @backup.command()

@@ -16,9 +16,9 @@ from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.commands.nodes import node_login
 from shardkv.cli.commands.users import new_token, verifier_of
-from shardkv.cli.common import PrintableText, Seconds, handle_errors, output_option_with
+from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_errors, output_option_with
 from shardkv.cli.options import controllers_option, find_controllers, find_tls
-from shardkv.cli.output import print_json, print_line
+from shardkv.cli.output import print_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
@@ -95,6 +95,8 @@ def init(
     """
     if bool(admin) + no_access_control + recover > 1:
         raise click.UsageError("give only one of --admin, --no-access-control and --recover")
+    if isinstance(replace_after, AmbiguousSeconds):
+        warn(replace_after.warning("--replace-after", ", and even a reboot may cost a node its replicas"))
     addresses, login = find_controllers(controllers), node_login()
     if not isinstance(login, NodeLogin if find_tls() else Operator | None):
         raise click.UsageError("log in with a node's certificate or, without TLS, with --secret-file")

@@ -1,0 +1,26 @@
+"""A duration without a unit deletes no earlier backup, also in the installed service."""
+
+import asyncio
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv.cli.commands import archive
+from shardkv.cli.common import Seconds
+from shardkv.cli.main import main
+from tests.backup.test_schedule import World
+
+
+@pytest.mark.parametrize(
+    ("text", "is_ambiguous"), [("6", True), ("99.9", True), ("100", False), ("6s", False), ("1m", False)]
+)
+def test_a_small_bare_number_warns_and_spares_the_existing_backups(monkeypatch, text, is_ambiguous):
+    installed, world = {}, World()
+    monkeypatch.setattr(archive, "install_archiver", lambda *arguments: installed.update(arguments[-2]))
+    command = f"backup archive ./b --controllers 127.0.0.1:1 --backup-every {text} --keep 3 --install"
+    done = CliRunner().invoke(main, command.split())
+    assert done.exit_code == 0 and ("deletes none of the backups" in done.stderr) == is_ambiguous
+    every = Seconds().convert(str(installed["backup-every"]), None, None)
+    assert every == Seconds().convert(text, None, None)
+    asyncio.run(world.create())
+    assert asyncio.run(archive._backups_to_spare(world.store, every)) == ({"b1"} if is_ambiguous else set())
