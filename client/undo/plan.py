@@ -28,6 +28,10 @@ PAGE_BYTES = 1 << 20
 MAX_TOKEN_DIGITS = len(str(1 << 64))
 
 
+class PlanFileError(OSError):
+    """The plan's temporary file cannot be created, written or read."""
+
+
 class KeyRecord(NamedTuple):
     """A key's state before the period, and what the log knows about its present state."""
 
@@ -100,7 +104,7 @@ class UndoPlan:
 
 @contextmanager
 def temporary_plan() -> Iterator[UndoPlan]:
-    """An empty plan. The block raises OSError if the plan's file cannot be created or written."""
+    """An empty plan. The block may raise PlanFileError."""
     import sqlite3  # Some builds of Python lack this module, and only `undo` needs it.
 
     try:
@@ -110,7 +114,7 @@ def temporary_plan() -> Iterator[UndoPlan]:
         file_errors = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN")
         if not getattr(error, "sqlite_errorname", "").startswith(file_errors):
             raise  # A caller's callback may use SQLite too.
-        raise OSError(
+        raise PlanFileError(
             f"undo cannot use its temporary file ({error}): set TMPDIR to a directory with more space, or "
             "undo a longer prefix at a time"
         ) from error

@@ -3,12 +3,14 @@
 import json
 import re
 import time
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
 from shardkv import Login, ShardClerk
 from shardkv.cli.main import main
+from shardkv.client.undo import plan
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import forget
 
@@ -49,6 +51,9 @@ def test_the_command_previews_writes_and_can_be_repeated():
             future = run("undo app/ --since 2200-01-01T00:00Z --yes", "app")
             assert future.exit_code == 2 and "in the future" in future.stderr
             assert "PermissionDenied" in run(f"undo app/ --since {mistake} --yes", "reader").stderr
+            with mock.patch.object(plan, "_SCHEMA", ("PRAGMA max_page_count = 1", *plan._SCHEMA)):
+                full = run(f"undo app/ --since {mistake} --yes", "app")
+            assert full.exit_code == 1 and "TMPDIR" in full.stderr and "bug" not in full.stderr
             preview = run(f"undo app/ --since {mistake}", "app").stdout
             assert preview.startswith("to delete\tapp/new\nto restore\tapp/\\xff\n1 key to restore, 1 key to")
             assert clerk.get(b"app/\xff") == b"bad"

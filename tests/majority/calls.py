@@ -91,7 +91,7 @@ def list_deletions(clerk, cluster) -> bool:
 
 def undo_deletions(clerk, cluster) -> bool:
     changes = clerk.history("data/", since=0, allow_gaps=True)
-    since = min(change.time for change in changes if change.value is None)
+    since = min(change.time for change in changes if change.value is None and change.key in KEYS)
     return clerk.undo("data/", since=since).counts["restored"] == len(KEYS)
 
 

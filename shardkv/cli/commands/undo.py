@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
+from shardkv.admin.errors import Failed
 from shardkv.cli.commands.data import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
@@ -13,6 +14,7 @@ from shardkv.cli.options import controllers_option
 from shardkv.cli.output import json_bytes, print_json, print_line, warn
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.undo.pager import BadPeriod, format_time
+from shardkv.client.undo.plan import PlanFileError
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.wire.util.text import plural
 
@@ -105,6 +107,8 @@ def undo(
             )
         except BadPeriod as error:
             raise click.UsageError(f"{error} (--since, --until)") from None
+        except PlanFileError as error:
+            raise Failed(str(error)) from None
     if result.gap is not None:
         warn(f"shardkv: {result.gap}")
     if "*" in prefix and not any(result.counts.values()):
