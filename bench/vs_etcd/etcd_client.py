@@ -76,6 +76,7 @@ class EtcdClient:
     """Calls one member of an etcd cluster. Its reads are linearizable."""
 
     def __init__(self, address: str, tls: Tls | None) -> None:
+        self.address = address
         self._channel, self._classes = open_channel(address, tls), message_classes()
         self._put, self._range = self._method("KV", "Put"), self._method("KV", "Range")
         self._txn = self._method("KV", "Txn")
