@@ -52,7 +52,7 @@ class Options:
     # If positive, a leader serves reads under a leader lease of this length, and a follower makes the lease
     # promise on which its leader's lease depends.
     lease_seconds: float = 0.0
-    # An election or a leadership transfer allows another replica at most this long for its syncs.
+    # An election or a leadership transfer allows for slow syncs of other replicas up to this length.
     max_awaited_sync_ticks: int = 100
     # Consecutive terms without a leader double the election timeout at most this often.
     max_timeout_doublings: int = 3
