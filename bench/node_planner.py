@@ -31,6 +31,7 @@ class Model:
         self.members: dict[int, dict[int, bool]] = {}  # For each group, whether each member is a voter.
         self.leaders: dict[int, int] = {}
         self.preferred: dict[int, int] = {}
+        self.slow: set[int] = set()  # The replicas of these nodes are much slower than their leaders.
         for n, count in enumerate(slots):
             self.add_node(count, zones[n] if zones else "")
         settings = pb.Settings(
@@ -83,6 +84,7 @@ class Model:
                     is_voter=is_voter,
                     is_reached=is_up,
                     is_caught_up=is_up,
+                    is_slow=replica.node in self.slow,
                 )
         for number, replica in table.replicas.items():
             if replica.node in self.down and replica.state in RUNNING:

@@ -16,6 +16,7 @@ from shardkv.raft.protocol import elections, membership, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Envelope, RequestVote, SnapshotMeta
+from shardkv.raft.protocol.pace import Pace
 from shardkv.raft.protocol.ready import DeferredMessage, Outbox, Write
 from shardkv.raft.protocol.state import Leader, RaftState
 from shardkv.raft.snapshot import SnapshotReceiver
@@ -307,4 +308,4 @@ def campaigns_without_a_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_leading_while_its_disk_hangs(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftState, "disk_is_stalled", property(lambda self: False))
+    patch.setattr(Pace, "_give_way", lambda *arguments: None)

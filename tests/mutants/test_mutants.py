@@ -233,7 +233,7 @@ MUTANTS: dict[Patch, Finder] = {
         test_without_state.test_a_replica_without_a_state_never_leads_and_serves_no_reads
     ),
     raft.keeps_leading_while_its_disk_hangs: invariant(
-        test_disk_hangs.test_a_leader_whose_disk_hangs_is_replaced_within_two_timeouts
+        test_disk_hangs.test_a_leader_whose_disk_hangs_is_replaced_within_1500_ms
     ),
     # ---- Batching across connections
     batching.merged_writes_get_each_others_results: walk(

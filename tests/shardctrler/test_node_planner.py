@@ -77,6 +77,15 @@ def test_a_group_with_a_preferred_leader_keeps_its_leader():
     assert model.leaders == on_first
 
 
+def test_a_slow_node_gets_leaders_only_once_it_is_fast_again():
+    model = settled([6, 6, 6])
+    model.leaders = {each.gid: each.replica for each in running(model) if each.node == 1}
+    for slow, expected in ({3}, {1, 2}), (set(), {1, 2, 3}):
+        model.slow = slow
+        model.settle()
+        assert {model.table.replicas[model.leaders[gid]].node for gid in model.config.groups} == expected
+
+
 def test_a_fixed_number_of_groups_is_spread_or_overcommitted():
     model = settled([4, 4, 4])
     fix_groups(model, 4)

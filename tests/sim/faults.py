@@ -21,6 +21,7 @@ from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
+from tests.sim import slow_parts
 from tests.sim.disk import last_batch
 from tests.sim.durability import read_state
 from tests.sim.network import NetworkFaults
@@ -50,6 +51,7 @@ class Faults:
         self._admins: dict[asyncio.Task[None], None] = {}
         self._replacing: set[int] = set()  # These groups are having a replica replaced.
         self._corrupted: dict[int, Process] = {}  # At most one replica of each group has a corrupt state.
+        self._slowed: set[int] = set()  # These groups have a slow part.
         self._writer: AsyncShardClerk | None = None  # This clerk writes the large values.
         kinds = {
             self._crash: 4.0,
@@ -82,6 +84,8 @@ class Faults:
         }
         if world.settings.narrow_links:
             self._kinds[self._narrow_links] = 3.0
+        if world.settings.slow_parts:
+            self._kinds[self._slow_part] = 3.0
         self._change_rate = change_rate or rng.choice([0.1, 0.3, 0.6])
 
     async def step(self) -> None:
@@ -178,6 +182,26 @@ class Faults:
             self.world.note(f"{host.name} is paused")
             host.pause()
             self._for_a_while(self.rng.choice([0.5, 2.5]), lambda: host.resume() if host.paused else None)
+
+    def _slow_part(self) -> None:
+        """Slow down one part of a replica, or the same part of all replicas of its group."""
+        chosen = self._leader_or_any()
+        if chosen.gid in self._slowed:
+            return
+        self._slowed.add(chosen.gid)
+        processes = self.world.of(chosen.gid) if self.rng.random() < 0.25 else [chosen]
+        name = self.rng.choice(list(slow_parts.SEVERE))
+        self.world.note(f"{[process.address for process in processes]}: {name}")
+        tasks = [asyncio.create_task(slow_parts.SEVERE[name](self.world, process)) for process in processes]
+
+        def undo() -> None:
+            self._slowed.discard(chosen.gid)
+            for task in tasks:
+                task.cancel()
+            if chosen.server is not None and chosen.raft.pace_status().gave_way is not None:
+                self.counts["slow leaders that gave way"] += 1
+
+        self._for_a_while(15.0, undo)
 
     def _clock_jump(self) -> None:
         """Make one wall clock wrong by half a second to a year, temporarily or permanently."""

@@ -15,6 +15,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.kv.features import LEVEL
+from tests.sim import slow_parts
 from tests.sim.loop import world_time
 from tests.sim.lost_groups import give_up, record_losses
 from tests.sim.node_goals import defect_of, expected_to_work, reach_goals
@@ -25,7 +26,7 @@ from tests.sim.processes import CONTROLLER
 from tests.sim.workload import Workload
 
 STEP_FAULTS = 0.25  # The probability of a fault at each step of the planner.
-FAULTS = ("leader", "leader", "node", "host", "process", "partition", "one-way partition")
+FAULTS = ("leader", "leader", "node", "host", "process", "partition", "one-way partition", "slow part")
 OUTAGE_SECONDS = (0.1, 0.5, 2.0, 2.0, 1.5 * REPLACE_AFTER)
 # The methods of `History` that are operations, with their weights.
 OPERATIONS = {
@@ -63,6 +64,7 @@ class History:
         self._slots = rng.choice(((1,), (1, 1, 2), (1, 2, 2)))
         self._retired = set()  # These nodes were decommissioned.
         self._questions = []
+        self._slow_part = None  # This task keeps a part of one process slow.
         world.on_step = self._on_step
 
     def start_founders(self):
@@ -87,6 +89,8 @@ class History:
             self.world.start_node(node)
         self.world.network.heal()
         await asyncio.gather(*self._questions)
+        if self._slow_part is not None:
+            await self._slow_part
 
     # ---- Transient faults
 
@@ -109,6 +113,10 @@ class History:
                 others = rng.choice((world.nodes, [rng.choice(world.nodes)]))
                 world.block(*rng.sample(([node], others), 2))
             asyncio.get_running_loop().call_later(seconds, world.network.heal, context=world.network.context)
+        elif kind == "slow part" and world.processes and (self._slow_part is None or self._slow_part.done()):
+            fault = rng.choice(list(slow_parts.SEVERE.values()))
+            lasting = slow_parts.for_seconds(seconds, fault, world, rng.choice(list(world.processes.values())))
+            self._slow_part = asyncio.get_running_loop().create_task(lasting, context=world.network.context)
         elif world.processes:
             kind = "process"
             world.kill(rng.choice(list(world.processes.values())))

@@ -1,0 +1,369 @@
+"""One slow part does not slow a group, and three do not stop it: a sweep over causes, places and severities."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import pytest
+
+from shardkv.raft import transport
+from shardkv.raft.preference import keep_preferred_leader
+from shardkv.raft.protocol.pace import PaceOptions
+from shardkv.raft.protocol.ready import Options
+from shardkv.raft.reconfigure import transfer_leadership
+from shardkv.shardctrler.nodes.reports import report_members
+from tests.cases import cases
+from tests.sim import loop
+from tests.sim import slow_parts as parts
+from tests.sim.loop import world_time
+from tests.sim.network import three_sites
+from tests.sim.processes import Settings
+from tests.sim.world import World
+
+SETTINGS = Settings(controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)
+COLD_KEYS = 100
+RECOVERY_SECONDS = 15
+
+
+async def stuttering_syncs(world, process):
+    while True:
+        await parts.for_seconds(0.7, parts.hung_syncs, world, process)
+        await asyncio.sleep(1.3)
+
+
+async def saturated_cpu(world, process):
+    """The process computes all the time, in turns of 0.2 s."""
+    while True:
+        process.host.work(0.2)
+        await asyncio.sleep(0.201)
+
+
+# This maps each fault's name to the fault, and to the reason that a leader must give for its handover.
+FAULTS = {
+    "syncs of 0.5 s": (partial(parts.slow_syncs, 0.5), "sync"),
+    "a hung read": (parts.hung_read, "apply"),
+    "an uplink with 0.2 s more": (partial(parts.delayed_uplink, 0.2), "link"),
+    "pauses of 0.2 s": (partial(parts.starved_cpu, 0.2), "cpu"),
+    "hung syncs": (parts.hung_syncs, "sync"),
+    "syncs of 0.1 s": (partial(parts.slow_syncs, 0.1), "sync"),
+    "syncs of 0.8 s": (partial(parts.slow_syncs, 0.8), "sync"),
+    "syncs of 3 s": (partial(parts.slow_syncs, 3), "sync"),
+    "stuttering syncs": (stuttering_syncs, "sync"),
+    "a narrow uplink of 0.3 Mbit/s": (partial(parts.narrow_uplink, 0.3), "link"),
+    "a narrow uplink of 0.1 Mbit/s": (partial(parts.narrow_uplink, 0.1), "link"),
+    "a narrow uplink of 0.03 Mbit/s": (partial(parts.narrow_uplink, 0.03), "link"),
+    "pauses of 0.5 s": (partial(parts.starved_cpu, 0.5), "cpu"),
+    # With these, the rule may act late or not at all, or an election timeout comes first.
+    "reads of 0.2 s": (partial(parts.slow_reads, 0.2), None),
+    "an uplink with 1 s more": (partial(parts.delayed_uplink, 1.0), None),
+}
+
+
+class Group:
+    """One simulated group, whose clients' latencies are recorded."""
+
+    def __init__(self, world):
+        self.world = world
+        self.calls = []  # Each has its start and, once it has succeeded, its end.
+        self.tasks = []
+
+    async def start(self, gid=1):
+        world = self.world
+        world.network.on_messages = lambda *_: None  # The soaks check durability, which is costly here.
+        await world.start_all()
+        await world.join(1)
+        await world.settle()
+        self.clerk = world.clerk(60.0)
+        await asyncio.gather(*(self.clerk.put(f"cold{number}", "x") for number in range(COLD_KEYS)))
+        await asyncio.sleep(1)
+        self.first = await world.leader(gid)
+        self.first_term = self.first.raft.term
+        self.replicas = world.of(gid)
+        self.followers = [process for process in self.replicas if process is not self.first]
+
+    def spawn(self, work):
+        self.tasks.append(asyncio.ensure_future(work))
+        return self.tasks[-1]
+
+    def repeat(self, call, pause_seconds=0.2):
+        async def run():
+            for number in count():
+                times = [world_time()]
+                self.calls.append(times)
+                await call(f"cold{number % COLD_KEYS}")
+                times.append(world_time())
+                await asyncio.sleep(pause_seconds * self.world.rng.uniform(0.5, 1.5))
+
+        self.spawn(run())
+
+    def load(self, pause_seconds=0.2):
+        self.repeat(lambda key: self.clerk.append(key, "x"), pause_seconds)
+        self.repeat(self.world.clerk(60.0).get, pause_seconds)
+
+    def inject(self, name, *processes):
+        if "narrow" in name:
+            writer = self.world.clerk(60.0)
+            self.repeat(lambda key: writer.put("large", bytes(30_000)), 1.0)
+        return [self.spawn(FAULTS[name][0](self.world, process)) for process in processes]
+
+    async def longest_call(self, seconds):
+        """Wait, and return the longest latency among the calls that were in progress meanwhile."""
+        began = world_time()
+        await asyncio.sleep(seconds)
+        spans = [(times[0], times[1] if len(times) > 1 else world_time()) for times in self.calls]
+        return max(end - start for start, end in spans if end >= began)
+
+    async def check_recovery(self, normal_seconds=0.05):
+        await asyncio.sleep(RECOVERY_SECONDS)
+        assert await self.longest_call(5) < normal_seconds
+
+    @property
+    def elections(self):
+        return max(process.raft.term for process in self.replicas if process.server) - self.first_term
+
+    @property
+    def handovers(self):
+        statuses = [process.raft.pace_status() for process in self.replicas if process.server]
+        return sum((Counter(status.handovers) for status in statuses), Counter())
+
+
+def simulate(scenario, gid=1, one_way_seconds=0.0, **settings):
+    async def main():
+        group = Group(World(1, replace(SETTINGS, **settings)))
+        if one_way_seconds:
+            group.world.network.distance = three_sites(one_way_seconds)
+        await group.start(gid)
+        await scenario(group)
+        group.world.check_failures()
+        for task in group.tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+
+    loop.run(main())
+
+
+# ---- The sweep
+
+
+@pytest.mark.parametrize("name", cases([name for name, (_, reason) in FAULTS.items() if reason], fast=4))
+def test_a_slow_leader_gives_way_and_says_why(name, caplog):
+    async def scenario(group):
+        group.load()
+        group.inject(name, group.first)
+        await group.check_recovery()
+        reason = FAULTS[name][1]
+        assert (group.elections, group.handovers) == (1, {reason: 1})
+        gave_way = group.first.raft.pace_status().gave_way
+        assert gave_way.reason == reason and gave_way.wait_seconds > 0.09 and 5 < gave_way.age_seconds < 20
+        assert caplog.text.count(f"replica {group.first.replica} gives up the leadership") == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("name", cases(FAULTS, fast=1))
+def test_a_slow_follower_costs_nothing(name):
+    async def scenario(group):
+        group.load()
+        group.inject(name, group.followers[0])
+        assert await group.longest_call(20) < 0.05
+        assert group.elections == 0
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("name", cases([name for name in FAULTS if "hung" not in name], fast=2))
+def test_a_group_of_slow_replicas_keeps_serving(name):
+    async def scenario(group):
+        group.load()
+        group.inject(name, *group.replicas)
+        assert await group.longest_call(40) < 30
+        assert group.elections <= (0 if "syncs" in name else 2)
+
+    simulate(scenario)
+
+
+@pytest.mark.more_cases
+@pytest.mark.parametrize("name", ["syncs of 0.8 s", "pauses of 0.2 s", "an uplink with 0.2 s more"])
+def test_elections_become_rare_if_all_replicas_stay_slow(name):
+    async def scenario(group):
+        group.load(pause_seconds=2.0)
+        group.inject(name, *group.replicas)
+        assert await group.longest_call(600) < 10
+        assert group.elections <= 6
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("seconds", [1, 3])
+def test_slow_disks_elect_a_leader_at_the_first_attempt(seconds):
+    async def scenario(group):
+        for process in group.replicas:
+            group.spawn(parts.slow_syncs(seconds, group.world, process))
+        await asyncio.wait_for(group.clerk.put("before", "x"), 3 * seconds)
+        await group.world.crash(group.first)
+        await group.clerk.put("during", "x")
+        await asyncio.wait_for(group.clerk.put("after", "x"), 3 * seconds)
+        assert group.elections == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("fault", "one_way_seconds"),
+    [(saturated_cpu, 0), (partial(parts.for_seconds, 1.0, parts.hung_syncs), 0), (None, 0.12)],
+    ids=["saturation", "one sync of 1 s", "distant sites"],
+)
+def test_a_healthy_group_keeps_its_leader(fault, one_way_seconds):
+    async def scenario(group):
+        group.load()
+        if fault is not None:
+            group.spawn(fault(group.world, group.first))
+        assert 0.2 < await group.longest_call(25) < 2
+        assert group.elections == 0
+
+    simulate(scenario, one_way_seconds=one_way_seconds)
+
+
+# ---- Hung disks
+
+
+@pytest.mark.parametrize("only_if_hung", [False, True])
+@pytest.mark.parametrize("name", ["hung syncs", "a hung read"])
+def test_a_hung_disk_costs_1500_ms_and_its_replica_stops_serving(name, only_if_hung):
+    async def scenario(group):
+        replica, notices = group.first.raft, []
+        replica.node.pace.options = PaceOptions(only_if_hung=only_if_hung)
+        replica.on_ready.append(lambda: notices.append(replica.is_stalled))
+        group.load()
+        group.inject(name, group.first)
+        assert 1 < await group.longest_call(4) < 1.5
+        assert notices[-1], "its services have learned that it is stalled"
+        await group.clerk.put("key", "new")
+        await asyncio.sleep(0.5)
+        for _ in range(8):
+            assert await group.world.clerk().get("key", consistency="stale") == b"new"
+
+    simulate(scenario)
+
+
+def test_a_leader_with_a_hung_read_gives_way_although_a_follower_is_dead():
+    async def scenario(group):
+        await group.world.crash(group.followers[0])
+        group.load()
+        group.inject("a hung read", group.first)
+        assert await group.longest_call(5) < 2
+        assert group.followers[1].raft.is_leader
+
+    simulate(scenario)
+
+
+# ---- Other kinds of group
+
+
+def test_five_replicas_choose_a_fast_successor():
+    async def scenario(group):
+        group.load()
+        group.inject("syncs of 0.5 s", group.first, group.followers[0])
+        await group.check_recovery()
+        assert group.elections == 1
+
+    simulate(scenario, replicas=5)
+
+
+def test_a_slow_leader_of_the_controllers_gives_way():
+    async def scenario(group):
+        group.repeat(lambda key: group.world.set_auto("off"), 0.5)
+        group.inject("syncs of 0.5 s", group.first)
+        await group.check_recovery()
+        assert group.handovers == {"sync": 1}
+
+    simulate(scenario, gid=0, controllers=3)
+
+
+def test_a_slow_leader_gives_way_between_distant_sites():
+    async def scenario(group):
+        group.load()
+        group.inject("syncs of 0.5 s", group.first)
+        await group.check_recovery(normal_seconds=0.3)
+        assert group.elections == 1
+
+    simulate(scenario, one_way_seconds=0.04)
+
+
+def test_a_bad_uplink_is_noticed_without_any_writes():
+    async def scenario(group):
+        group.repeat(group.clerk.get)
+        group.inject("an uplink with 0.2 s more", group.first)
+        await group.check_recovery()
+
+    simulate(scenario)
+
+
+def test_a_lease_outlasts_slow_syncs_of_the_followers():
+    async def scenario(group):
+        group.repeat(lambda key: group.clerk.put(key, "x"))
+        group.inject("syncs of 0.1 s", *group.replicas)
+        await asyncio.sleep(2)
+        role = group.first.raft.core.role
+        assert all(peer.delay > transport.MIN_DELAY_SECONDS for peer in role.progress.values())
+        rounds = role.reads.round_seq
+        assert await group.clerk.get("cold0") == b"x"
+        assert role.reads.round_seq == rounds
+
+    simulate(scenario, core=Options(lease_seconds=0.5))
+
+
+# ---- Transfers of the leadership
+
+
+def test_a_preferred_replica_leads_again_only_once_it_is_fast():
+    async def scenario(group):
+        group.first.raft.node.pace.options = PaceOptions(memory_seconds=(10.0,))
+        for process in group.replicas:
+            preference = keep_preferred_leader(process.raft, group.first.replica)
+            process.host.context.run(process.raft.node.spawn, preference)
+        group.load(pause_seconds=3.0)
+        [fault] = group.inject("syncs of 0.5 s", group.first)
+        await asyncio.sleep(60)
+        assert group.elections == 1 and group.first.raft.pace_status().gave_way is None
+        fault.cancel()
+        await asyncio.sleep(30)
+        assert group.first.raft.is_leader
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("are_all_slow", [False, True])
+def test_an_operator_can_transfer_the_leadership_to_a_slow_replica(are_all_slow):
+    async def scenario(group):
+        target = group.followers[0]
+        group.load()
+        group.inject("syncs of 0.8 s", *(group.replicas if are_all_slow else [target]))
+        await asyncio.sleep(5)
+        group.spawn(group.world.clerk().put("just before", "x"))
+        await asyncio.sleep(0.05)
+        transfer_leadership(group.first.raft, target.replica)
+        async with asyncio.timeout(5):
+            while not target.raft.is_leader:
+                await asyncio.sleep(0.05)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_slow_follower_is_reported_to_the_planner_and_is_not_chosen_for_a_transfer(slow):
+    async def scenario(group):
+        group.inject("syncs of 0.5 s", group.followers[slow])
+        await group.clerk.put("key", "x")
+        await asyncio.sleep(3)
+        report = await report_members(group.first.raft, 1, 0)
+        assert [each.replica for each in report.members if each.is_slow] == [group.followers[slow].replica]
+        transfer_leadership(group.first.raft, 0)
+        await asyncio.sleep(1)
+        assert group.followers[1 - slow].raft.is_leader
+
+    simulate(scenario)
