@@ -1,0 +1,278 @@
+"""The rule by which a slow leader gives way, on a bare core: each guard, and both sides of each threshold."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from shardkv.raft import transport
+from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVoteReply, TimeoutNow
+from shardkv.raft.protocol.pace import Pace, PaceOptions, Reason
+from shardkv.raft.protocol.state import Candidate
+from shardkv.raft.protocol.waits import RoundTrips, Wait
+from tests.raft.bare import TICK, Core
+
+
+def record(wait, seconds, now):
+    wait.begin(now - seconds)
+    wait.end(now)
+
+
+class Judged:
+    """The leader of three replicas. A test dictates what it measures, and what its followers report."""
+
+    def __init__(self, **options):
+        self.core = Core()
+        self.pace = Pace(self.core, PaceOptions(**options), TICK, Wait())
+        self.now = self.cpu_seconds = 0.0
+        self.lead()
+
+    def lead(self, rtt=0.0):
+        self.core.win()
+        self.peers = self.core.role.progress
+        for peer in self.peers.values():
+            peer.read_seq, peer.rtt.min_seconds = 1, rtt
+
+    def followers(self, *nodes, **state):
+        for node in nodes or self.peers:
+            for name, value in state.items():
+                setattr(self.peers[node], name, value)
+        return self
+
+    def run(self, seconds=60.0, sync=0.0, apply=0.0, late=0.0, cpu=0.0, hangs=False, is_unreplicated=False):
+        """Return after how many seconds the leader gave way, or `inf`."""
+        for tick in range(1, round(seconds / TICK) + 1):
+            self.now += TICK
+            self.cpu_seconds += cpu * TICK
+            for wait, value in (self.pace.sync, sync), (self.pace.apply, apply), (self.pace.timers, late):
+                record(wait, value, self.now)
+            self.core.disk.stalled_ticks = tick if hangs else 0
+            self.pace.measure(self.core.log.last_index - is_unreplicated, self.now)
+            if self.pace.tick(1, self.now, self.cpu_seconds) is not None:
+                assert not self.core.is_leader
+                self.core.disk.stalled_ticks = 0
+                return tick * TICK
+        return inf
+
+
+@pytest.mark.parametrize(
+    ("waits", "delay", "reason"),
+    [
+        ({"sync": 0.045}, 0, None),
+        ({"sync": 0.055}, 0, Reason.SYNC),
+        ({"sync": 0.64}, 0.2, None),
+        ({"sync": 0.66}, 0.2, Reason.SYNC),
+        ({"sync": 0.2, "cpu": 1.0}, 0, Reason.SYNC),
+        ({"sync": 0.2, "cpu": 1.0, "late": 0.06}, 0, None),
+        ({"apply": 0.2, "cpu": 0.1}, 0, Reason.APPLY),
+        ({"apply": 0.2, "cpu": 0.16}, 0, None),
+        ({"late": 0.1, "sync": 0.2}, 0, Reason.CPU),
+        ({"late": 0.1}, 0.1, None),
+        ({"late": 0.5, "cpu": 0.16}, 0, None),
+        ({"is_unreplicated": True}, 0, Reason.LINK),
+        ({"is_unreplicated": True, "cpu": 0.16}, 0, None),
+    ],
+)
+def test_only_a_wait_that_neither_the_followers_nor_the_load_explain_ends_a_leadership(waits, delay, reason):
+    leader = Judged().followers(delay=delay)
+    leader.run(**waits)
+    assert list(leader.pace.handovers) == ([reason] if reason else [])
+    assert Judged(only_if_hung=True).run(**waits) == inf
+
+
+@pytest.mark.parametrize(("pause", "seconds"), [(0.5, 2.5), (60, 10.5)])
+def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(pause, seconds):
+    leader = Judged()
+    assert leader.run(2, is_unreplicated=True) == leader.run(pause) == inf
+    assert leader.run(is_unreplicated=True) == pytest.approx(seconds, abs=0.3)
+
+
+def test_one_long_pause_of_the_process_is_forgiven():
+    leader = Judged()
+    leader.run(1, is_unreplicated=True)
+    leader.now += 3600
+    assert leader.run(TICK, is_unreplicated=True) == leader.run(10) == inf
+
+
+@pytest.mark.parametrize(
+    ("state", "if_hung"),
+    [
+        ({"is_silent": True}, inf),
+        ({"is_disconnected": True}, inf),
+        ({"read_seq": 0}, inf),
+        ({"low_on_space": True}, 1.2),
+        ({"catching_up": True}, 1.2),
+    ],
+)
+def test_a_slow_leader_stays_if_the_others_cannot_do_without_it(state, if_hung):
+    assert Judged().followers(2, **state).run(10, sync=0.5) == inf
+    assert Judged().followers(2, **state).run(10, hangs=True) == pytest.approx(if_hung)
+
+
+@pytest.mark.parametrize(("delay", "seconds"), [(0.0, 1.2), (0.35, 1.2), (0.99, 3.05)])
+def test_a_disk_hangs_only_in_comparison_with_a_follower(delay, seconds):
+    assert Judged().followers(delay=delay).run(hangs=True, cpu=1.0) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize("fault", [{"sync": 2.0}, {"hangs": True}])
+@pytest.mark.parametrize(
+    ("state", "successor"), [({}, 3), ({"delay": 0.05}, 3), ({"delay": 0.06}, 2), ({"state_lost": True}, 2)]
+)
+def test_the_successor_has_the_longest_log_among_the_fast_followers(fault, state, successor):
+    leader = Judged().followers(3, match_index=1, **state)
+    leader.run(**fault)
+    assert [(each.to, each.message) for each in leader.core.work()] == [(successor, TimeoutNow())]
+    leader.core.pass_time(2 * leader.core.options.election_ticks)
+    assert not isinstance(leader.core.role, Candidate), "the others' timeouts expire first"
+
+
+def test_a_hung_leader_stays_if_no_follower_could_lead():
+    assert Judged().followers(state_lost=True).run(10, hangs=True) == inf
+
+
+def test_a_handover_is_remembered_for_longer_with_each_repetition():
+    leader = Judged()
+    for healthy_seconds, memory in (0, 120), (0, 480), (3500, 1920), (0, 3600), (0, 3600), (3600, 120):
+        leader.now += healthy_seconds
+        leader.run(TICK)
+        assert 1 < leader.run(sync=0.5) < 2, "each leadership begins with a clean record"
+        assert leader.core.delay == pytest.approx(0.5)
+        leader.now += memory - 1
+        leader.run(0.5)
+        assert leader.core.delay == pytest.approx(0.5)
+        leader.run(1)
+        assert leader.core.delay == 0
+        leader.lead()
+
+
+@pytest.mark.parametrize(("later", "min_rtt"), [(3000, 0.0), (4000, 0.3)])
+def test_a_link_that_has_become_slow_passes_for_distance_only_after_an_hour(later, min_rtt):
+    leader = Judged()
+    leader.run(is_unreplicated=True)
+    leader.now += later
+    leader.lead(rtt=0.3)
+    leader.run(TICK)
+    assert leader.peers[2].rtt.min_seconds == min_rtt
+
+
+def test_a_follower_reports_the_sum_of_its_waits():
+    replica = Judged()
+    replica.core.become_follower(replica.core.term + 1)
+    for waits, delay in ({"sync": 0.1, "apply": 0.2, "late": 0.4}, 0.7), ({"hangs": True}, 0.95), ({}, 0):
+        replica.run(1, **waits)
+        replica.core.deliver(2, AppendEntries(0, 0, (), 0, 1))
+        [reply] = replica.core.work()
+        assert reply.message.delay == pytest.approx(delay)
+
+
+@pytest.mark.parametrize(("success", "seq", "delay"), [(True, 2, 0.0), (True, 1, 0.5), (False, 2, 0.5)])
+def test_an_overtaken_reply_or_a_rejection_does_not_change_the_known_delay(success, seq, delay):
+    core = Core()
+    core.win()
+    core.pass_time(2 * core.options.heartbeat_ticks)
+    core.deliver(2, AppendReply(True, 0, 2, delay=0.5))
+    core.deliver(2, AppendReply(success, 0, seq))
+    assert core.role.progress[2].delay == delay
+
+
+@pytest.mark.parametrize("lease_promised", [False, True])
+@pytest.mark.parametrize(("sent", "received"), [(0.0039, 0), (0.004, 0.004), (0.3, 0.3), (7, 7), (1e6, 220)])
+def test_a_delay_crosses_the_wire_beside_the_lease_promise(sent, received, lease_promised):
+    fields = transport._reply_to_fields(AppendReply(True, 7, 9, lease_promised=lease_promised, delay=sent))
+    layout, decode = transport.FIXED_SIZE_KINDS[transport.APPEND_REPLY]
+    reply = decode(*layout.unpack(layout.pack(*fields)))
+    assert reply == AppendReply(True, 7, 9, lease_promised=lease_promised, delay=reply.delay)
+    assert reply.delay == pytest.approx(received, rel=0.1)
+
+
+def test_a_wait_counts_while_it_lasts_and_for_two_seconds_afterwards():
+    wait = Wait()
+    for reached, goal, now, low, high in [
+        (0, 0, 0, 0, 0),
+        (0, 2, 1, 0, 0),
+        (1, 3, 4, 3, 3),
+        (2, 3, 5, 0, 4),
+        (3, 3, 6, 1, 4),
+        (3, 3, 7.9, 1, 4),
+        (3, 3, 8, 0, 0),
+    ]:
+        wait.follow(reached, goal, now)
+        assert (wait.low(now), wait.high(now)) == (low, high)
+
+
+def test_an_rtt_lasts_from_the_oldest_unanswered_heartbeat_and_one_outlier_is_ignored():
+    rtt = RoundTrips()
+    for began, seconds, recent in (0, 50, None), (100, 2, 2), (200, 4, 3):
+        rtt.on_heartbeat(began, began)
+        rtt.on_heartbeat(began + 1, began + 1)
+        rtt.on_reply(began + seconds)
+        assert rtt.recent_seconds == recent
+    assert rtt.min_seconds == 2
+
+
+def test_quiescent_heartbeats_without_a_reply_are_not_timed():
+    leader, follower = Core(1, (1, 2)), Core(2, (1, 2))
+    leader.win()
+    for _ in range(200):
+        leader.pass_time()
+        follower.receive(leader.take(2))
+        leader.receive(follower.take(1))
+    assert leader.role.quiescent and leader.role.progress[2].rtt.recent_seconds == 0
+
+
+# ---- Elections and transfers with slow disks or links
+
+
+def ticks_until_new_role(core):
+    role, ticks = core.role, 0
+    while core.role is role:
+        core.pass_time()
+        ticks += 1
+    return ticks
+
+
+def start_election(core):
+    core.deliver(2, RequestVoteReply(pre=True, granted=True), core.term + 1)
+    assert not core.role.pre
+
+
+@pytest.mark.parametrize("is_candidate", [True, False])
+def test_failed_elections_double_the_timeout_until_there_is_a_leader(is_candidate):
+    core = Core()
+    ticks_until_new_role(core)
+    for factor in 1, 2, 4, 8, 8:
+        if is_candidate:
+            start_election(core)
+        else:
+            core.become_follower(core.term + 1)
+        assert 14 * factor <= ticks_until_new_role(core) < 28 * factor
+    if is_candidate:
+        core.win()
+        assert ticks_until_new_role(core) == 14 * 8 + 14, "the first replies may take as long as the votes"
+    else:
+        core.deliver(2, AppendEntries(0, 0, (), 0, 1))
+    assert ticks_until_new_role(core) < 28
+
+
+@pytest.mark.parametrize(("sync_ticks", "allowed"), [(1, 0), (41, 80), (1000, 196)])
+def test_a_candidate_allows_its_voters_two_syncs_like_its_own(sync_ticks, allowed):
+    core = Core()
+    ticks_until_new_role(core)
+    start_election(core)
+    write = core.ready(core.now).write
+    for _ in range(sync_ticks):
+        core.tick(core.now)
+    core.on_write_durable(write)
+    assert 13 <= ticks_until_new_role(core) - allowed < 27
+
+
+@pytest.mark.parametrize(("sync_ticks", "ticks"), [(0, 14), (100, 114), (101, 14)])
+def test_a_transfer_waits_for_a_slow_disk_but_not_for_a_hung_one(sync_ticks, ticks):
+    core = Core()
+    core.win()
+    core.transfer_leadership(2, sync_ticks)
+    core.pass_time(ticks - 1)
+    assert core.role.transferee == 2
+    core.pass_time()
+    core.propose(b"accepted again")
