@@ -110,8 +110,9 @@ class CatchUp(Document):
 class LinkStatus(Document):
     """The RTT of heartbeats from a leader to one follower."""
 
-    rtt_seconds: float = 0.0  # The mean of the last few seconds.
+    rtt_seconds: float = 0.0  # The shortest of the last few seconds.
     min_rtt_seconds: float = 0.0  # The shortest that this leader has seen.
+    saturated_seconds: float = 0.0  # For how long large messages have kept the link full.
 
 
 class GaveWay(Document):
@@ -127,6 +128,7 @@ class PaceStatus(Document):
 
     sync_seconds: float = 0.0  # The duration of a sync of the log.
     apply_seconds: float = 0.0  # How long a committed entry waits to be applied.
+    standing_sync_seconds: float = 0.0  # The shortest sync of the last few seconds, which no hiccup raises.
     pause_seconds: float = 0.0  # How late a timer fires, because the process is busy or gets no CPU.
     links: dict[Number, LinkStatus] = {}  # Only a leader has these, by follower.
     gave_way: GaveWay | None = None

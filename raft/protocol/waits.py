@@ -10,8 +10,29 @@ from math import inf
 
 # A measurement stands for this long if no newer one follows.
 HOLD_SECONDS = 2.0
-# The recent RTT to a follower is taken from this many heartbeats, which are those of a few seconds.
-RTT_SAMPLES = 16
+# A standing wait is the minimum over this many intervals of this length. Only those with a sample count.
+STANDING_INTERVALS = 4
+INTERVAL_SECONDS = 1.0
+
+
+class StandingWait:
+    """The shortest wait of the last few seconds, as in CoDel. The status reports it, as no burst raises it."""
+
+    def __init__(self) -> None:
+        self._minima = deque([0.0] * STANDING_INTERVALS, maxlen=STANDING_INTERVALS)
+        self._interval_ends_at = -inf
+
+    def add(self, seconds: float, now: float) -> None:  # Hot path
+        if now >= self._interval_ends_at:
+            self._interval_ends_at = now + INTERVAL_SECONDS
+            self._minima.append(seconds)
+        elif seconds < self._minima[-1]:
+            self._minima[-1] = seconds
+
+    @property
+    def seconds(self) -> float:
+        """The wait, or 0 while the samples are too few."""
+        return min(self._minima)
 
 
 class Wait:
@@ -27,6 +48,7 @@ class Wait:
         self._last = 0.0
         self._before_last = 0.0
         self._ended_at = -inf
+        self._standing = StandingWait()
 
     def begin(self, now: float) -> None:
         self._began_at = now
@@ -36,6 +58,7 @@ class Wait:
         self._last = now - self._began_at
         self._began_at = inf
         self._ended_at = now
+        self._standing.add(self._last, now)
 
     def follow(self, reached: int, goal: int, now: float) -> None:  # Hot path: runs per `Ready`.
         """Time how long a counter, such as the applied index, takes to reach the present `goal`."""
@@ -56,6 +79,10 @@ class Wait:
         """The longer of the last two samples."""
         return self._estimate(max(self._last, self._before_last), now, hold_seconds)
 
+    def standing(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
+        """The shortest sample of the last few seconds. The one in progress does not raise it."""
+        return min(self._standing.seconds, self.low(now, hold_seconds))
+
     def _estimate(self, earlier: float, now: float, hold_seconds: float) -> float:
         if self._began_at < inf:
             return max(now - self._began_at, earlier)
@@ -69,7 +96,10 @@ class RoundTrips:
         self.min_seconds = inf  # This stands for the distance: what the link takes when nothing is wrong.
         self.awaited_seq: float = inf  # The number of the heartbeat that is being timed, if any.
         self._sent_at = 0.0
-        self._samples: deque[float] = deque(maxlen=RTT_SAMPLES)
+        self.standing = StandingWait()
+        # These are the times of the first and the last receipt of the latest series.
+        self._saturated_at = -inf
+        self._receipt_at = -inf
 
     def on_heartbeat(self, seq: int, now: float) -> None:
         """Time this heartbeat, unless an earlier one is still unanswered."""
@@ -82,10 +112,14 @@ class RoundTrips:
         seconds = now - self._sent_at
         self.awaited_seq = inf
         self.min_seconds = min(self.min_seconds, seconds)
-        self._samples.append(seconds)
+        self.standing.add(seconds, now)
 
-    @property
-    def recent_seconds(self) -> float | None:
-        """The mean of the recent samples without the longest, which may span a restart of the follower."""
-        usual = sorted(self._samples)[:-1]
-        return sum(usual) / len(usual) if usual else None
+    def on_receipt(self, now: float) -> None:
+        """Record that entries are crossing the link slowly. Heartbeats then bypass them, so no RTT shows it."""
+        if now - self._receipt_at >= INTERVAL_SECONDS:
+            self._saturated_at = now
+        self._receipt_at = now
+
+    def saturated_seconds(self, now: float) -> float:
+        """For how long receipts have kept arriving, or 0 if they have stopped."""
+        return now - self._saturated_at if now - self._receipt_at < INTERVAL_SECONDS else 0.0
