@@ -265,10 +265,19 @@ class _Round:
             elif reason := death(survey, group, number):
                 self._must_move(group, number, f"{name} {reason}")
             elif group.pending is None or group.pending.replaces != number:
-                left = self._replace_after - down
-                self._wait(f"{name} {symptom(survey, group, number)}, and is replaced in {left:.0f} s")
+                if len(self._plan.waits) >= MAX_WAITS:
+                    continue  # The search for a target is costly, and its result would not be shown.
+                prospect = self._describe_replacement(group, number, down)
+                self._wait(f"{name} {symptom(survey, group, number)}, and {prospect}")
         if len(voters) < group.wanted:
             self._must_move(group, 0, f"{group.name} has only {plural(len(voters), 'voter')}")
+
+    def _describe_replacement(self, group: PlacedGroup, number: int, down: float) -> str:
+        """When a voter that has been down for `down` seconds is replaced, or why it cannot be."""
+        others, outdated = group.others(number), self._survey.outdated_sites(group)
+        if self._targets.best(others, group.wanted, group.size, outdated) is None:
+            return f"cannot be replaced: {self._targets.explain(others, group.wanted, group.size, outdated)}"
+        return f"is replaced in {self._replace_after - down:.0f} s"
 
     def _replace_founder(self, group: PlacedGroup, number: int, site: Site) -> None:
         """Move a voter that does not start. Its group is new and has no data, so it waits for a free slot."""

@@ -11,6 +11,7 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import HostedReplica, NodeReport
 from tests.observe.statuses import overview_of
+from tests.shardctrler.test_node_service import one_group
 from tests.sim.node_world import with_nodes
 
 VOTERS = {"1": "a:4", "2": "b:4", "3": "c:4"}
@@ -109,3 +110,14 @@ async def test_a_node_that_the_others_exclude_is_to_be_started_only_once_it_has_
     world.crash_node(node)
     text = shown(await world.overview())
     assert "start it if it has stopped" in text and "still runs" not in text
+
+
+@pytest.mark.parametrize("has_target", [False, True])
+def test_a_replacement_is_announced_only_if_a_node_can_take_it(has_target):
+    scene = one_group()
+    scene.member(13).is_reached = False
+    scene.seen.down_seconds[1, 13] = 46.0
+    for node in () if has_target else list(scene.seen.heartbeats):
+        scene.fill_disk(node)
+    prospect = "is replaced in 1754 s" if has_target else "cannot be replaced: "
+    assert scene.plan().waits[0].startswith(f"replica 13 of group 1 is down, and {prospect}")
