@@ -38,13 +38,21 @@ groups:
           summary: "some keys cannot be read or written"
           do: "`shardkv status` says why, and what to do."
       - alert: ShardkvProblem
-        # An operator may have chosen to run without TLS or access control.
-        expr: max by (job, kind) (shardkv_problems{kind!~"no_tls|no_access_control"}) > 0
+        # An operator may have chosen to run without TLS or access control. Slow parts have their own alert.
+        expr: max by (job, kind) (shardkv_problems{kind!~"no_tls|no_access_control|slow_disk|slow_link"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "the cluster has a problem of the kind {{ $labels.kind }}"
           do: "`shardkv status` describes it, and says what to do."
+      - alert: ShardkvSlowReplica
+        # A leader that gave way because of its link is reported for only two minutes, so `for` must be shorter.
+        expr: max by (job, kind) (shardkv_problems{kind=~"slow_disk|slow_link"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "a disk or a link of a replica is slow ({{ $labels.kind }})"
+          do: "`shardkv status` names the replica, and compares its figures with those of the others."
       - alert: ShardkvReplicaDown
         # An outdated list may name a replica with the metrics port that its machine had before a reinstallation.
         expr: >-
@@ -54,14 +62,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is unreachable, or has stopped because of a fault"
-          do: "Read its log, and start it again. `shardkv status` says whether its group still has a majority."
+          do: "Read its log, and start it if it has stopped. `shardkv status` says whether its group still has a majority."
       - alert: ShardkvNoQuorum
         expr: shardkv_raft_has_leader == 0 unless on (job, instance) shardkv:former_replica
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no leader, so its group may be unable to serve writes"
-          do: "Start the group's replicas. If their disks are lost, `shardkv status` says how to recover."
+          do: "Start the replicas that have stopped. `shardkv status` names other causes, and says how to recover."
       - alert: ShardkvFollowerLags
         expr: shardkv_raft_follower_lag_entries > 100000 or shardkv_raft_follower_silent == 1
         for: 5m

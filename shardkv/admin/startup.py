@@ -18,6 +18,7 @@ from shardkv.observe.departed import find_departed
 from shardkv.observe.diagnosis import problems, restore_problems
 from shardkv.observe.overview import Overview, fetch_controller_statuses, wait_until_served
 from shardkv.observe.replica_problems import no_leader_problem
+from shardkv.observe.slow_parts import SLOW_KINDS
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.identity import Identity, UnsupportedFormat
 from shardkv.process.local_cluster import (
@@ -185,10 +186,10 @@ async def wait_ready(
     if not await wait_until_served(observe, deadline - time.monotonic(), check_quorums, all_replicas=True):
         overview = await session.overview()
         unrelated = backup_problems(overview.controllers)  # Any long stop of the cluster causes these.
-        reasons: list[str] = [problem for problem in problems(overview) if problem not in unrelated]
-        if overview.is_migrating() and not reasons:
+        found = [problem for problem in problems(overview) if problem not in unrelated]
+        if overview.is_migrating() and all(problem.kind in SLOW_KINDS for problem in found):
             return overview
-        reasons = reasons or ["each process has a file `log` in its directory"]
+        reasons = list[str](found) or ["each process has a file `log` in its directory"]
         reasons += describe_exits(cluster, [process for process in started if not process.running])
         raise Failed("\n! ".join(["not every shard serves", *reasons]), UNREACHABLE)
     return await session.overview()

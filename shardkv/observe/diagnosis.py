@@ -40,6 +40,7 @@ from shardkv.observe.replica_problems import (
     single_voter_problems,
     stale_users_problems,
 )
+from shardkv.observe.slow_parts import slow_notes, slow_problems
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
 from shardkv.shardctrler.nodes.state import name_of
@@ -184,6 +185,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
         found.append(Problem(ProblemKind.READ_ONLY, f"{name} {text}"))
     found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
+    found += slow_problems(name, replicas, has_nodes)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)
     for address, status in replicas.items():
         if address in logins:
@@ -293,6 +295,8 @@ def notes(overview: Overview) -> list[str]:
         shown = "\n".join(problems(overview))
         planner = [line for line in planner if quoted_part(line.partition(": ")[2]) in shown]
     lines = [line for line in node_notes(overview.nodes) if line not in planner]
+    for _, name, replicas in _named_groups(overview):
+        lines += [f"{name}: {line}" for line in slow_notes(replicas)]
     return [*lines, *(f"auto: {line}" for line in balancer_notes(overview))] + [
         f"{name}: {address}: {line}"
         for _, name, replicas in _named_groups(overview)

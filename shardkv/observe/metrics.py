@@ -50,7 +50,7 @@ from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.status import Connections
+from shardkv.wire.status import Connections, PaceStatus
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 
@@ -267,6 +267,7 @@ def _labeled_gauge(name: str, help_text: str, label: str, values: dict[str, floa
 
 def replica_metrics(replica: Replica) -> Iterator[Metric]:
     yield from _raft_metrics(replica)
+    yield from _pace_metrics(replica.pace_status())
     if isinstance(replica.machine, ShardMachine):
         yield from _group_metrics(replica.machine, replica.now_ms())
     elif isinstance(replica.machine, ControllerMachine):
@@ -384,6 +385,27 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
             "replica",
             unreachable,
         )
+
+
+def _pace_metrics(pace: PaceStatus) -> Iterator[Metric]:
+    yield _labeled_counter(
+        "raft_handovers",
+        "Times that this replica gave up the leadership because it was slow, by what it waited for",
+        "reason",
+        {reason: float(count) for reason, count in pace.handovers.items()},
+    )
+    yield _gauge(
+        "raft_standing_sync_seconds",
+        "Shortest sync of the log in the last few seconds; 0 if there were too few",
+        pace.standing_sync_seconds,
+    )
+    yield _gauge("raft_apply_wait_seconds", "How long committed entries wait to be applied", pace.apply_seconds)
+    yield _labeled_gauge(
+        "raft_follower_rtt_seconds",
+        "Shortest RTT of this leader's heartbeats in the last few seconds",
+        "replica",
+        {number: link.rtt_seconds for number, link in pace.links.items()},
+    )
 
 
 def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:

@@ -20,7 +20,6 @@ from shardkv.observe.replica_problems import (
     FREE_SPACE,
     Problem,
     ProblemKind,
-    disk_hangs,
     election_advice,
     lost_group_advice,
 )
@@ -127,8 +126,8 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
         if not leader and not _hosted(overview, gid, address)[0] and address in _survey(overview, gid)[1]:
             return []  # `leaderless_problem` names it, with the same remedy.
         return [Problem(ProblemKind.SILENT, f" does not answer{_silence(overview, gid, address)}{planner}")]
-    if disk_hangs(status):
-        return []  # Its replies to the leader wait for the disk, which `replica_problems` reports.
+    if status.disk != "ok":
+        return []  # Its replies to the leader wait for the disk, which is reported as slow or hung.
     # A partition may block only one direction, so the views of both ends count.
     is_cut_off = leader and (not status.leader or status.replica in leader.silent_followers)
     if is_cut_off and not status.is_leader and not status.has_wrong_disk:

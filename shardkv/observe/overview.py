@@ -14,6 +14,7 @@ from statistics import median
 from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
 from shardkv.observe.node_reports import NodeReports, fetch_node_report
+from shardkv.observe.replica_problems import disk_hangs
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS
@@ -143,7 +144,7 @@ def format_role(status: ReplicaStatus | None) -> str:
         return f"{status.role}, DAMAGED"
     if status.read_only:
         return f"{status.role}, READ-ONLY"
-    if status.disk != "ok":
+    if disk_hangs(status):
         return f"{status.role}, disk HANGS"
     return status.role if status.space == "ENOUGH" else f"{status.role}, disk space {status.space}"
 

@@ -15,7 +15,7 @@ from enum import StrEnum, auto
 from statistics import median
 from typing import Self
 
-from shardkv.wire.status import CatchUp, Damage, ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.util.text import plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
@@ -25,6 +25,8 @@ USERS_DELAY_SECONDS = 2.0  # A change of the users normally reaches every replic
 MAX_LAG_ENTRIES = 10_000  # A replica that is further behind the commit index is a problem.
 CERTIFICATE_DAYS = 30  # A certificate that expires within this time is a problem.
 MAX_CLOCK_SKEW_MS = 2000  # A wall clock that is further from its group's median is a problem.
+STALL_SECONDS = 0.7  # A replica reports a stall once its disk has been silent for this long.
+HANG_FACTOR = 3  # A stall is a hang once it exceeds this multiple of the disk's recent syncs.
 
 NO_USERS = (
     "does not know the users yet, so it rejects every client: it needs a reply from the controllers. "
@@ -70,6 +72,8 @@ class ProblemKind(StrEnum):
     RESTORING = auto()
     SILENT = auto()
     SILENT_GROUP = auto()
+    SLOW_DISK = auto()
+    SLOW_LINK = auto()
     SPACE = auto()
     STUCK = auto()
     SUSPECT_DISK = auto()
@@ -135,7 +139,11 @@ def relocation_advice(has_nodes: bool) -> str:
 
 
 def disk_hangs(status: ReplicaStatus) -> bool:
-    return status.disk != "ok"
+    """Whether the disk has stopped replying. A slow disk also stalls for each sync, but completes them."""
+    if status.disk == "ok":
+        return False
+    pace = status.pace or PaceStatus()
+    return max(pace.sync_seconds, STALL_SECONDS) > HANG_FACTOR * pace.standing_sync_seconds
 
 
 def _effect_of_hang(status: ReplicaStatus, replicas: Statuses) -> str:

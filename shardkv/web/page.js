@@ -144,7 +144,7 @@ function drawNodes({nodes, node_notes: notes, outage}) {
 
 function replicaRow(replica) {
   const isDown = replica.term === undefined, isShort = !isDown && replica.space !== "ENOUGH", lags = replica.behind > MAX_LAG_ENTRIES;
-  const isNamed = last.problems.some(problem => problem.split(/:? /).includes(replica.address));
+  const isNamed = last.problems.some(problem => problem.split(/[:,.]? /).includes(replica.address));
   const state = isDown || replica.read_only ? "bad" : isShort || lags || isNamed ? "warn" : "good";
   const row = element("tr", [
     element("td", [element("span", [], `light ${state}`), replica.address]),
@@ -157,7 +157,7 @@ function replicaRow(replica) {
   return row;
 }
 
-function groupCard({gid, replicas}, load) {
+function groupCard({gid, replicas, notes}, load) {
   const hasLeader = replicas.some(replica => replica.role === "leader");
   const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}`] : "Controllers"), "title");
   const watchers = replicas.reduce((sum, replica) => sum + (replica.watchers || 0), 0);
@@ -174,7 +174,7 @@ function groupCard({gid, replicas}, load) {
     element("th", "Lag", "number"), element("th", "Free disk", "number")]);
   header.children[3].title = "Committed log entries that the replica has not applied yet";
   const card = element("section", [title, hasLeader ? element("p", line, "quiet") : element("p", "No leader is reachable.", "bad"),
-    element("table", [header, ...replicas.map(replicaRow)])], "card group scrolls");
+    element("table", [header, ...replicas.map(replicaRow)]), ...notes.map(note => element("p", note, "quiet"))], "card group scrolls");
   card.dataset.group = gid;
   return card;
 }

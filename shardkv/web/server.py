@@ -30,6 +30,7 @@ from shardkv.observe.logs import TracebackToWarning
 from shardkv.observe.node_reports import NodeReports, report_rows
 from shardkv.observe.nodes import node_notes, node_rows
 from shardkv.observe.overview import Overview
+from shardkv.observe.slow_parts import slow_notes
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
@@ -307,7 +308,7 @@ def page_json(
             if row.state != "SERVING" or owners.get(shard, gid) != gid
         ],
         "groups": [
-            {"gid": gid, "replicas": _replicas(overview, replicas)}
+            {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
         ],
         "total": total,

@@ -296,6 +296,30 @@ async def a_disk_does_not_answer(operator: Operator) -> None:
     await writing
 
 
+@scenario_for(ProblemKind.SLOW_DISK, groups=(1,), controllers=1)
+async def all_disks_are_slow(operator: Operator) -> None:
+    clerk, replicas = operator.world.clerk(), operator.world.of(1)
+    for replica in replicas:
+        replica.disk.faults.sync_seconds = (1.0, 1.0)
+    for _ in range(6):
+        await clerk.put("key", "value")
+    assert "use faster ones" in await operator.wait_for_problem(ProblemKind.SLOW_DISK)
+    for replica in replicas:
+        replica.disk.faults.sync_seconds = (0.001, 0.001)
+    await clerk.put("key", "value")
+
+
+@scenario_for(ProblemKind.SLOW_LINK, groups=(1,), controllers=1)
+async def a_link_is_slow(operator: Operator) -> None:
+    world = operator.world
+    leader = await world.leader(1)
+    follower = next(process for process in world.of(1) if process is not leader)
+    await asyncio.sleep(2.0)
+    world.network.slow[follower.address, leader.address] = 0.2
+    assert "Check the network" in await operator.wait_for_problem(ProblemKind.SLOW_LINK)
+    world.network.slow.clear()
+
+
 async def corrupt(operator: Operator, replica: Process) -> None:
     """Flip a bit of the stored state."""
     await operator.world.crash(replica)

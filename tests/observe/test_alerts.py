@@ -101,6 +101,8 @@ CASES = {
     "no source lists a new machine": (running(*"bc") | dead("a") | leader("b", "bcd"), "ReplicaNotScraped"),
     "no source lists the leader": (running(*"bc"), "NoControllerLeader"),
     "only the status shows the problem": (HEALTHY | leader("b", "bcd", "one_replica"), "Problem"),
+    "a disk is slow": (HEALTHY | leader("b", "bcd", "slow_disk"), "SlowReplica"),
+    "a link is slow": (HEALTHY | leader("b", "bcd", "slow_link"), "SlowReplica"),
     "a group is unavailable": (HEALTHY | leader("b", "bcd", unavailable=1), "Unavailable"),
     "the operator has declined TLS": (HEALTHY | leader("b", "bcd", "no_tls"), ""),
     "older servers": (running(*"bc") | leader("b"), ""),

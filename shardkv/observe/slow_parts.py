@@ -1,0 +1,222 @@
+"""Fail-slow detection for operators: names the disks and links of a group that work, but slowly.
+
+Most figures are standing waits (`raft/protocol/waits.py`): every sync or heartbeat has taken at least that long
+for some seconds. So neither a hiccup nor a burst of load is a problem. A link is compared with its own best
+RTT, so distance is not a problem either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shardkv.observe.replica_problems import Problem, ProblemKind, disk_hangs, relocation_advice
+from shardkv.raft.protocol.pace import DESCRIPTIONS, Reason
+from shardkv.wire.status import (
+    GaveWay,
+    LinkStatus,
+    PaceStatus,
+    ReplicaStatus,
+    Statuses,
+    leader_among,
+    reachable,
+)
+
+# Clients are still served with these problems, so they must not fail a command.
+SLOW_KINDS = frozenset((ProblemKind.SLOW_DISK, ProblemKind.SLOW_LINK))
+
+
+@dataclass(frozen=True, slots=True)
+class SlownessOptions:
+    """The thresholds from which a part is reported."""
+
+    # A sync or an RTT is an outlier if it exceeds this multiple of the best other one, by `margin_seconds`.
+    factor: float = 3.0
+    margin_seconds: float = 0.04
+    # A disk whose syncs take longer is slow, whatever the others need. A healthy hard disk needs a tenth.
+    max_sync_seconds: float = 0.15
+    # A longer wait to apply entries is reported. Shorter ones also occur with a cold cache.
+    max_apply_seconds: float = 3.0
+    # A link is slow if its RTT exceeds this multiple of its own minimum, by `link_margin_seconds`.
+    link_factor: float = 2.0
+    link_margin_seconds: float = 0.08
+    # No distance on earth explains a longer RTT.
+    max_rtt_seconds: float = 0.7
+    # A link is narrow if it has been saturated for longer, while another carries the same entries with ease.
+    max_saturated_seconds: float = 5.0
+    # A busy event loop prolongs each measured wait by up to this multiple of its timers' lateness.
+    pause_factor: float = 2.0
+
+
+OPTIONS = SlownessOptions()
+
+
+def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Problem]:
+    """Report the slow disks and links of the group with this name."""
+    disks = _slow_syncs(replicas, has_nodes) + _slow_reads(replicas)
+    links = _narrow_uplinks(replicas)
+    if leader := leader_among(replicas.values()):
+        links += _slow_links(leader, replicas) + _narrow_downlinks(leader, replicas)
+    return [
+        *(Problem(ProblemKind.SLOW_DISK, f"{name}: {text}") for text in disks),
+        *(Problem(ProblemKind.SLOW_LINK, f"{name}: {text}") for text in links),
+    ]
+
+
+def slow_notes(replicas: Statuses) -> list[str]:
+    """Describe recent handovers, and followers that are far away or have had a slow link from the start."""
+    lines = [
+        f"{address} {_describe_handover(pace.gave_way)}"
+        for address, pace in _paces(replicas).items()
+        if pace.gave_way and pace.gave_way.reason != Reason.LINK
+    ]
+    min_rtts = {address: link.min_rtt_seconds for address, link in _links(replicas).items()}
+    for address, seconds in min_rtts.items():
+        if _is_outlier(seconds, _others(min_rtts, address), OPTIONS.link_margin_seconds):
+            lines.append(
+                f"{address} is far from its leader, or has a slow link: a round trip takes at least "
+                f"{_compare(min_rtts, address)}"
+            )
+    return lines
+
+
+# ---- Disks
+
+
+def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
+    # A disk that hangs is a problem of its own.
+    paces = _paces({address: each for address, each in reachable(replicas).items() if not disk_hangs(each)})
+    # A replica with too few syncs for a standing wait is not judged, but its last ones serve for comparison.
+    syncs = {address: pace.standing_sync_seconds or pace.sync_seconds for address, pace in paces.items()}
+    syncs = {address: seconds for address, seconds in syncs.items() if seconds}
+    slow = []
+    for address, pace in paces.items():
+        seconds = pace.standing_sync_seconds - _loop_delay(pace)
+        is_outlier = _is_outlier(seconds, _others(syncs, address), OPTIONS.margin_seconds)
+        if is_outlier or seconds > OPTIONS.max_sync_seconds:
+            slow.append(address)
+    if len(slow) == len(reachable(replicas)) > 1:
+        figures = ", ".join(f"{_format(seconds)} at {address}" for address, seconds in syncs.items())
+        return [
+            f"all disks are slow: a sync takes {figures}. Every write waits for that, whichever replica "
+            "leads. Reduce the load on these disks, or use faster ones"
+        ]
+    return [
+        f"{address} has a slow disk: a sync takes {_compare(syncs, address)}. Check the disk and what else "
+        f"uses it. If this lasts, {relocation_advice(has_nodes)}"
+        for address in slow
+    ]
+
+
+def _slow_reads(replicas: Statuses) -> list[str]:
+    paces = _paces(replicas)
+    waits = {address: pace.apply_seconds for address, pace in paces.items()}
+    texts = []
+    for address, pace in paces.items():
+        if pace.apply_seconds - _loop_delay(pace) > OPTIONS.max_apply_seconds:
+            texts.append(
+                f"{address} is slow to apply committed entries: they wait {_compare(waits, address)}. The "
+                "usual cause is a disk whose reads are slow or hang: check the disk, and read the replica's log"
+            )
+    return texts
+
+
+# ---- Links
+
+
+def _narrow_uplinks(replicas: Statuses) -> list[str]:
+    """A follower sends little, so only its handover as a leader shows that its uplink is narrow."""
+    return [
+        f"{address} {_describe_handover(pace.gave_way)}. Its links were slow: check their bandwidth and RTT"
+        for address, pace in _paces(replicas).items()
+        if pace.gave_way and pace.gave_way.reason == Reason.LINK
+    ]
+
+
+def _narrow_downlinks(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
+    statuses, links = reachable(replicas), _links(replicas)
+    if all(link.saturated_seconds for link in links.values()):
+        return []  # That is a bulk transfer or the leader's uplink, which makes the leader give way.
+    return [
+        f"{address} has a slow link from its leader: it has been saturated for {link.saturated_seconds:,.0f} "
+        f"s, and the replica lacks {max(0, leader.last_index - statuses[address].last_index):,} entries. Check "
+        "the bandwidth between them"
+        for address, link in links.items()
+        if link.saturated_seconds > OPTIONS.max_saturated_seconds
+    ]
+
+
+def _slow_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
+    statuses, links = reachable(replicas), _links(replicas)
+    slow = [address for address, link in links.items() if _is_slow_link(link, leader, statuses[address])]
+    rtts = {address: link.rtt_seconds for address, link in links.items()}
+    if len(slow) == len(links) > 1:
+        figures = ", ".join(f"{_format(seconds)} to {address}" for address, seconds in rtts.items())
+        return [
+            f"the leader {leader.leader} has slow links to all followers: a round trip takes {figures}. Check "
+            "the network, beginning at the leader"
+        ]
+    return [
+        f"{address} has a slow link to its leader: a round trip takes {_compare(rtts, address)}, and took "
+        f"{_format(links[address].min_rtt_seconds)} at best. Check the network between them"
+        for address in slow
+    ]
+
+
+def _links(replicas: Statuses) -> dict[str, LinkStatus]:
+    """The leader's links to the followers that reply, except those that a snapshot may be filling."""
+    leader = leader_among(replicas.values())
+    if leader is None or leader.pace is None:
+        return {}
+    numbers = {address: str(status.replica) for address, status in reachable(replicas).items()}
+    return {
+        address: leader.pace.links[number]
+        for address, number in numbers.items()
+        if number in leader.pace.links and number not in leader.catching_up
+    }
+
+
+def _is_slow_link(link: LinkStatus, leader: ReplicaStatus, follower: ReplicaStatus) -> bool:
+    seconds = link.rtt_seconds - _loop_delay(leader.pace) - _loop_delay(follower.pace)
+    usual_limit = OPTIONS.link_factor * link.min_rtt_seconds + OPTIONS.link_margin_seconds
+    return seconds > min(usual_limit, OPTIONS.max_rtt_seconds)
+
+
+# ---- Figures
+
+
+def _paces(replicas: Statuses) -> dict[str, PaceStatus]:
+    return {address: status.pace for address, status in reachable(replicas).items() if status.pace is not None}
+
+
+def _loop_delay(pace: PaceStatus | None) -> float:
+    """The part of a measured wait that a busy process may have added itself."""
+    return OPTIONS.pause_factor * pace.pause_seconds if pace else 0.0
+
+
+def _others(waits: Mapping[str, float], address: str) -> list[float]:
+    return [seconds for other, seconds in waits.items() if other != address]
+
+
+def _is_outlier(seconds: float, others: list[float], margin_seconds: float) -> bool:
+    return bool(others) and seconds > OPTIONS.factor * min(others) + margin_seconds
+
+
+def _compare(waits: Mapping[str, float], address: str) -> str:
+    """Format the wait of one replica, followed by those of the others."""
+    own = _format(waits[address])
+    others = ", ".join(map(_format, _others(waits, address)))
+    return f"{own} (others: {others})" if others else own
+
+
+def _describe_handover(handover: GaveWay) -> str:
+    descriptions = {reason.value: text for reason, text in DESCRIPTIONS.items()}
+    awaited = descriptions.get(handover.reason, handover.reason)  # A later release may have more reasons.
+    return (
+        f"gave up the leadership {handover.age_seconds:,.0f} s ago, after waiting up to "
+        f"{_format(handover.wait_seconds)} for {awaited}"
+    )
+
+
+def _format(seconds: float) -> str:
+    return f"{1000 * seconds:.1f} ms" if seconds < 0.01 else f"{1000 * seconds:,.0f} ms"
