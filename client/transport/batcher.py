@@ -147,6 +147,8 @@ class Batcher:
         # Hot path: runs per operation.
         flow = self.flow
         in_flight = flow.frames_in_flight
+        if flow.base_latency >= self._options.slow_group_seconds:
+            return flow.may_send_to_slow_group(len(self.queue))
         if in_flight < flow.long_path_frames or in_flight == 0:
             return True
         return in_flight < flow.max_frames and (
@@ -185,7 +187,7 @@ class Batcher:
             if flow.frames_in_flight == 0 and now - flow.last_reply_at > latency:
                 # Nothing was in flight for so long that the group may be idle by now.
                 latency = flow.expected_latency = 0.0
-            min_deadline = now + options.latency_margin * latency
+            min_deadline = now + flow.needed_seconds()
             if queue[0].deadline >= min_deadline:
                 min_deadline = 0.0
             elif flow.frames_in_flight == 0:

@@ -6,6 +6,9 @@ window, which here limits the size of a frame. This backpressure makes the queue
 slow link form in the clerks, where each call can still end by its own timeout. A call whose reply would come
 too late is shed: it fails without being sent.
 
+A reply that waited for slow disks is not late, because a smaller frame would have waited just as long. Only the
+leader can tell that from a queue, so it reports this *base latency* (`shardkv/server/writes/base_latency.py`).
+
 This module does no I/O and reads no clock.
 """
 
@@ -38,6 +41,8 @@ class FlowControl:
         self.expected_latency = 0.0
         # The RTT without queueing, in seconds. It is 0 before the first reply.
         self.min_rtt = 0.0
+        # The base latency in the last reply, in seconds. It is 0 unless the group commits slowly.
+        self.base_latency = 0.0
         self.last_reply_at = 0.0
         # The lowest RTT of the previous and of the current period. Unlike `min_rtt`, these do not rise with
         # each slow reply, so a busy group is not mistaken for a distant one.
@@ -69,7 +74,7 @@ class FlowControl:
             self._lowest_rtt = rtt
         lowest = min(self._previous_lowest_rtt, self._lowest_rtt)
         self.long_path_frames = min(int(lowest / options.rtt_per_frame_seconds), options.max_long_path_frames)
-        delay = rtt - self.min_rtt
+        delay = rtt - max(self.min_rtt, self.base_latency)
         self.min_rtt = update_min_rtt(self.min_rtt, rtt)
         self.expected_latency = rtt if rtt > 0.9 * self.expected_latency else 0.9 * self.expected_latency
         if delay >= options.negligible_delay_seconds or self._window < 1.0:
@@ -121,6 +126,17 @@ class FlowControl:
             return limit, options.max_frame_bytes
         return min(limit, int(options.max_frame_operations * window)), int(options.max_frame_bytes * window)
 
+    def may_send_to_slow_group(self, queued: int) -> bool:
+        """Return whether to send another frame with `queued` operations while the base latency is long.
+
+        An operation that waits for a reply misses a whole sync, so many frames are allowed. But the replies of
+        one sync arrive together, and the next few calls must not use up all the slots that they have freed.
+        """
+        options = self._options
+        if self.frames_in_flight >= options.slow_group_frames:
+            return False
+        return queued >= options.slow_group_frame_share * self.operations_in_flight
+
     # ---- Load shedding
 
     def on_backlog(self, now: float) -> None:
@@ -141,12 +157,18 @@ class FlowControl:
         self.throughput = self.measuring_since = 0.0
         self.shed_threshold = inf
 
+    def needed_seconds(self) -> float:
+        """The time that an operation must have left to be sent: the expected latency, with a margin."""
+        options = self._options
+        base = min(self.base_latency, self.expected_latency)
+        return options.base_latency_margin * base + options.latency_margin * (self.expected_latency - base)
+
     def excessive_wait(self, queued: int, remaining: float, now: float) -> float:
         """Return the expected wait behind `queued` operations if the call should be shed, and otherwise 0.
 
         `remaining` is the time until the call's deadline, in seconds.
         """
-        wait = queued / self.throughput + self._options.latency_margin * self.expected_latency
+        wait = queued / self.throughput + self.needed_seconds()
         return (
             wait
             if remaining < wait and remaining <= self._options.forecast_horizon * (now - self._backlog_since)

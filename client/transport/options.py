@@ -34,6 +34,11 @@ class BatcherOptions:
     max_long_path_frames: int = 8
     # The minimum RTT for that rule is taken over the current and the previous period of this length.
     rtt_period_seconds: float = 60.0
+    # From this base latency on, the group counts as slow, and the number of frames below may be in flight.
+    slow_group_seconds: float = 0.25
+    slow_group_frames: int = 16
+    # A further frame for a slow group must have at least this fraction of the operations in flight.
+    slow_group_frame_share: float = 1 / 8
 
     # ---- Congestion window
 
@@ -51,6 +56,8 @@ class BatcherOptions:
 
     # An operation is sent only if its remaining time is at least this multiple of the expected latency.
     latency_margin: float = 1.5
+    # This multiple applies instead to the base latency, which does not grow with the load.
+    base_latency_margin: float = 1.15
     # The group's throughput is measured over periods of this length.
     throughput_period_seconds: float = 1.0
     # A throughput estimate is at least this fraction of the previous one, so one stall does not collapse it.

@@ -172,6 +172,7 @@ class ReplyHandler:
         else:
             self._unanswered_frames = self._unanswered_operations = 0
             if code is Code.OK:
+                self._flow.base_latency = frames.base_latency_of(replies)
                 self._flow.on_reply(sent_at, self._clock(), len(operations), size)
                 self._replicas.on_success(address)
                 self._clerk.clocks.observe(self._gid, clock_ms, self._kind == frames.WRITE)

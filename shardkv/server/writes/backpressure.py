@@ -3,14 +3,15 @@
 The queue is bounded by time rather than by length, because the same length means a different time on each disk.
 After a single stall, all waiting writes are late at once, and then complete soon. So new writes are rejected
 only if others have been late for a while, or if they are predicted to miss their callers' deadline. The
-rejection carries a retry-after (`path.py`).
+rejection carries a retry-after (`path.py`). The wait for slow syncs is no queueing delay (`base_latency.py`).
 """
 
 from __future__ import annotations
 
 from shardkv.wire.util.rtt import update_min_rtt
 
-LATE_SECONDS = 0.5  # A write that waits longer is late. Clients of earlier releases retry after a second.
+# A write is late if it waits this much longer than the base latency. Early clients retry after a second.
+LATE_SECONDS = 0.5
 MAX_RETRY_AFTER_SECONDS = 1.0  # The longest retry-after of a write that is rejected because of the backlog.
 NEGLIGIBLE_DELAY_SECONDS = 0.05  # A delay below this says nothing about the load.
 # The predicted delay is at most this multiple of the last write's, because many writes that share an fsync take
@@ -35,6 +36,11 @@ class WriteBacklog:
         self._last_queue_bytes = 1  # The bytes of the last completed write plus those that were ahead of it.
         self._last_delay = 0.0  # That write's queueing delay: its latency above the minimum.
         self._done_at = 0.0
+        self.base_latency = 0.0  # `BaseLatencyMonitor` sets this, in seconds.
+
+    @property
+    def waiting_bytes(self) -> int:
+        return self._bytes
 
     def enter(self, now: float, size: int = 1) -> int:  # Hot path: runs per frame.
         """Record the start of a write of `size` bytes. Returns its number, for `leave`."""
@@ -53,7 +59,7 @@ class WriteBacklog:
                 self._min_latency = update_min_rtt(self._min_latency, latency)
             self._last_queue_bytes, self._last_delay, self._done_at = (
                 queue_bytes,
-                max(0.0, latency - self._min_latency),
+                max(0.0, latency - max(self._min_latency, self.base_latency)),
                 now,
             )
 
@@ -63,12 +69,12 @@ class WriteBacklog:
         if not ahead or now - self._done_at > self._last_delay:
             return 0.0
         delay = DELAY_MARGIN * self._last_delay * min(MAX_DELAY_GROWTH, (ahead + size) / self._last_queue_bytes)
-        return self._min_latency + delay if delay > NEGLIGIBLE_DELAY_SECONDS else 0.0
+        return max(self._min_latency, self.base_latency) + delay if delay > NEGLIGIBLE_DELAY_SECONDS else 0.0
 
     def sustained_delay(self, now: float) -> float:  # Hot path: runs per frame.
         """How long the oldest write has waited, or 0 unless writes have been late long enough to shed load."""
         for oldest, _, _ in self._waiting.values():
-            if now - oldest > LATE_SECONDS:
+            if now - oldest > self.base_latency + LATE_SECONDS:
                 self._late_since = self._late_since or now
                 return now - oldest if now - self._late_since > LATE_SECONDS else 0.0
             break

@@ -18,6 +18,7 @@ from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
+from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
 from shardkv.server.writes.reservations import Waiters, as_votes
@@ -25,7 +26,7 @@ from shardkv.server.writes.turns import Turns
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import busy_text
+from shardkv.wire.calls import busy_text, ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import FRAME_VERSIONS, Feature
 from shardkv.wire.kv.frames import (
@@ -64,6 +65,7 @@ class WritePath:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
         self._latency, self._backlog, self._now = latency, WriteBacklog(), asyncio.get_running_loop().time
+        self._base_latency = BaseLatencyMonitor(replica.core, self._backlog)
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
         self.turns = Turns(replica, machine, waiters)
@@ -80,6 +82,11 @@ class WritePath:
             age = (self._replica.now_ms() - header.issued_ms) / 1000
             return await self.large_writes.write(frame, age, partial(self._admit, frame, header))
         return await self._admit(frame, header)
+
+    def ok_reply(self, reply: bytes) -> bytes:  # Hot path: runs per frame.
+        """The call's reply for a frame's reply. It reports the base latency, which also delays reads."""
+        seconds = self._backlog.base_latency
+        return ok_reply(frames.with_base_latency(reply, seconds) if seconds else reply)
 
     async def resolve(self, frame: bytes) -> bytes:
         """Like `write`, for another group's recovery of a transaction. Raises Busy while parts arrive."""
@@ -164,6 +171,8 @@ class WritePath:
         clock, latency, size = self._now, self._latency, 0
         now = clock()
         number = self._backlog.enter(now, len(frame))
+        if not self._base_latency.is_running:
+            self._base_latency.start()
         latency.write_began(now)
         done_at = 0.0
         try:
