@@ -59,6 +59,7 @@ from shardkv.client.operations import (
     PinnedSession,
     Session,
     TransactionOperation,
+    WaitCause,
 )
 from shardkv.client.requests import quoted
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
@@ -68,6 +69,7 @@ from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import Router
+from shardkv.client.transport.slow_calls import SlowCallMonitor
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
 from shardkv.shardctrler.client import (
@@ -165,6 +167,7 @@ class ClerkCore:
         self.snapshots = SnapshotClient(dialer, self._router, rng, self._wait_for_map)
         self._history_calls = GroupCalls(dialer, self._router, rng, SnapshotOptions())
         self._sweep_timer: asyncio.TimerHandle | None = None
+        self._slow_calls = SlowCallMonitor(self._outstanding, self._explain_wait, SWEEP_SECONDS)
         # No outstanding part of a transaction has an earlier deadline than this.
         self._next_part_deadline = inf
         self._loading: asyncio.Task[None] | None = None
@@ -451,6 +454,7 @@ class ClerkCore:
         # A placeholder that is never routed holds the waiter until `_sweep` times it out.
         placeholder = Operation(GET, operation.key, b"", at, waiter)
         placeholder.shard, placeholder.reason = operation.shard, reason
+        placeholder.cause = WaitCause.OVERLOAD
         self._outstanding[placeholder] = READ_TRAFFIC
 
     def on_scattered(self, operation: Operation) -> None:
@@ -723,6 +727,26 @@ class ClerkCore:
             self._next_part_deadline = min(deadlines, default=inf)
         self._route_all(unparked)
         self._sweep_timer = self.loop.call_later(SWEEP_SECONDS, self._sweep) if self._outstanding else None
+        self._slow_calls.on_sweep(now)
+
+    def _explain_wait(self, operation: Operation) -> str:
+        """Why an outstanding operation waits. The text is for a log, so it does not contain the key."""
+        if self._router.config is None:
+            error = self._router.error or self._controller.current_failure or "no reply"
+            return f"the controllers have not sent the shard map ({error})"
+        if not operation.reason:  # A write may be parked behind one whose caller has given up.
+            operation = operation.unfinished_predecessor() or operation
+        shard, gid = self.locate(operation.key)
+        cause, batcher = operation.cause, self.batcher_of(gid, self._outstanding[operation])
+        # The last reason is outdated if the leader has served other operations since.
+        is_outdated = cause is WaitCause.NO_LEADER and batcher is not None and bool(batcher.steady_leader())
+        reason = "" if is_outdated else str(operation.reason).strip()
+        if not reason and batcher is not None:
+            cause = batcher.cause_of_delay()
+        place = f"shard {shard}, group {gid}"
+        if cause is None:
+            return f"{reason or self._describe_silence(operation)} ({place})"
+        return f"{cause.value} ({place}: {reason})" if reason else f"{cause.value} ({place})"
 
     def _time_out(self, operation: Operation, unparked: list[Operation]) -> None:
         """End the caller's wait, and add the writes that need no longer wait to `unparked`."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, MutableMapping, Sequence
+from enum import Enum
 from hashlib import blake2b
 from math import inf
 from typing import Literal, Protocol
@@ -49,10 +50,22 @@ class Waiter(Protocol):
 OperationFactory = Callable[[float, Waiter], "Operation"]
 
 
+class WaitCause(Enum):
+    """Why an operation waits. The values are for the clerk's warning (`transport/slow_calls.py`)."""
+
+    QUOTA = "a quota is used up"
+    OVERLOAD = "the group or the link to it is overloaded"
+    NO_LEADER = "the group has no leader that this clerk can reach"
+    LOCKED_KEY = "a key is locked"
+    MOVE = "the shard is being moved"
+    SLOW_COMMITS = "the group's disks or the links between its replicas are slow"
+
+
 class Operation:
     """One request to one shard. It is a plain class with slots, because one is created for every call."""
 
     __slots__ = (
+        "cause",
         "deadline",
         "failures",
         "frame",
@@ -103,6 +116,7 @@ class Operation:
         # The number of consecutive failed attempts, which determines the backoff.
         self.failures = 0
         self.reason: str | Rejection = ""  # The reason why the last attempt failed.
+        self.cause: WaitCause | None = None  # The kind of that reason, if it is a known one.
 
     def on_sliced_reply(self) -> None:
         """Called before a read gets its result, if writes may have come between the reads of its frame."""

@@ -26,6 +26,7 @@ from shardkv.wire.util.bounded_json import parse_json
 
 # The calls whose replies depend on what the caller may see.
 REDACTED_CALLS = frozenset(("kv.status", "ctl.status", "ctl.heat"))
+WITH_THROTTLING = b"with throttling"  # The packed form of `KeyVisibility.sees_throttling`.
 COUNTER_GRANULARITY = 100  # Counters are rounded down to a multiple of this, so that rates stay about right.
 # Matches a key as `quote_key` formats it.
 QUOTED_KEY = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")(?:… \(\d+ bytes\))?""")
@@ -36,8 +37,11 @@ class KeyVisibility:
     """The key prefixes that a user may see. Without prefixes, everything is visible."""
 
     prefixes: tuple[bytes, ...] = ()
+    sees_throttling: bool = False  # Only admins, who have no prefixes, see whom the quotas throttle.
 
     def pack(self) -> bytes:
+        if self.sees_throttling:
+            return WITH_THROTTLING
         return json.dumps([prefix.hex() for prefix in self.prefixes]).encode() if self.prefixes else b""
 
     @classmethod
@@ -45,6 +49,8 @@ class KeyVisibility:
         """Parse the output of `pack`. Raises ValueError."""
         if not payload:
             return cls()
+        if payload == WITH_THROTTLING:
+            return cls(sees_throttling=True)
         prefixes = parse_json(payload)
         if not isinstance(prefixes, list):
             raise ValueError("the prefixes of a caller are not a list")

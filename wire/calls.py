@@ -171,6 +171,7 @@ _REASONS = (
     (Code.BAD_REQUEST, "malformed request: the frame has version 5,", Reason.NO_SHORT_TTLS),
     (Code.BAD_REQUEST, "malformed request: the frame has version 6,", Reason.NO_VERSIONS),
 )
+_USER_QUOTA = re.compile(r"user \S+ has used up its quota")
 # A rejected login has its phrase at the end of the text, because a failed handshake puts its context first.
 _LOGIN_REASONS = (
     (WRONG_LOGIN, Reason.WRONG_LOGIN),
@@ -202,6 +203,11 @@ class Rejection:
 
     def __str__(self) -> str:
         return self.text
+
+
+def is_over_quota(rejection: Rejection) -> bool:
+    """Whether a quota of the caller's user has caused this `Code.BUSY`, to which no context was added yet."""
+    return rejection.reason is Reason.TOO_MANY_CONNECTIONS or bool(_USER_QUOTA.match(rejection.text))
 
 
 # ---- The table of calls

@@ -210,6 +210,15 @@ class Connections(Document):
     accepting_pauses: bool = False
 
 
+class Throttling(Document):
+    """A user whose requests a quota has rejected recently."""
+
+    user: str = ""  # It is empty for a client without a login.
+    quota: str = ""  # "user" for the user's rates, "connections" for its connections, or "prefix".
+    escaped_prefix: str = ""
+    age_seconds: int = 0  # The time since the last rejection.
+
+
 class Certificates(Document):
     """The TLS files in use."""
 
@@ -366,6 +375,7 @@ class ReplicaStatus(Document):
     certificates: Certificates = Certificates()  # Empty without TLS.
     secrets: list[str] | None = None  # The ids of the cluster secrets that the process accepts.
     lacks: list[str] = []  # The protections that an exposed process is missing.
+    throttled: list[Throttling] = []  # Only admins get this.
     knows_users: bool = True
     knows_processes: bool = False
     users_version: int | None = None

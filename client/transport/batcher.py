@@ -20,7 +20,7 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client.legacy import leading_run
-from shardkv.client.operations import Operation, Session
+from shardkv.client.operations import Operation, Session, WaitCause
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
@@ -134,6 +134,16 @@ class Batcher:
         )
         delay = self._options.shed_delay_fraction * max(0.0, operation.deadline - now)
         self._clerk.shed(operation, Rejection(text, Reason.OVERLOADED, wait), now + delay)
+
+    def cause_of_delay(self) -> WaitCause | None:
+        """Why operations wait here although none was rejected, as far as the recent replies show."""
+        flow, options = self.flow, self._options
+        if self._clock() - flow.last_reply_at > options.latency_margin * flow.expected_latency:
+            return None  # The group has stopped replying, which may have any cause.
+        if flow.base_latency > options.target_delay_seconds:
+            return WaitCause.SLOW_COMMITS
+        is_late = flow.expected_latency - flow.min_rtt > options.target_delay_seconds
+        return WaitCause.OVERLOAD if self.queue or is_late else None
 
     # ---- Forming frames
 

@@ -29,14 +29,14 @@ from shardkv.client.errors import (
     with_reason,
 )
 from shardkv.client.legacy import TtlRounding, has_condition
-from shardkv.client.operations import GroupClocks, Operation
+from shardkv.client.operations import GroupClocks, Operation, WaitCause
 from shardkv.client.requests import quoted
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.sections import Sections, check_reply_shape, kind_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, busy_text, parse_reply
+from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, busy_text, is_over_quota, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     FIRST_BUSY,
@@ -73,6 +73,13 @@ def _is_one_slice(sections: Sections, served: int, reply_bytes: int) -> bool:
         return False
     kinds = set(map(kind_of, chain.from_iterable(sections.values())))
     return kinds <= ({frames.GET, frames.TTL} if len(sections) == 1 else {frames.GET})
+
+
+def _cause_of_busy(rejection: Rejection) -> WaitCause | None:
+    """The cause of a frame's rejection with `Code.BUSY`. There are others, such as full disks."""
+    if rejection.reason is Reason.OVERLOADED:
+        return WaitCause.OVERLOAD
+    return WaitCause.QUOTA if is_over_quota(rejection) else None
 
 
 class ReplyListener(Protocol):
@@ -243,7 +250,7 @@ class ReplyHandler:
         # groups.
         delay = options.unreachable_backoff_seconds * self._unanswered_operations if is_unreachable else 0.0
         delay = min(delay, options.max_unreachable_backoff_seconds)
-        self.retry(operations, reason, outcome_unknown=was_sent, min_delay=delay)
+        self.retry(operations, reason, outcome_unknown=was_sent, min_delay=delay, cause=WaitCause.NO_LEADER)
 
     def _on_frame_rejected(
         self, operations: tuple[Operation, ...], code: Code, text: str, addresses: tuple[str, ...], address: str
@@ -252,7 +259,9 @@ class ReplyHandler:
         match code:
             case Code.NOT_LEADER if text in addresses and text != address:
                 self._replicas.on_leader_hint(text, by=address)
-                self.retry(operations, describe_redirect(address, text), immediately=True)
+                self.retry(
+                    operations, describe_redirect(address, text), immediately=True, cause=WaitCause.NO_LEADER
+                )
             case Code.BAD_REQUEST if rejection.reason is Reason.NO_SHORT_TTLS:
                 self.ttl_rounding.on_rejected(self._clock())
                 self.retry(operations, f"{address} does not support TTLs under 1 s", immediately=True)
@@ -275,7 +284,8 @@ class ReplyHandler:
                 # time.
                 hold = wait if wait < remaining else wait - max(remaining, 0.0)
                 self._slot_hold_seconds = min(hold, self._options.max_slot_hold_seconds)
-                self._retry_when_free(operations, replace(rejection, text=f"{address}: {code.name} {text}"))
+                with_address = replace(rejection, text=f"{address}: {code.name} {text}")
+                self._retry_when_free(operations, with_address, _cause_of_busy(rejection))
             case Code.RETRY:
                 if rejection.reason in (Reason.NOT_CONFIRMED, Reason.USERS_NOT_LOADED):
                     # That lasts for ever at a replica on an empty disk, while the others can serve.
@@ -286,7 +296,12 @@ class ReplyHandler:
                     self._clerk.on_unknown_leader(self._gid, text)
                 self._replicas.on_failure(addresses, address, is_unreachable=False)
                 self._clerk.on_group_unavailable(self._gid, ())
-                self.retry(operations, f"{address}: {code.name} {text}", outcome_unknown=code is Code.STOPPED)
+                self.retry(
+                    operations,
+                    f"{address}: {code.name} {text}",
+                    outcome_unknown=code is Code.STOPPED,
+                    cause=WaitCause.NO_LEADER,
+                )
 
     def _on_conditions_rejected(self, operations: tuple[Operation, ...], address: str) -> None:
         """Fail the operations that an old server cannot read, and retry the others of their frame."""
@@ -311,6 +326,7 @@ class ReplyHandler:
                 # After an unanswered attempt, keep that reason: this group is then only a previous owner.
                 if not operation.was_unanswered:
                     operation.reason = f"group {self._gid} does not serve shard {shard}"
+                    operation.cause = WaitCause.MOVE
             self.retry(tuple(members))
             return
         self._flow.completed += len(members)
@@ -364,13 +380,15 @@ class ReplyHandler:
             self._retry_when_free(
                 tuple(rejected),
                 Rejection(busy_text("the quota of its key prefix is used up", wait), retry_after=wait),
+                WaitCause.QUOTA,
             )
         if expired:
             # No attempt of these was applied: they were sent only once, or never with an issue time. The reply
             # has corrected the clerk's clock.
             self.retry(tuple(expired), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():
-            self.retry(tuple(waiting), DELAYED[status])
+            cause = WaitCause.LOCKED_KEY if status == Status.LOCKED else None
+            self.retry(tuple(waiting), DELAYED[status], cause=cause)
         if scattered:
             self._clerk.on_wrong_group(shard, self._gid, 0, ())
             self.retry(
@@ -399,7 +417,9 @@ class ReplyHandler:
 
     # ---- Retries
 
-    def _retry_when_free(self, operations: tuple[Operation, ...], rejection: Rejection) -> None:
+    def _retry_when_free(
+        self, operations: tuple[Operation, ...], rejection: Rejection, cause: WaitCause | None
+    ) -> None:
         """Retry after `rejection.retry_after` seconds. Operations with an earlier deadline fail at once."""
         wait = rejection.retry_after
         delay = wait * self._rng.uniform(1.0, 1.1)  # The jitter keeps clerks from all returning at once.
@@ -407,7 +427,7 @@ class ReplyHandler:
         too_late = [operation for operation in operations if wait and operation.deadline <= retry_at]
         self._reject(too_late, lambda text: busy_error(text, rejection), rejection.text)
         if in_time := tuple(operation for operation in operations if not wait or operation.deadline > retry_at):
-            self.retry(in_time, rejection, min_delay=delay)
+            self.retry(in_time, rejection, min_delay=delay, cause=cause)
 
     def retry(
         self,
@@ -417,10 +437,11 @@ class ReplyHandler:
         outcome_unknown: bool = False,
         made_progress: bool = False,
         min_delay: float = 0.0,
+        cause: WaitCause | None = None,
     ) -> None:
         """Return operations to the clerk, which routes them again after an exponential backoff.
 
-        - `reason` replaces the reason of the previous attempt, unless it is empty.
+        - `reason` and `cause` replace those of the previous attempt, unless `reason` is empty.
         - `immediately` skips the backoff for the first two retries.
         - `outcome_unknown` means that this attempt may have been applied.
         - `made_progress` means that other operations of the frame completed. It resets the backoff, because
@@ -428,7 +449,8 @@ class ReplyHandler:
         """
         failures = 0
         for operation in operations:
-            operation.reason = reason or operation.reason
+            if reason:
+                operation.reason, operation.cause = reason, cause
             operation.outcome_unknown = operation.outcome_unknown or outcome_unknown
             operation.sent = operation.outcome_unknown
             if not operation.outcome_unknown:  # No attempt was applied, so the next one counts as the first.

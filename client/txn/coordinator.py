@@ -54,6 +54,7 @@ from shardkv.client.operations import (
     Operation,
     OutcomeQuery,
     TransactionOperation,
+    WaitCause,
     Waiter,
 )
 from shardkv.client.requests import quoted
@@ -264,8 +265,12 @@ class Coordinator:
             body
         )
 
-    async def _wait_for_turn(self, state: CommitState, body: Body, has_lost: bool) -> bool:
+    async def _wait_for_turn(
+        self, state: CommitState, transaction: TransactionOperation | IdempotentTransaction, has_lost: bool
+    ) -> bool:
         """Wait for a turn, unless the caller has one. Return whether that makes a backoff needless."""
+        transaction.reason, transaction.cause = KEYS_LOCKED_REASON, WaitCause.LOCKED_KEY
+        body = transaction.body
         if self._owner.reservations.is_reserved(body):
             return False
         if state.reservation is None or state.reservation.has_left:
@@ -300,7 +305,7 @@ class Coordinator:
         """
         delay, deadline = OPTIONS.conflict_backoff_seconds[0], state.deadline
         if not is_started and self._must_queue(transaction.body):
-            await self._wait_for_turn(state, transaction.body, has_lost=False)
+            await self._wait_for_turn(state, transaction, has_lost=False)
         # Stop if the caller already has an error that says that nothing was applied.
         while is_started or not state.is_notified():
             if not is_started:
@@ -319,7 +324,7 @@ class Coordinator:
                 return outcome
             if state.attempt.first_rejection():
                 state.reason = KEYS_LOCKED_REASON
-                if await self._wait_for_turn(state, transaction.body, has_lost=True):
+                if await self._wait_for_turn(state, transaction, has_lost=True):
                     continue
             else:  # A part arrived too late, or at a group that no longer serves its keys.
                 self._router.refresh()
@@ -381,7 +386,7 @@ class Coordinator:
             status, detail = await self._prepare_first_part(state, parts[0], deadline)
             if status is ParticipantStatus.NO and detail[:1] == bytes([Status.LOCKED]):
                 first += MAX_PARTS  # Every process gets this reply, and moves on to the same next numbers.
-                if await self._wait_for_turn(state, transaction.body, has_lost=True):
+                if await self._wait_for_turn(state, transaction, has_lost=True):
                     continue
             elif status is not ParticipantStatus.SPREAD and status is not ParticipantStatus.OVER:
                 break

@@ -272,6 +272,10 @@ def main() -> None:
     # The final error has the reason. Without a handler, Python would print a line for each connection attempt.
     if not (wire_log := logging.getLogger("shardkv.wire")).handlers:
         wire_log.addHandler(logging.NullHandler())
+    # Only a person gets the warning about slow calls. A script may parse stderr, or merge it with stdout.
+    slow_calls_log = logging.getLogger("shardkv.client.transport.slow_calls")
+    if not os.isatty(2) and not slow_calls_log.handlers:
+        slow_calls_log.addHandler(logging.NullHandler())
 
 
 if __name__ == "__main__":

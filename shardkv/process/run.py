@@ -383,6 +383,8 @@ async def _listen(
         metrics.export_read_snapshots(server.snapshots)
         server.reporter.sample_machine = CpuSampler().sample
     listener.acceptor.max_connections_of = authorizer.quotas.max_connections
+    listener.acceptor.on_over_quota = lambda user: authorizer.quotas.throttling.record(user, "connections")
+    server.throttled = authorizer.quotas.throttling.status
     listener.acceptor.has_users = lambda: authorizer.has_users
     static_status = ReplicaStatus(
         cluster=options.cluster,

@@ -492,6 +492,7 @@ class Acceptor:
         self._closed = False
         self.turned_away: Counter[str] = Counter()  # The number of closed connections, by reason.
         self.max_connections_of: Callable[[str], int] = lambda user: 0
+        self.on_over_quota: Callable[[str], None] = lambda user: None
         """Returns how many concurrent connections a user may have, or 0 for no limit."""
         self.has_users: Callable[[], bool] = lambda: True
         """Whether the users are loaded. Until then every login fails, so a failure does not make a source a
@@ -717,6 +718,7 @@ class Acceptor:
             return
         inbound.over_quota = auth_state is AuthState.KNOWN and self._is_over_quota(user)
         if inbound.over_quota:  # It counts as unauthenticated until its deadline.
+            self.on_over_quota(user)
             auth_state, owner = AuthState.UNAUTHENTICATED, inbound.source
             if (auth_state, owner) == (inbound.auth_state, inbound.owner):
                 return

@@ -61,6 +61,7 @@ from shardkv.observe.overview import (
     wait_until_served,
 )
 from shardkv.observe.replica_problems import format_local_time
+from shardkv.observe.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER, MODES
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
@@ -585,7 +586,8 @@ def _redis_proxies(addresses: Iterable[str]) -> list[str]:
 @timeout_option
 @output_option_with(
     "config_num, controllers, groups, left, node_reports, nodes, notes, planner, problems, redis, serving, "
-    "shards (serving: how many of the shards are served; left: the groups that have left, each with can_stop)"
+    "shards, throttled (serving: how many of the shards are served; left: the groups that have left, each "
+    "with can_stop)"
 )
 @handle_errors
 def status(controllers: str | None, timeout: float, output: str) -> None:
@@ -621,7 +623,8 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
         kind = "Unreachable" if diagnose_controllers(overview) else "ControllerUnavailable"
         error = {"kind": kind, "message": failure, "status": UNREACHABLE}
         result = {"ok": False, "error": error} if failure else {}
-        print_json(result | status_json(overview) | {"redis": proxies, "left": left})
+        throttled = [entry.as_json() for entry in throttled_users(overview)]
+        print_json(result | status_json(overview) | {"redis": proxies, "left": left, "throttled": throttled})
     else:
         _print_status(overview, departed, proxies, controllers)
     if failure:
@@ -673,6 +676,8 @@ def _print_status(
     for name, replicas in groups:
         if line := _describe_read_snapshots(replicas):
             print_line(f"{name}: {line}")
+    for entry in throttled_users(overview):
+        print_line(describe_throttling(entry))
     for note in notes(overview):
         print_line(note)
     for problem in problems(overview):

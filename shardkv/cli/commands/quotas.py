@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import click
 
+from shardkv.admin.session import Session
 from shardkv.cli.common import PrintableText, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import print_fields, print_json, print_result, print_table
+from shardkv.cli.output import print_fields, print_json, print_line, print_result, print_table
 from shardkv.cli.session import with_session
+from shardkv.observe.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import MAX_CONNECTIONS, MAX_RATE
+from shardkv.wire.status import Throttling
+from shardkv.wire.util.document import Json
 
 LIMITS = ("operations", "bytes", "connections")
 
@@ -110,10 +114,12 @@ def remove(name: str | None, prefix: str | None, controllers: str | None, timeou
 @escaped_option
 @controllers_option
 @timeout_option
-@output_option_with("quotas")
+@output_option_with("quotas, throttled")
 @handle_errors
 def list_quotas(controllers: str | None, timeout: float, output: str) -> None:
-    """List all quotas.
+    """List all quotas, and whom they throttle.
+
+    The users that were throttled in the last minute follow the table, except with --escaped.
 
     With --escaped, the command prints tabs between the columns, and each prefix exactly as other commands read
     it with that option.
@@ -123,9 +129,17 @@ def list_quotas(controllers: str | None, timeout: float, output: str) -> None:
       shardkv admin quota list
     """
 
-    quotas = with_session(controllers, lambda session: session.controller.users(timeout)).get("quotas", [])
+    needs_throttled = output == "json" or not is_escaped()
+
+    async def fetch(session: Session) -> tuple[list[Json], list[Throttling]]:
+        quotas = (await session.controller.users(timeout)).get("quotas", [])
+        if not quotas or not needs_throttled:
+            return quotas, []
+        return quotas, throttled_users(await session.overview(timeout, with_sizes=False))
+
+    quotas, throttled = with_session(controllers, fetch)
     if output == "json":
-        print_json({"quotas": quotas})
+        print_json({"quotas": quotas, "throttled": [each.as_json() for each in throttled]})
         return
     if is_escaped():
         for entry in quotas:
@@ -143,3 +157,5 @@ def list_quotas(controllers: str | None, timeout: float, output: str) -> None:
             for entry in quotas
         ],
     )
+    for each in throttled:
+        print_line(describe_throttling(each))

@@ -334,6 +334,8 @@ class AccessControl:
             if self._is_node(caller):
                 return payload
             flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
+            if self._sees_users(caller) and self.quotas.throttling.status():
+                return flags + KeyVisibility(sees_throttling=True).pack()
             return flags + self.visibility(caller).pack()
         if method == "kv.reserve" and (restricted := self._restricted_user(caller)) is not None:
             return restrict_reservation(restricted, payload)
@@ -436,7 +438,7 @@ class AccessControl:
         return request.SerializeToString()
 
     def _sees_users(self, caller: Caller) -> bool:
-        """Whether the caller may see who changed the shard map, which needs the permission to list users."""
+        """Whether the caller may list users, and so may see who changed the shard map or is throttled."""
         accounts = self._accounts()
         if self._is_operator(caller):
             return True

@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from shardkv.server.access.throttling import RecentThrottling
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
 from shardkv.wire.calls import busy_text
@@ -61,12 +62,14 @@ class _PrefixCharges:
         self._limits, self._now = limits, now
         self._waits = {prefix: limit.wait(now) for prefix, limit in limits.items()}
         self._charges: dict[bytes, tuple[int, int]] = {}
+        self.used_up: set[bytes] = set()  # The prefixes whose quotas have rejected an operation.
 
     def add(self, kind: int, keys: Sequence[bytes], size: int, min_wait: float = 0.0) -> float:
         """Count an operation. Returns 0, or if it is rejected, the seconds to wait."""
         matching = [prefix for prefix in self._waits if any(key.startswith(prefix) for key in keys)]
         wait = max([min_wait, *(self._waits[prefix] for prefix in matching)])
         if wait and kind not in RENEWAL_KINDS:
+            self.used_up.update(prefix for prefix in matching if self._waits[prefix])
             return wait
         for prefix in matching:
             count, total = self._charges.get(prefix, (0, 0))
@@ -92,6 +95,7 @@ class QuotaEnforcer:
         self._users: dict[str, QuotaBuckets] = {}
         self._prefixes: dict[bytes, QuotaBuckets] = {}
         self._any_prefix: tuple[bytes, ...] = ()
+        self.throttling = RecentThrottling(clock)
         self.rejected: Counter[str] = Counter()
         """The number of rejected operations, by the kind of quota: `user` or `prefix`."""
 
@@ -150,6 +154,7 @@ class QuotaEnforcer:
         now = self._clock()
         if (wait := limit.wait(now)) and not is_renewal:
             self._record_rejection("user", count, user, address, method, _used_up(user))
+            self.throttling.record(user, "user")
             return wait
         limit.take(count, size, now)
         return 0.0
@@ -191,7 +196,7 @@ class QuotaEnforcer:
         marked = overwrite_kinds(payload, marked_kind)
         charges.commit()
         if rejected:
-            self._record_rejection("prefix", rejected, user, address, method, PREFIX_USED_UP)
+            self._record_prefix_rejection(charges, rejected, user, address, method)
         return marked
 
     def charge_call(
@@ -203,12 +208,19 @@ class QuotaEnforcer:
         self._refresh()
         charges, count = _PrefixCharges(self._prefixes, self._clock()), len(operations)
         if wait := max((charges.add(kind, keys, size // count) for kind, keys in operations), default=0.0):
-            self._record_rejection("prefix", count, user, address, method, PREFIX_USED_UP)
+            self._record_prefix_rejection(charges, count, user, address, method)
             return wait
         is_renewal = all(kind in RENEWAL_KINDS for kind, _ in operations)
         if not (wait := self._charge_user(user, address, method, count, size, is_renewal)):
             charges.commit()
         return wait
+
+    def _record_prefix_rejection(
+        self, charges: _PrefixCharges, count: int, user: str, address: str, method: str
+    ) -> None:
+        self._record_rejection("prefix", count, user, address, method, PREFIX_USED_UP)
+        for prefix in sorted(charges.used_up):
+            self.throttling.record(user, "prefix", prefix)
 
     def _record_rejection(
         self, kind: str, count: int, user: str, address: str, method: str, reason: str
