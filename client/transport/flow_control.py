@@ -8,6 +8,7 @@ too late is shed: it fails without being sent.
 
 A reply that waited for slow disks is not late, because a smaller frame would have waited just as long. Only the
 leader can tell that from a queue, so it reports this *base latency* (`shardkv/server/writes/base_latency.py`).
+While it is long, a clerk sends more frames, and the window limits their total size, as in TCP.
 
 This module does no I/O and reads no clock.
 """
@@ -37,6 +38,9 @@ class FlowControl:
         # The congestion window: the largest allowed frame, as a fraction of a full one.
         self._window = options.initial_window
         self._growth = options.slow_start_growth
+        # For a slow group: the share of a full frame that one operation takes, and when the window last shrank.
+        self._operation_fullness = 0.0
+        self._shrunk_at = -inf
         # The latency to expect for a new frame, in seconds: a decaying maximum of the recent RTTs.
         self.expected_latency = 0.0
         # The RTT without queueing, in seconds. It is 0 before the first reply.
@@ -77,19 +81,29 @@ class FlowControl:
         delay = rtt - max(self.min_rtt, self.base_latency)
         self.min_rtt = update_min_rtt(self.min_rtt, rtt)
         self.expected_latency = rtt if rtt > 0.9 * self.expected_latency else 0.9 * self.expected_latency
-        if delay >= options.negligible_delay_seconds or self._window < 1.0:
+        if self.base_latency >= options.slow_group_seconds:
+            self._operation_fullness = self._fullness(operations, size) / operations
+            if delay <= options.target_delay_seconds:
+                self._grow_for_slow_group(delay, operations)
+            elif sent_at > self._shrunk_at:  # Earlier frames cannot show the effect of the last reduction.
+                self._shrink_for_slow_group(delay, rtt, now)
+        elif delay >= options.negligible_delay_seconds or self._window < 1.0:
             self._resize_window(delay, operations, size)
+
+    def _fullness(self, operations: int, size: int) -> float:
+        """A frame's size as a fraction of the limit that it came closest to."""
+        options = self._options
+        return max(
+            operations / options.max_frame_operations,
+            size / options.max_frame_bytes,
+            operations * self._reply_bytes / options.max_reply_bytes,
+        )
 
     def _resize_window(self, delay: float, operations: int, size: int) -> None:
         """Move the window towards the frame size that would meet the target delay."""
         options = self._options
         one_operation = 1 / options.max_frame_operations
-        # The frame's fullness is measured against the limit that it came closest to.
-        fullness = max(
-            operations * one_operation,
-            size / options.max_frame_bytes,
-            operations * self._reply_bytes / options.max_reply_bytes,
-        )
+        fullness = self._fullness(operations, size)
         target = fullness * options.target_delay_seconds / delay if delay > 0.0 else 1.0
         if target < self._window:
             # The additive term favours small windows, so that all clerks converge on the same share.
@@ -100,7 +114,7 @@ class FlowControl:
 
     def on_busy(self) -> None:
         """Halve the window, because the group rejected a frame as busy. One operation is always allowed."""
-        self._window = max(self._window / 2, 1 / self._options.max_frame_operations)
+        self._window = max(min(self._window, 1.0) / 2, 1 / self._options.max_frame_operations)
 
     def on_read_reply(self, size: int, operations: int) -> None:
         """Record the size of a read reply, so that the next replies fit the servers' limit."""
@@ -126,6 +140,8 @@ class FlowControl:
             return limit, options.max_frame_bytes
         return min(limit, int(options.max_frame_operations * window)), int(options.max_frame_bytes * window)
 
+    # ---- The window for a slow group
+
     def may_send_to_slow_group(self, queued: int) -> bool:
         """Return whether to send another frame with `queued` operations while the base latency is long.
 
@@ -135,7 +151,28 @@ class FlowControl:
         options = self._options
         if self.frames_in_flight >= options.slow_group_frames:
             return False
+        if self._window_used_by(self.operations_in_flight) >= self._window:
+            return False
         return queued >= options.slow_group_frame_share * self.operations_in_flight
+
+    def _window_used_by(self, operations: int) -> float:
+        """All frames together may have as much as the usual number of frames of the window's size."""
+        return operations * self._operation_fullness / self.max_frames
+
+    def _grow_for_slow_group(self, delay: float, operations: int) -> None:
+        """Grow by a share of what was completed. The share falls to 0 as the delay nears its target."""
+        options = self._options
+        if self._window_used_by(self.operations_in_flight) < self._window / 2:
+            return  # The reply does not show that the group could handle even the present window.
+        headroom = 1 - max(delay, 0.0) / options.target_delay_seconds
+        grown = self._window + headroom * self._window_used_by(operations)
+        self._window = min(grown, options.max_slow_group_window)
+
+    def _shrink_for_slow_group(self, delay: float, rtt: float, now: float) -> None:
+        """Shrink to what the group completes in one RTT without the queueing delay."""
+        used = min(self._window, self._window_used_by(self.operations_in_flight))
+        self._window = max(used * (rtt - delay) / rtt, 1 / self._options.max_frame_operations)
+        self._growth, self._shrunk_at = self._options.steady_growth, now
 
     # ---- Load shedding
 

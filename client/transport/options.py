@@ -51,6 +51,8 @@ class BatcherOptions:
     # The factors by which the window may grow per reply, before and after the first late reply.
     slow_start_growth: float = 16.0
     steady_growth: float = 1.5
+    # For a slow group, the window may exceed one frame, because it limits the total of many frames.
+    max_slow_group_window: float = 4.0
 
     # ---- Load shedding
 
