@@ -730,7 +730,7 @@ class ClerkCore:
         self._slow_calls.on_sweep(now)
 
     def _explain_wait(self, operation: Operation) -> str:
-        """Why an outstanding operation waits. The text is for a log, so it does not contain the key."""
+        """Why an outstanding operation waits, or "" if unknown. The text is for a log, so it has no key."""
         if self._router.config is None:
             error = self._router.error or self._controller.current_failure or "no reply"
             return f"the controllers have not sent the shard map ({error})"
@@ -745,7 +745,7 @@ class ClerkCore:
             cause = batcher.cause_of_delay()
         place = f"shard {shard}, group {gid}"
         if cause is None:
-            return f"{reason or self._describe_silence(operation)} ({place})"
+            return f"{reason} ({place})" if reason else ""
         return f"{cause.value} ({place}: {reason})" if reason else f"{cause.value} ({place})"
 
     def _time_out(self, operation: Operation, unparked: list[Operation]) -> None:

@@ -41,6 +41,7 @@ class FlowControl:
         # For a slow group: the share of a full frame that one operation takes, and when the window last shrank.
         self._operation_fullness = 0.0
         self._shrunk_at = -inf
+        self._was_busy = False  # Whether a frame was rejected as busy since the last reply.
         # The latency to expect for a new frame, in seconds: a decaying maximum of the recent RTTs.
         self.expected_latency = 0.0
         # The RTT without queueing, in seconds. It is 0 before the first reply.
@@ -71,6 +72,8 @@ class FlowControl:
         # Hot path: runs per frame.
         options, rtt = self._options, now - sent_at
         self.last_reply_at = now
+        if self._was_busy:
+            self._was_busy, self._shrunk_at = False, now
         if now >= self._rtt_period_end:
             self._previous_lowest_rtt, self._lowest_rtt = self._lowest_rtt, rtt
             self._rtt_period_end = now + options.rtt_period_seconds
@@ -84,9 +87,9 @@ class FlowControl:
         if self.base_latency >= options.slow_group_seconds:
             self._operation_fullness = self._fullness(operations, size) / operations
             if delay <= options.target_delay_seconds:
-                self._grow_for_slow_group(delay, operations)
+                self._grow_for_slow_group(delay, operations, now)
             elif sent_at > self._shrunk_at:  # Earlier frames cannot show the effect of the last reduction.
-                self._shrink_for_slow_group(delay, rtt, now)
+                self._shrink_for_slow_group((rtt - delay) / rtt, now)
         elif delay >= options.negligible_delay_seconds or self._window < 1.0:
             self._resize_window(delay, operations, size)
 
@@ -114,6 +117,7 @@ class FlowControl:
 
     def on_busy(self) -> None:
         """Halve the window, because the group rejected a frame as busy. One operation is always allowed."""
+        self._was_busy = True
         self._window = max(min(self._window, 1.0) / 2, 1 / self._options.max_frame_operations)
 
     def on_read_reply(self, size: int, operations: int) -> None:
@@ -155,23 +159,33 @@ class FlowControl:
             return False
         return queued >= options.slow_group_frame_share * self.operations_in_flight
 
+    def on_unanswered(self, now: float) -> None:
+        """Halve a slow group's window. Its leader may be silent because it applies all that one sync held."""
+        is_slow = self.base_latency >= self._options.slow_group_seconds
+        # All frames in flight are lost together, which counts once.
+        if is_slow and now - self._shrunk_at > self.expected_latency:
+            self._shrink_for_slow_group(1 / 2, now)
+
     def _window_used_by(self, operations: int) -> float:
         """All frames together may have as much as the usual number of frames of the window's size."""
         return operations * self._operation_fullness / self.max_frames
 
-    def _grow_for_slow_group(self, delay: float, operations: int) -> None:
+    def _grow_for_slow_group(self, delay: float, operations: int, now: float) -> None:
         """Grow by a share of what was completed. The share falls to 0 as the delay nears its target."""
         options = self._options
+        if now - self._shrunk_at > options.rtt_period_seconds:
+            # Small frames have kept the window small without any congestion, and now each step takes seconds.
+            self._window = max(self._window, options.initial_slow_group_window)
         if self._window_used_by(self.operations_in_flight) < self._window / 2:
             return  # The reply does not show that the group could handle even the present window.
         headroom = 1 - max(delay, 0.0) / options.target_delay_seconds
         grown = self._window + headroom * self._window_used_by(operations)
         self._window = min(grown, options.max_slow_group_window)
 
-    def _shrink_for_slow_group(self, delay: float, rtt: float, now: float) -> None:
-        """Shrink to what the group completes in one RTT without the queueing delay."""
+    def _shrink_for_slow_group(self, factor: float, now: float) -> None:
+        """Shrink to a fraction of what is in flight."""
         used = min(self._window, self._window_used_by(self.operations_in_flight))
-        self._window = max(used * (rtt - delay) / rtt, 1 / self._options.max_frame_operations)
+        self._window = max(used * factor, 1 / self._options.max_frame_operations)
         self._growth, self._shrunk_at = self._options.steady_growth, now
 
     # ---- Load shedding

@@ -52,6 +52,7 @@ class BatcherOptions:
     slow_start_growth: float = 16.0
     steady_growth: float = 1.5
     # For a slow group, the window may exceed one frame, because it limits the total of many frames.
+    initial_slow_group_window: float = 1 / 2
     max_slow_group_window: float = 4.0
 
     # ---- Load shedding

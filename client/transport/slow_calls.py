@@ -16,7 +16,6 @@ from math import inf
 
 from shardkv.client.operations import DETACHED, LEASE_TRAFFIC, PARTICIPANT_TRAFFIC, Operation, WaitCause
 from shardkv.wire.kv.transactions import PREPARES
-from shardkv.wire.util.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +26,8 @@ class SlowCallOptions:
 
     # A wait of this length is long. An election or the cutover of a move normally takes less.
     long_seconds: float = 2.0
+    # Without a known reason, the warning waits this long, because the next reply may show one.
+    unexplained_seconds: float = 4.0
     # The waits for a quota or for an overloaded group are added up over periods of this length.
     period_seconds: float = 5.0
     # A clerk logs at most one warning in this time.
@@ -48,7 +49,7 @@ class SlowCallMonitor:
         # Waits are counted in sweeps, so that a pause of this process is not blamed on the cluster.
         self._sample_sweeps = self._rejected_sweeps = 0
         self._period_end = -inf
-        self._throttle = LogThrottle(OPTIONS.warning_interval_seconds)
+        self._next_warning_at = -inf
 
     def on_sweep(self, now: float) -> None:
         """Log the warning if it is due. Call this every `sweep_seconds` while operations are outstanding."""
@@ -66,10 +67,16 @@ class SlowCallMonitor:
             waited = max(self._sample_sweeps, self._rejected_sweeps) * self._sweep_seconds
         else:
             waited = self._sample_sweeps * self._sweep_seconds
-        if waited >= OPTIONS.long_seconds and self._throttle.allows(now):
-            # An operation that was never rejected may be queued behind one that was.
-            rejected = (each for each in self._sample if each.cause and self._has_caller(each))
-            reason = self._explain(next(rejected, oldest))
+        if waited >= OPTIONS.long_seconds and now >= self._next_warning_at:
+            self._warn(oldest, waited, now)
+
+    def _warn(self, oldest: Operation, waited: float, now: float) -> None:
+        # An operation that was never rejected may be queued behind one that was.
+        rejected = (each for each in self._sample if each.cause and self._has_caller(each))
+        reason = self._explain(next(rejected, oldest))
+        if reason or waited >= OPTIONS.unexplained_seconds:
+            self._next_warning_at = now + OPTIONS.warning_interval_seconds
+            reason = reason or f"there is no reply yet (shard {oldest.shard})"
             log.warning("calls to shardkv have waited for %.0f s: %s", waited, reason)
 
     def _has_caller(self, operation: Operation) -> bool:

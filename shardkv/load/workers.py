@@ -30,6 +30,7 @@ from typing import Any
 import uvloop
 
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
+from shardkv.client.transport import slow_calls
 from shardkv.load import driver
 from shardkv.load.driver import LoadPlan, Recorder
 from shardkv.load.results import Interval, RunResults
@@ -182,6 +183,7 @@ def _end_with_parent() -> None:
 
 def _work(job: Job, number: int, pipe: Connection[Any, Any]) -> None:
     threading.Thread(target=_end_with_parent, daemon=True).start()
+    slow_calls.log.disabled = True  # A benchmark overloads the cluster on purpose.
     try:
         work = _with_threads if job.blocking else _with_tasks
         pipe.send(("done", work(job, number, pipe)))

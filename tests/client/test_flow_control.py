@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 
@@ -36,3 +38,72 @@ def test_a_late_reply_shrinks_the_window_in_proportion_and_it_regrows_slowly() -
     assert shrunk == OPTIONS.max_frame_operations // 4
     flow.on_reply(5.0, 5.0 + RTT_SECONDS, shrunk, 1)
     assert shrunk < allowed_operations(flow) < 2 * shrunk
+
+
+# ---- Slow groups
+
+BASE_SECONDS = 2.0
+
+
+def with_slow_group() -> FlowControl:
+    flow = FlowControl(OPTIONS)
+    flow.on_reply(0.0, 0.01, 1, 1)
+    flow.base_latency = BASE_SECONDS
+    reply(flow, 1.0, 1)
+    return flow
+
+
+def reply(flow: FlowControl, sent_at: float, operations: int, delay: float = 0.0) -> None:
+    flow.operations_in_flight = operations
+    flow.on_reply(sent_at, sent_at + BASE_SECONDS + delay, operations, 1)
+
+
+def allowed_in_flight(flow: FlowControl) -> int:
+    flow.operations_in_flight = 0
+    while flow.may_send_to_slow_group(100_000):
+        flow.operations_in_flight += 1
+    return flow.operations_in_flight
+
+
+@pytest.mark.parametrize(
+    ("operations", "delay", "allowed"),
+    [(511, 0, 1024), (512, 0, 1536), (1024, -1, 2048), (1024, 0.25, 1536), (1024, 0.5, 1024), (600, 2, 300)],
+)
+def test_the_window_of_a_slow_group_follows_only_the_delay_above_its_base_latency(
+    operations: int, delay: float, allowed: int
+) -> None:
+    flow = with_slow_group()
+    reply(flow, 10.0, operations, delay)
+    assert allowed_in_flight(flow) == allowed
+
+
+def test_late_and_lost_frames_shrink_a_slow_groups_window_once_per_round_trip() -> None:
+    flow = with_slow_group()
+    for sent_at, allowed in ((10.0, 512), (13.0, 512), (15.0, 256)):
+        reply(flow, sent_at, 1024, BASE_SECONDS)
+        assert allowed_in_flight(flow) == allowed
+    for _ in range(2):
+        flow.on_unanswered(30.0)
+        assert allowed_in_flight(flow) == 128
+
+
+def test_a_lost_frame_does_not_shrink_a_fast_groups_window() -> None:
+    flow = with_full_window()
+    flow.on_unanswered(30.0)
+    assert allowed_operations(flow) == OPTIONS.max_frame_operations
+
+
+def test_a_slow_groups_window_starts_afresh_only_long_after_congestion() -> None:
+    flow = with_slow_group()
+    flow.on_busy()
+    for sent_at, allowed in ((10.0, 512), (70.0, 512), (71.0, 1024)):
+        reply(flow, sent_at, 1)
+        assert allowed_in_flight(flow) == allowed
+
+
+def test_a_slow_group_gets_a_limited_number_of_frames_and_no_tiny_ones() -> None:
+    flow = with_slow_group()
+    flow.frames_in_flight, flow.operations_in_flight = OPTIONS.slow_group_frames - 1, 80
+    assert flow.may_send_to_slow_group(10) and not flow.may_send_to_slow_group(9)
+    flow.frames_in_flight += 1
+    assert not flow.may_send_to_slow_group(10)

@@ -96,6 +96,33 @@ def test_a_caller_that_cannot_wait_gets_a_retry_delay_and_others_wait(live: Live
     quota(live, "remove", "--for-user", "greedy")
 
 
+def test_only_admins_see_who_is_throttled_and_the_clerk_warns(
+    live: LiveCluster, caplog: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    def run_as(name: str, *arguments: str) -> str:
+        (tmp_path / name).write_text(TOKENS[name])
+        (tmp_path / name).chmod(0o600)
+        done = attempt(live, *arguments, "--user", name, "--token-file", str(tmp_path / name))
+        assert (done.returncode, done.stderr) == (0, "")
+        return done.stdout
+
+    quota(live, "set", "--for-user", "greedy", "--bytes", "1000")
+    with clerk_of(live, "greedy") as clerk:
+        deadline = time.monotonic() + 60
+        while "a quota is used up" not in caplog.text:
+            assert time.monotonic() < deadline
+            clerk.put("k", "v")
+        clerk.put("k", bytes(4000))
+    run_as("greedy", "put", "k", "v")  # It waits for that debt, but a script gets no warning.
+    for command in (["status"], ["admin", "quota", "list"]):
+        assert "user greedy is throttled by its quota (" in run_as("root", *command)
+        throttled = json.loads(run_as("root", *command, "-o", "json"))["throttled"]
+        assert ("greedy", "user") in [(entry["user"], entry["quota"]) for entry in throttled]
+    assert run_as("root", "admin", "quota", "list", "--escaped") == "user\tgreedy\t-\t1000\t-\n"
+    assert "greedy" not in run_as("polite", "status", "-o", "json")
+    quota(live, "remove", "--for-user", "greedy")
+
+
 def test_grpc_clients_get_quota_errors_too(live: LiveCluster) -> None:
     quota(live, "set", "--for-user", "greedy", "--operations", "5")
     group = next(p.address for p in live.cluster().processes if p.role == "group")
@@ -160,6 +187,7 @@ def test_a_connection_above_the_limit_is_rejected_with_the_reason(live: LiveClus
                 three.put("c", b"4")  # The map comes from a controller, which counts connections too.
             assert busy.value.retry_after == 1.0
         one.put("c", b"5")
+        assert "user greedy is throttled by its quota of connections" in attempt(live, "status").stdout
     with clerk_of(live, "greedy") as later:
         later.put("c", b"6")
     quota(live, "remove", "--for-user", "greedy")

@@ -6,12 +6,16 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shardkv.observe.overview import Overview
+from shardkv.observe.throttling import describe_throttling, throttled_users
 from shardkv.server.access.quotas import QuotaEnforcer
+from shardkv.server.access.throttling import MAX_ENTRIES, MEMORY_SECONDS, RecentThrottling
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts
@@ -21,6 +25,7 @@ from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import FIRST_BUSY, HOLD, PUT, RELEASE, RENEW, SETTLE, TRANSACT, Limits, Status
 from shardkv.wire.rpc.fairness import FairLock, FairSlots
 from shardkv.wire.security.auth import NoAudit
+from shardkv.wire.status import ReplicaStatus, Throttling
 from shardkv.wire.util.limits import TokenBucket
 from tests.cases import examples
 
@@ -296,3 +301,38 @@ def test_only_the_operations_of_a_prefix_are_rejected_in_a_frame(accounts: Accou
 @given(st.binary(max_size=200))
 def test_a_malformed_frame_counts_as_one_operation(data: bytes) -> None:
     assert frames.count_operations(b"nonsense" + data) >= 1
+
+
+# ---- Who is throttled
+
+
+def test_only_the_prefix_that_is_used_up_is_reported_with_its_users(accounts: Accounts) -> None:
+    current = change(change(accounts, prefix=b"a", operations=100), prefix=b"a\xff", operations=1)
+    enforcer = QuotaEnforcer(lambda: current, NoAudit(), Clock())
+    enforcer.mark_over_quota("first", "?", "kv.write", frame(b"a\xff1", b"a\xff2"))
+    enforcer.mark_over_quota("", "?", "kv.write", frame(b"a\xff1"))
+    enforcer.charge_call("grpc", "?", "kv.write", [(PUT, [b"a\xff"])], 1)
+    assert list(map(describe_throttling, enforcer.throttling.status())) == [
+        rf"{who} is throttled by the quota of prefix a\xff (last rejected 0 s ago)"
+        for who in ("a client without a login", "user grpc")
+    ]
+
+
+def test_only_the_latest_rejections_are_remembered_and_only_for_a_minute() -> None:
+    clock = Mock(return_value=0.0)
+    recent = RecentThrottling(clock)
+    for number in (*range(MAX_ENTRIES), 0, MAX_ENTRIES):
+        recent.record(str(number), "user")
+    clock.return_value = MEMORY_SECONDS - 1
+    assert {int(entry.user) for entry in recent.status()} == set(range(MAX_ENTRIES + 1)) - {1}
+    clock.return_value = MEMORY_SECONDS
+    assert recent.status() == []
+
+
+def test_a_user_is_listed_once_with_the_latest_rejection_of_any_process() -> None:
+    def status(user: str, age: int) -> ReplicaStatus:
+        return ReplicaStatus(throttled=[Throttling(user=user, quota="user", age_seconds=age)])
+
+    group = {"a": status("ann", 9), "b": status("ann", 2), "dead": None, "old": ReplicaStatus()}
+    found = throttled_users(Overview(Mock(), {"c": status("bob", 1)}, {1: group}))
+    assert [(entry.user, entry.age_seconds) for entry in found] == [("ann", 2), ("bob", 1)]

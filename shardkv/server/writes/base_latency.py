@@ -17,7 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from shardkv.raft.protocol.core import Raft
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import Index
+from shardkv.raft.protocol.state import Leader
 from shardkv.server.writes.backpressure import WriteBacklog
 
 # A write waits for the remainder of the running sync, and then for its own. A sample may cover only the latter.
@@ -32,8 +34,8 @@ class BaseLatencyOptions:
     poll_seconds: float = 0.05
     # The load is blamed for the time that its bytes would need at these rates.
     slow_disk_bytes_per_second: float = 4e6
-    narrow_link_bytes_per_second: float = 32e3
-    # A sample that the load could explain multiplies the estimate by this, so an outdated estimate fades.
+    narrow_link_bytes_per_second: float = 125e3
+    # The estimate is a maximum that decays by this factor with each sample, or with each poll without one.
     decay: float = 0.9
     # The cap on the estimate. Beyond it a disk hangs, and further writes should be rejected.
     max_seconds: float = 10.0
@@ -54,15 +56,15 @@ class _StageTimer:
 
     def on_poll(self, idle_seconds: float, last_index: Index, waiting_bytes: int) -> None:
         """Continue the sample. If its entry has passed, begin the next sample with the log's last entry."""
-        if self._passed_index() < self._index:
+        # Without waiting writes, the entry may never pass, because this replica has stopped or was deposed.
+        if waiting_bytes and self._passed_index() < self._index:
             self._waited += idle_seconds
             # Later entries count too, because they may share this one's sync.
             self._max_waiting_bytes = max(self._max_waiting_bytes, waiting_bytes)
             # The estimate rises before the sample ends, so that even the first slow sync rejects no write.
             self.seconds = max(self.seconds, self._unexplained_seconds())
             return
-        faded = max(OPTIONS.decay * self.seconds, self._unexplained_seconds())
-        self.seconds = min(faded, self._waited)
+        self.seconds = max(OPTIONS.decay * self.seconds, self._unexplained_seconds())
         self._index, self._waited, self._max_waiting_bytes = last_index, 0.0, waiting_bytes
 
     def _unexplained_seconds(self) -> float:
@@ -70,36 +72,45 @@ class _StageTimer:
 
 
 class BaseLatencyMonitor:
-    """Keeps `WriteBacklog.base_latency` current. It is 0 while no write waits, and in a fast group."""
+    """Keeps `WriteBacklog.base_latency` current. It is 0 in a group that is fast or idle."""
 
     def __init__(self, core: Raft, backlog: WriteBacklog) -> None:
         self._core, self._backlog = core, backlog
         self._loop = asyncio.get_running_loop()
+        self._sync = _StageTimer(lambda: core.log.durable_index, OPTIONS.slow_disk_bytes_per_second)
+        self._commit = _StageTimer(lambda: core.commit_index, OPTIONS.narrow_link_bytes_per_second)
         self.is_running = False
 
     def start(self) -> None:
-        """Poll until no write waits."""
+        """Poll until no write waits, and the estimate has faded."""
         self.is_running = True
-        core = self._core
-        # The commit shows slow followers too. The local sync stays measurable with far more waiting bytes.
-        sync = _StageTimer(lambda: core.log.durable_index, OPTIONS.slow_disk_bytes_per_second)
-        commit = _StageTimer(lambda: core.commit_index, OPTIONS.narrow_link_bytes_per_second)
-        self._schedule([sync, commit])
-
-    def _schedule(self, stages: list[_StageTimer]) -> None:
         due_at = self._loop.time() + OPTIONS.poll_seconds
-        self._loop.call_at(due_at, self._poll, stages, due_at)
+        self._loop.call_at(due_at, self._poll, due_at)
 
-    def _poll(self, stages: list[_StageTimer], due_at: float) -> None:
-        backlog = self._backlog
-        if not backlog.waiting_bytes:
-            self.is_running, backlog.base_latency = False, 0.0
-            return
+    def _poll(self, due_at: float) -> None:
+        waiting_bytes = self._backlog.waiting_bytes
         # A late timer shows that the loop is busy. Then entries wait for the processor, which is overload.
         lateness = self._loop.time() - due_at
         idle_seconds = max(0.0, OPTIONS.poll_seconds - lateness)
-        for stage in stages:
-            stage.on_poll(idle_seconds, self._core.log.last_index, backlog.waiting_bytes)
-        slowest = max(stage.seconds for stage in stages)
-        backlog.base_latency = min(SYNCS_PER_WRITE * slowest, OPTIONS.max_seconds)
-        self._schedule(stages)
+        for stage in (self._sync, self._commit):
+            stage.on_poll(idle_seconds, self._core.log.last_index, waiting_bytes)
+        # A commit may also wait for a narrower link, so it counts only as far as the followers are slow.
+        seconds = max(self._sync.seconds, min(self._commit.seconds, SYNCS_PER_WRITE * self._follower_delay()))
+        is_slow = seconds > OPTIONS.poll_seconds / 2
+        self._backlog.base_latency = min(SYNCS_PER_WRITE * seconds, OPTIONS.max_seconds) if is_slow else 0.0
+        self.is_running = False
+        if waiting_bytes or is_slow:
+            self.start()
+
+    def _follower_delay(self) -> float:
+        """The reported delay of the slowest follower that a quorum needs (`raft/protocol/pace.py`)."""
+        role = self._core.role
+        if not isinstance(role, Leader):
+            return 0.0
+        delays = sorted((peer.delay, node) for node, peer in role.progress.items() if not peer.is_silent)
+        fastest = {self._core.id: True}
+        for delay, node in delays:
+            fastest[node] = True
+            if has_quorum(self._core.membership, fastest):
+                return delay
+        return 0.0

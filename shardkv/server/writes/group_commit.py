@@ -16,7 +16,7 @@ No caller can change another's result, because a frame is merged only if all of 
 - Its times are close to the group's. A frame has only one issue time, by which its writes expire.
 
 Every other frame gets an entry of its own. The queue needs no scheduler and no limit: a batch takes all frames
-that wait, and waits for at most `max_hold_seconds`. Backpressure applies to each frame as it arrives.
+that wait, and is held only briefly. Backpressure applies to each frame as it arrives.
 
 The rules above exclude frames with more than 16 operations or 16 KiB, a transaction or a range deletion. They
 also exclude late retries, whose times are over a minute old, and all frames while the disks are nearly full.
@@ -50,6 +50,9 @@ class GroupCommitOptions:
     # A batch is held for at most this long after the previous one was proposed. If a commit takes longer, as
     # between distant sites, batches are pipelined, and a write does not wait for a second round trip.
     max_hold_seconds: float = 0.005
+    # With slow disks, the limit is this share of the base latency instead. Otherwise small entries would fill
+    # Raft's window of 64 messages, and the next ones would miss a sync of the followers.
+    base_latency_share: float = 1 / 64
     # A batch of this size is proposed at once. Beyond it, the cost of an entry is mostly that of its bytes.
     max_batch_bytes: int = 256 << 10
     # The times of a merged frame differ from the group's by at most this fraction of the sessions' lifetime,
@@ -91,6 +94,7 @@ class GroupCommit:
         options = options or GroupCommitOptions()
         self._clock, self._limits, self._obstacles, self._propose = machine.clock, limits, obstacles, propose
         self._backlog, self._max_hold_seconds = backlog, options.max_hold_seconds
+        self._base_latency_share = options.base_latency_share
         self._max_bytes = min(options.max_batch_bytes, limits.frame_bytes)
         self._max_appends = FRAME_BYTES // max(1, limits.value_bytes)  # Each charges at most one value.
         self._max_offset_ms = int(machine.clock.ttl_ms * options.max_clock_offset)
@@ -173,7 +177,8 @@ class GroupCommit:
 
     def _start(self, batch: _Batch) -> None:
         """Propose the batch in the next loop iteration. Frames that arrive until then still join it."""
-        self._held_until = self._loop.time() + self._max_hold_seconds
+        slow_hold_seconds = self._base_latency_share * self._backlog.base_latency
+        self._held_until = self._loop.time() + max(self._max_hold_seconds, slow_hold_seconds)
         self._in_flight.add(self._loop.create_task(self._commit(batch)))
 
     async def _commit(self, batch: _Batch) -> None:

@@ -1,0 +1,117 @@
+"""Slow syncs cost latency, but are not mistaken for overload, and overload is not mistaken for them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from random import Random
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.wire.kv import frames
+from tests.cases import cases
+from tests.cluster.grpc_world import FrontEnd, service_at
+from tests.server.test_overload import work_slowly
+from tests.sim.loop import world_time
+from tests.sim.processes import Process
+from tests.sim.workload import offer
+from tests.sim.world import World, in_world
+
+in_one_group = in_world(groups=(1,), controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)
+
+
+def set_syncs(processes: Iterable[Process], seconds: float) -> None:
+    for process in processes:
+        process.disk.faults.sync_seconds = (0.9 * seconds, 1.1 * seconds)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "where"), cases([(1, "all"), (1, "followers"), (0.1, "all"), (0.5, "all"), (3, "all")], fast=2)
+)
+def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(seconds: float, where: str) -> None:
+    @in_one_group
+    async def scenario(world: World) -> None:
+        leader, clerk, waits = await world.leader(1), world.clerk(timeout=10.0), list[float]()
+        await clerk.put("k", "v")
+        set_syncs((each for each in world.of(1) if where == "all" or each is not leader), seconds)
+
+        async def put(number: int) -> None:
+            began = world_time()
+            await clerk.put(b"%d" % number, b"v")
+            waits.append(world_time() - began)
+
+        _, errors = await offer(put, 40 / seconds, 10 * seconds, Random(1))
+        assert not errors and len(waits) > 280 and max(waits[-100:]) < 3 * seconds
+        set_syncs(world.of(1), 0.001)
+        await asyncio.sleep(10)
+        writes = leader.group._writes
+        assert not writes._backlog.base_latency and not writes._base_latency.is_running
+
+    scenario()
+
+
+@pytest.mark.more_cases
+@in_one_group
+async def test_a_new_clerk_writes_thousands_of_keys_a_second_with_syncs_of_half_a_second(world: World) -> None:
+    world.network.on_messages = lambda *_: None  # The check of durability would read the whole log each time.
+    set_syncs(world.of(1), 0.5)
+    clerk, began = world.clerk(), world_time()
+    await asyncio.gather(*(clerk.put(b"%d" % number, b"v") for number in range(12_000)))
+    assert world_time() - began < 6
+
+
+@in_one_group
+async def test_a_lone_put_waits_for_one_sync(world: World) -> None:
+    set_syncs(world.of(1), 1.0)
+    clerk = world.clerk(timeout=1.5)
+    for _ in range(5):
+        await clerk.put("k", "v")
+
+
+@pytest.mark.more_cases
+@in_one_group
+async def test_grpc_callers_wait_for_about_two_syncs(world: World) -> None:
+    world.network.on_messages = lambda *_: None
+    service, waits = service_at(world, (await world.leader(1)).group), list[float]()
+    connections = [FrontEnd(service) for _ in range(4)]  # Each has a limit on its open calls.
+    set_syncs(world.of(1), 1.0)
+
+    async def put(number: int) -> None:
+        await asyncio.sleep(number / 100)
+        began = world_time()
+        await connections[number % 4].call("Put", pb.PutRequest(key=b"%d" % number, value=b"v"))
+        waits.append(world_time() - began)
+
+    await asyncio.gather(*map(put, range(800)))
+    assert max(waits[400:]) < 2.4
+
+
+@pytest.mark.parametrize("bottleneck", ["processor", "links"])
+def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
+    @in_one_group
+    async def scenario(world: World) -> None:
+        leader, clerk, seen = await world.leader(1), world.clerk(), list[float]()
+        if bottleneck == "processor":
+            work_slowly(leader, 30)
+        else:
+            world.network.narrow([each.address for each in world.of(1)], 10_000)
+
+        async def put(number: int) -> None:
+            await clerk.put(b"%d" % number, bytes(300))
+            seen.append(leader.group._writes._backlog.base_latency)
+
+        await offer(put, 60, 3.0, Random(1))
+        assert max(seen) < 0.15
+
+    scenario()
+
+
+def test_the_base_latency_changes_no_result_and_no_redirect_in_a_reply() -> None:
+    redirect = frames.pack_section_rejection(frames.SectionStatus(1), 7, ["host:1"])
+    reply = frames.pack_reply(1, [redirect, frames.pack_results(b"\0", [b"value"])])
+    _, sections = frames.unpack_reply(frames.with_base_latency(reply, 1.5))
+    assert (sections[0].gid, sections[1].values, frames.base_latency_of(sections)) == (7, [b"value"], 1.5)
+    assert frames.base_latency_of(frames.unpack_reply(reply)[1]) == 0
+    rejected = frames.pack_reply(1, [redirect])
+    assert frames.with_base_latency(rejected, 1.5) == rejected
