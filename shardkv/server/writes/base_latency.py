@@ -32,6 +32,8 @@ class BaseLatencyOptions:
 
     # The log is polled at this interval while writes wait, so that a single write costs nothing.
     poll_seconds: float = 0.05
+    # A shorter wait is noise: one poll may be on time by chance, although the loop is busy.
+    negligible_seconds: float = 0.075
     # The load is blamed for the time that its bytes would need at these rates.
     slow_disk_bytes_per_second: float = 4e6
     narrow_link_bytes_per_second: float = 125e3
@@ -96,7 +98,7 @@ class BaseLatencyMonitor:
             stage.on_poll(idle_seconds, self._core.log.last_index, waiting_bytes)
         # A commit may also wait for a narrower link, so it counts only as far as the followers are slow.
         seconds = max(self._sync.seconds, min(self._commit.seconds, SYNCS_PER_WRITE * self._follower_delay()))
-        is_slow = seconds > OPTIONS.poll_seconds / 2
+        is_slow = seconds > OPTIONS.negligible_seconds
         self._backlog.base_latency = min(SYNCS_PER_WRITE * seconds, OPTIONS.max_seconds) if is_slow else 0.0
         self.is_running = False
         if waiting_bytes or is_slow:
