@@ -7,11 +7,14 @@ import re
 import sys
 import time
 
+import grpc
 import pytest
 from click.testing import CliRunner
 
 from shardkv import Login, PermissionDenied, ShardClerk, Synced
 from shardkv.cli.main import main
+from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
+from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import forget
 from tests.compat.releases import code_of, run_with
@@ -103,3 +106,7 @@ def test_a_consumer_resumes_after_a_move_a_split_and_a_restart_of_everything(tmp
             assert list(app.history("cfg/1", since=since, allow_gaps=True))
             with pytest.raises(PermissionDenied):
                 list(app.history("cfg/", since=since, allow_gaps=True))
+        with grpc.insecure_channel(cluster.controllers[0]) as channel:
+            login = [("authorization", f"Bearer app:{json.loads(added.stdout)['token']}")]
+            config = ControllerStub(channel).Query(QueryRequest(latest=True), metadata=login, timeout=30)
+        assert config.retention.prefixes == [b"cfg/1"]
