@@ -20,6 +20,7 @@ from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.oldest_member import OldestMember
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL, begins_at_newest_level, founder_level, new_incarnation
+from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.status import ReplicaStatus
 from tests.server.test_group_levels import request_level
 from tests.server.test_retained_changes import retain
@@ -183,10 +184,11 @@ async def test_a_stuck_move_and_history_name_the_replicas_that_hold_the_level_ba
         assert status.why == f"the shard needs feature level 1, which this group has not reached: {cause}"
         overview = mock.Mock(config=await world.config(), login_problems=lambda _: [])
         assert _advice(overview, shard, 2, status).startswith("The move continues once all replicas of group 2")
-        with pytest.raises(
-            BadRequest, match=f"group 2 is new, and has not reached feature level 6 yet: {cause}"
-        ):
-            await history(world)
+        await history(world)  # Group 2 has never held a key, so the listing does not need it.
+        request = HistoryRequest((b"a", b"b"), 0, 0, []).pack()
+        rejection = await (await world.leader(2)).group.handle("kv.history", request)
+        reason = f"group 2 is new, and has not reached feature level 6 yet: {cause}"
+        assert rejection == reject(Code.BAD_REQUEST, reason)
 
 
 def test_the_record_of_the_oldest_member_only_falls_and_survives_a_restart() -> None:
