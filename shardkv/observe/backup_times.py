@@ -205,7 +205,7 @@ async def announcing_periods(
 async def forget_archiver(dialer: Dialer, controller: ControllerClient, timeout: float) -> None:
     """Announce that no more reports will come. Raises AccessDenied, ControllerUnavailable."""
     report = {f"{kind}_period": 0 for kind in KINDS}
-    await controller.query(None, timeout)  # The reply lists all controllers.
+    await controller.changes(0, 0.0, timeout, limit=1)  # This replaces nodes' addresses with the controllers'.
     replies = dict(map(parse_reply, await _send(dialer, controller.addresses, report)))
     if Code.DENIED in replies:
         raise AccessDenied(replies[Code.DENIED].decode(errors="replace"))

@@ -94,7 +94,7 @@ def archive(
     install: bool,
     output: str,
 ) -> None:
-    """Archive the logs of all groups for `restore --at`, until Ctrl-C.
+    """Archive all logs for `restore --at`, until Ctrl-C.
 
     Each round also records the users, quotas and revocations if they have changed.
 
@@ -225,6 +225,8 @@ async def _start_or_announce(session: Session, archiver: Archiver, periods: dict
         await archiver.start()
     except BackupError as error:
         if not isinstance(error, PERMANENT_ERRORS):
+            # This call replaces the addresses of nodes with those of the controllers.
+            await session.controller.changes(0, 0.0, CONTROLLER_TIMEOUT_SECONDS, limit=1)
             await announce_periods(session.dialer, session.controller.addresses, periods)
         raise
 
