@@ -29,6 +29,7 @@ def retain(old, arguments):
     ):
         result = CliRunner().invoke(main, ["admin", "retain", *arguments.split()])
     assert result.exit_code == 0, result.output
+    assert "are retained" in result.stdout
     rule = set_rule.call_args.args[1]
     return (rule.minutes, rule.max_bytes // 10**6), result.stderr
 

@@ -76,6 +76,25 @@ async def test_a_stuck_transaction_fails_only_the_history_of_its_own_keys(world)
         with pytest.raises(DeadlineExceeded, match="group 1 has an unresolved transaction"):
             await listed(clerk, "a", since, timeout=2, allow_gaps=allow_gaps)
     assert await listed(clerk, "b", since) == []
+    with pytest.raises(ChangesLost):  # No wait can close a gap.
+        await listed(clerk, "a", 0, timeout=2)
+
+
+@three_groups
+async def test_busy_keys_are_listed_although_no_snapshot_can_be_taken(world):
+    clerk, since = await begin(world)
+    read_page = history_survey.read_page
+
+    async def write_first(*arguments):
+        await clerk.put("a", "1")
+        return await read_page(*arguments)
+
+    with (
+        mock.patch.object(history_survey, "read_page", write_first),
+        mock.patch.object(history_plan.SnapshotCoordinator, "take", side_effect=OutOfSpace("full")) as take,
+    ):
+        assert await values(clerk, "", since, timeout=2)
+    take.assert_called_once()
 
 
 @three_groups
@@ -194,6 +213,24 @@ async def test_a_target_whose_clock_is_behind_hides_no_changes_of_its_source(wor
     await clerk.put("a", "1")
     await move(world, b"a", 3)
     assert await values(clerk, "a", since) == b"1"
+
+
+@three_groups
+async def test_a_source_whose_clock_has_stepped_back_is_still_read(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    await move(world, b"a", 3)
+    world.of(1)[0].skew_ms -= 60_000
+    assert await values(clerk, "a", since) == b"1"
+
+
+@three_groups
+async def test_the_error_names_a_source_that_is_down_during_a_move(world):
+    clerk, since = await begin(world)
+    await world.crash(world.of(1)[0])
+    await world.move(1, 3)
+    with pytest.raises(DeadlineExceeded, match="group 1 does not answer"):
+        await listed(clerk, "a", since, timeout=2)
 
 
 @three_groups
