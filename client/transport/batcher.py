@@ -91,6 +91,7 @@ class Batcher:
         self.flow = FlowControl(options)
         self._replies = ReplyHandler(clerk, gid, kind, rng, replicas, self.flow, options, self._release_slot)
         self._is_flush_scheduled = False
+        self._is_pacing = False
 
     def close(self) -> None:
         """Ignore all further replies."""
@@ -158,7 +159,7 @@ class Batcher:
         flow = self.flow
         in_flight = flow.frames_in_flight
         if flow.base_latency >= self._options.slow_group_seconds:
-            return flow.may_send_to_slow_group(len(self.queue))
+            return in_flight == 0 or (not self._is_pacing and flow.may_send_to_slow_group())
         if in_flight < flow.long_path_frames or in_flight == 0:
             return True
         return in_flight < flow.max_frames and (
@@ -172,9 +173,24 @@ class Batcher:
         if not self._replicas.is_fixed:
             replicas = self._replicas.plan(len(self._clerk.addresses(self._gid)), self._clock())
             self.flow.max_frames = self._options.frames_in_flight * replicas
+        has_sent = False
         while self.queue and self._may_send():
             if operations := self._take_batch():
                 self._send_frame(operations)
+                has_sent = True
+        if has_sent and self.flow.base_latency >= self._options.slow_group_seconds:
+            self._begin_pacing()
+
+    def _begin_pacing(self) -> None:
+        """Space out the frames to a slow group, or the first few calls after a sync would use up all slots."""
+        if not self._is_pacing:
+            self._is_pacing = True
+            seconds = self._options.slow_group_pacing_share * self.flow.base_latency
+            asyncio.get_running_loop().call_later(seconds, self._end_pacing)
+
+    def _end_pacing(self) -> None:
+        self._is_pacing = False
+        self._flush()
 
     def _take_batch(self) -> tuple[Operation, ...]:
         """Take the next frame's operations from the queue.

@@ -146,18 +146,10 @@ class FlowControl:
 
     # ---- The window for a slow group
 
-    def may_send_to_slow_group(self, queued: int) -> bool:
-        """Return whether to send another frame with `queued` operations while the base latency is long.
-
-        An operation that waits for a reply misses a whole sync, so many frames are allowed. But the replies of
-        one sync arrive together, and the next few calls must not use up all the slots that they have freed.
-        """
-        options = self._options
-        if self.frames_in_flight >= options.slow_group_frames:
-            return False
-        if self._window_used_by(self.operations_in_flight) >= self._window:
-            return False
-        return queued >= options.slow_group_frame_share * self.operations_in_flight
+    def may_send_to_slow_group(self) -> bool:
+        """Return whether another frame may be in flight. Waiting for a reply would cost a whole sync."""
+        has_slot = self.frames_in_flight < self._options.slow_group_frames
+        return has_slot and self._window_used_by(self.operations_in_flight) < self._window
 
     def on_unanswered(self, now: float) -> None:
         """Halve a slow group's window. Its leader may be silent because it applies all that one sync held."""

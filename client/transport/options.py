@@ -36,9 +36,9 @@ class BatcherOptions:
     rtt_period_seconds: float = 60.0
     # From this base latency on, the group counts as slow, and the number of frames below may be in flight.
     slow_group_seconds: float = 0.25
-    slow_group_frames: int = 16
-    # A further frame for a slow group must have at least this fraction of the operations in flight.
-    slow_group_frame_share: float = 1 / 8
+    slow_group_frames: int = 32
+    # Flushes to a slow group are apart by this share of the base latency, which is two to four syncs.
+    slow_group_pacing_share: float = 1 / 24
 
     # ---- Congestion window
 

@@ -60,7 +60,7 @@ def reply(flow: FlowControl, sent_at: float, operations: int, delay: float = 0.0
 
 def allowed_in_flight(flow: FlowControl) -> int:
     flow.operations_in_flight = 0
-    while flow.may_send_to_slow_group(100_000):
+    while flow.may_send_to_slow_group():
         flow.operations_in_flight += 1
     return flow.operations_in_flight
 
@@ -101,9 +101,9 @@ def test_a_slow_groups_window_starts_afresh_only_long_after_congestion() -> None
         assert allowed_in_flight(flow) == allowed
 
 
-def test_a_slow_group_gets_a_limited_number_of_frames_and_no_tiny_ones() -> None:
+def test_a_slow_group_gets_a_limited_number_of_frames() -> None:
     flow = with_slow_group()
     flow.frames_in_flight, flow.operations_in_flight = OPTIONS.slow_group_frames - 1, 80
-    assert flow.may_send_to_slow_group(10) and not flow.may_send_to_slow_group(9)
+    assert flow.may_send_to_slow_group()
     flow.frames_in_flight += 1
-    assert not flow.may_send_to_slow_group(10)
+    assert not flow.may_send_to_slow_group()

@@ -62,6 +62,21 @@ async def test_a_new_clerk_writes_thousands_of_keys_a_second_with_syncs_of_half_
 
 
 @in_one_group
+async def test_no_caller_of_a_closed_loop_waits_for_the_replies_of_the_others(world: World) -> None:
+    """The callers return one by one, as at a Redis proxy, whose timeout leaves no time for that wait."""
+    set_syncs(world.of(1), 1.0)
+    clerk = world.clerk(timeout=3.0)
+    await clerk.put("k", "v")
+
+    async def call(number: int) -> None:
+        for _ in range(4):
+            await asyncio.sleep(number / 1000)
+            await clerk.put(b"%d" % number, b"v")
+
+    await asyncio.gather(*map(call, range(100)))
+
+
+@in_one_group
 async def test_a_lone_put_waits_for_one_sync(world: World) -> None:
     set_syncs(world.of(1), 1.0)
     clerk = world.clerk(timeout=1.5)
