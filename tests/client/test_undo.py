@@ -10,6 +10,7 @@ from shardkv import JSON, ChangesLost, ShardKVError
 from shardkv.client.undo import plan, results
 from shardkv.state import change_log
 from tests.server.test_group_levels import request_level, supporting
+from tests.server.test_history_trail import begin, commit_and_abandon, three_groups
 from tests.server.test_retained_changes import retain
 from tests.sim.world import in_world
 
@@ -221,3 +222,10 @@ async def test_the_period_includes_both_ends_and_must_not_be_reversed_or_in_the_
     assert (await clerk.undo(start="b", since=since, until=since + 50)).until.timestamp() < await now(world)
     (change,) = [each async for each in clerk.history("", since=since)]
     assert outcomes(await clerk.undo("", since=change.time, until=change.time)) == {"deleted": "a"}
+
+
+@three_groups
+async def test_an_acknowledged_transaction_is_reverted_although_it_is_resolved_during_the_call(world):
+    clerk, since = await begin(world)
+    await commit_and_abandon(world, "bad")
+    assert outcomes(await clerk.undo("", since=since)) == {"deleted": "a z"}
