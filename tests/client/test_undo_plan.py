@@ -78,8 +78,9 @@ def test_pages_are_limited_by_the_earlier_and_the_current_values():
         plan.clear()
         for key in (b"d", b"c", b"b", b"a"):
             plan.add(change(key=key, value=bytes(PAGE_BYTES // 4), previous=bytes(PAGE_BYTES // 4 - 1)), UNTIL)
+        plan.add(change(key=b"e", previous=None, previous_ttl=PreviousTtl.UNKNOWN), UNTIL)
         pages = [[each.key for each in page if not each.was_lock] for page in plan.pages()]
-        assert pages == [[b"a", b"b"], [b"c", b"d"]] and not list(plan.pages(only_incomplete=True))
+        assert pages == [[b"a", b"b"], [b"c", b"d"], [b"e"]] and not list(plan.pages(only_incomplete=True))
 
 
 def test_a_full_temporary_file_names_the_remedy_and_other_errors_pass():
