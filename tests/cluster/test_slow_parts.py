@@ -198,6 +198,31 @@ def test_elections_become_rare_if_all_replicas_stay_slow(name):
     simulate(scenario)
 
 
+@pytest.mark.more_cases
+@pytest.mark.parametrize("work", ["move", "transaction"])
+def test_much_data_over_links_that_are_all_narrow_costs_one_election(work):
+    async def scenario(group):
+        world, clerk = group.world, group.world.clerk(300.0)
+        if work == "move":
+            await world.join(2)
+            await world.move(1, 2)
+            await world.settle()
+            await asyncio.gather(*(clerk.put(f"key{n}", world.rng.randbytes(100_000)) for n in range(60)))
+        for process in group.replicas:
+            group.spawn(parts.narrow_uplink(1, world, process))
+        if work == "move":
+            await world.move(1, 1)
+            await asyncio.sleep(90)
+            await world.settle()
+        else:
+            async with clerk.transaction() as tx:
+                for number in range(6):
+                    tx.put(f"key{number}", bytes(600_000))
+        assert group.elections <= 1 and await clerk.get("key5")
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("seconds", [1, 3])
 def test_slow_disks_elect_a_leader_at_the_first_attempt(seconds):
     async def scenario(group):

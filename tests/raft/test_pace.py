@@ -65,13 +65,13 @@ class Judged:
         ({"sync": 0.66}, 0.2, Reason.SYNC),
         ({"sync": 0.2, "cpu": 1.0}, 0, Reason.SYNC),
         ({"sync": 0.2, "cpu": 1.0, "late": 0.06}, 0, None),
-        ({"apply": 0.2, "cpu": 0.1}, 0, Reason.APPLY),
-        ({"apply": 0.2, "cpu": 0.16}, 0, None),
+        ({"apply": 0.2, "cpu": 0.2}, 0, Reason.APPLY),
+        ({"apply": 0.2, "cpu": 0.34}, 0, None),
         ({"late": 0.1, "sync": 0.2}, 0, Reason.CPU),
         ({"late": 0.1}, 0.1, None),
-        ({"late": 0.5, "cpu": 0.16}, 0, None),
+        ({"late": 0.5, "cpu": 0.34}, 0, None),
         ({"is_unreplicated": True}, 0, Reason.LINK),
-        ({"is_unreplicated": True, "cpu": 0.16}, 0, None),
+        ({"is_unreplicated": True, "cpu": 0.34}, 0, None),
     ],
 )
 def test_only_a_wait_that_neither_the_followers_nor_the_load_explain_ends_a_leadership(waits, delay, reason):
@@ -144,6 +144,13 @@ def test_a_handover_is_remembered_for_longer_with_each_repetition():
         leader.run(1)
         assert leader.core.delay == 0
         leader.lead()
+
+
+@pytest.mark.parametrize(("waits", "delay"), [({"sync": 2.0}, 2.0), ({"is_unreplicated": True}, 60.0)])
+def test_only_a_narrow_link_is_remembered_as_slower_than_it_was_measured(waits, delay):
+    leader = Judged()
+    leader.run(**waits)
+    assert leader.core.delay == pytest.approx(delay)
 
 
 @pytest.mark.parametrize(("later", "min_rtt"), [(3000, 0.0), (4000, 0.3)])

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.wire.kv import frames
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -53,6 +54,8 @@ def test_a_transaction_of_large_parts_is_not_mistaken_for_an_abandoned_one(
         leader, sent = await world.leader(gid), world.network.sent["bytes"]
         if "group" in narrow:
             await narrow_links(world, gid)
+            # A leader that gave way would make the clerk resend too (`tests/cluster/test_slow_parts.py`).
+            leader.raft.node.pace.options = PaceOptions(only_if_hung=True)
         if "clerk" in narrow:
             world.network.bytes_per_second["clerk-0:1", leader.address] = RATE
         async with clerk.transaction() as tx:
