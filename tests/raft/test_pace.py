@@ -5,7 +5,9 @@ from __future__ import annotations
 from math import inf
 
 import pytest
+from click.testing import CliRunner
 
+from shardkv.cli.commands import serve
 from shardkv.raft import transport
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.pace import Pace, PaceOptions, Reason
@@ -210,11 +212,11 @@ def test_a_wait_counts_while_it_lasts_and_for_two_seconds_afterwards():
 
 def test_an_rtt_lasts_from_the_oldest_unanswered_heartbeat_and_one_outlier_is_ignored():
     rtt = RoundTrips()
-    for began, seconds, recent in (0, 50, None), (100, 2, 2), (200, 4, 3):
+    for began, seconds, standing in (0, 50, 0), (100, 2, 0), (200, 4, 0), (300, 3, 2):
         rtt.on_heartbeat(began, began)
         rtt.on_heartbeat(began + 1, began + 1)
         rtt.on_reply(began + seconds)
-        assert rtt.recent_seconds == recent
+        assert rtt.standing.seconds == standing
     assert rtt.min_seconds == 2
 
 
@@ -225,7 +227,7 @@ def test_quiescent_heartbeats_without_a_reply_are_not_timed():
         leader.pass_time()
         follower.receive(leader.take(2))
         leader.receive(follower.take(1))
-    assert leader.role.quiescent and leader.role.progress[2].rtt.recent_seconds == 0
+    assert leader.role.quiescent and leader.role.progress[2].rtt.standing.seconds == 0
 
 
 # ---- Elections and transfers with slow disks or links
@@ -283,3 +285,18 @@ def test_a_transfer_waits_for_a_slow_disk_but_not_for_a_hung_one(sync_ticks, tic
     assert core.role.transferee == 2
     core.pass_time()
     core.propose(b"accepted again")
+
+
+# ---- The operator's switch
+
+
+@pytest.mark.parametrize("server", [["group", "--gid", "1", "--controllers", "127.0.0.1:2"], ["controller"]])
+@pytest.mark.parametrize("switch", [[], ["--replace-leader", "hung"]])
+def test_the_switch_reaches_the_replica_and_keeps_its_lease(server, switch, tmp_path, monkeypatch):
+    started = []
+    monkeypatch.setattr(serve, "_run", started.append)
+    common = ["--id", "1", "--peers", "127.0.0.1:1", "--data", str(tmp_path), "--read-lease"]
+    result = CliRunner().invoke(serve.serve, [*server, *common, *switch])
+    assert result.exit_code == 0, result.output
+    options = started[0].raft.node
+    assert options.pace.only_if_hung == bool(switch) and options.core.lease_seconds > 0

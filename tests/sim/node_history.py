@@ -394,6 +394,9 @@ class History:
         self.world.lose_controllers()
         self.world.restart_node(self.rng.choice(self._members()), 0.1)
         await asyncio.sleep(self.rng.uniform(0, 4))
+        for node in self.world.nodes:
+            if node.disk.faults.full:
+                self.world.free_disk(node)  # `init --recover` tells the operator that it cannot write there.
         await self.world.recover_controllers()
         await asyncio.sleep(1.0)
         await self.world.resume()
