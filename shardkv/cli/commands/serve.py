@@ -39,8 +39,7 @@ from shardkv.process.child import founding_from_node, handoff_from_node
 from shardkv.process.options import ProcessOptions
 from shardkv.process.run import CannotServe, run
 from shardkv.process.secret_file import local_cluster_secret_file
-from shardkv.raft.protocol.pace import PaceOptions
-from shardkv.raft.replica import ReplicaOptions, with_leases
+from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leases
 from shardkv.resp import PREFIX
 from shardkv.shardctrler.balance.state import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
@@ -175,8 +174,8 @@ def _process_options(given: dict[str, Any], **more: Any) -> ProcessOptions:
     given.pop("output")
     reserve_mb = given.pop("reserve_mb")
     raft = with_leases() if given.pop("read_lease") else ReplicaOptions()
-    pace = PaceOptions(only_if_hung=given.pop("replace_leader") == "hung")
-    raft = replace(raft, node=replace(raft.node, pace=pace))
+    if given.pop("replace_leader") == "hung":
+        raft = keeping_slow_leaders(raft)
     given["secret_file"] = given["secret_file"] or local_cluster_secret_file(given["data"])
     given["founding"], given["handoff"] = founding_from_node(), handoff_from_node()
     return ProcessOptions(**given, **more, reserve_bytes=reserve_mb << 20, raft=raft)
