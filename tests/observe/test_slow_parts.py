@@ -1,14 +1,20 @@
 """`status` and the web page name slow disks and links, but neither hiccups nor load nor distance."""
 
 import asyncio
+from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 
+from shardkv.admin import startup
+from shardkv.admin.errors import Failed
 from shardkv.observe.diagnosis import notes, problems
 from shardkv.observe.metrics import replica_metrics
 from shardkv.observe.overview import format_role
+from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.observe.slow_parts import SLOW_KINDS, slow_notes, slow_problems
 from shardkv.raft.protocol.waits import RoundTrips, Wait
+from shardkv.shardctrler.shard_map import Config
 from shardkv.web.server import page_json
 from tests.observe.statuses import parsed
 from tests.sim.world import in_world
@@ -177,3 +183,18 @@ async def test_the_slow_link_of_an_idle_controller_is_named(world):
     await asyncio.sleep(10)
     (problem,) = (each for each in problems(await world.overview()) if each.kind in SLOW_KINDS)
     assert problem.startswith(f"the controller: {follower.address} has a slow link")
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_migrating", "succeeds"),
+    [(SLOW_KINDS, True, True), (SLOW_KINDS, False, False), ({*SLOW_KINDS, ProblemKind.STUCK}, True, False)],
+)
+def test_slowness_does_not_fail_a_start_that_only_waits_for_a_move(monkeypatch, kinds, is_migrating, succeeds):
+    session = mock.AsyncMock()
+    session.controller.query.return_value = Config()
+    session.overview.return_value = mock.Mock(controllers={}, is_migrating=lambda: is_migrating)
+    monkeypatch.setattr(startup, "wait_until_served", mock.AsyncMock(return_value=False))
+    monkeypatch.setattr(startup, "problems", lambda overview: [Problem(kind, kind) for kind in kinds])
+    waiting = startup.wait_ready(session, mock.MagicMock(), [], lambda: False, set(), None, None)
+    with nullcontext() if succeeds else pytest.raises(Failed, match="slow_disk"):
+        asyncio.run(waiting)
