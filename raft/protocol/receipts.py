@@ -47,6 +47,7 @@ def on_receipt(raft: RaftState, envelope: Envelope) -> None:
         return
     peer = leader.progress[envelope.sender]
     peer.on_reply()
+    peer.rtt.on_receipt(raft.now)
     # This heartbeat matches every log. One that named the entry in flight would overtake it and be rejected,
     # and the entry would be sent again.
     raft.send(envelope.sender, AppendEntries(0, 0, (), raft.commit_index, leader.reads.seq))

@@ -56,7 +56,8 @@ def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Proble
     disks = _slow_syncs(replicas, has_nodes) + _slow_reads(replicas)
     links = _narrow_uplinks(replicas)
     if leader := leader_among(replicas.values()):
-        links += _slow_links(leader, replicas) + _narrow_downlinks(leader, replicas)
+        # A saturated link may also have a long RTT, which would only repeat the problem.
+        links += _narrow_downlinks(leader, replicas) or _slow_links(leader, replicas)
     return [
         *(Problem(ProblemKind.SLOW_DISK, f"{name}: {text}") for text in disks),
         *(Problem(ProblemKind.SLOW_LINK, f"{name}: {text}") for text in links),

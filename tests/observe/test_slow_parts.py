@@ -198,3 +198,14 @@ def test_slowness_does_not_fail_a_start_that_only_waits_for_a_move(monkeypatch, 
     waiting = startup.wait_ready(session, mock.MagicMock(), [], lambda: False, set(), None, None)
     with nullcontext() if succeeds else pytest.raises(Failed, match="slow_disk"):
         asyncio.run(waiting)
+
+
+@in_world(groups=(1,), controllers=1, compact_bytes=64 << 20)
+async def test_a_follower_behind_a_narrow_link_is_named_although_heartbeats_bypass_the_queue(world):
+    leader = await world.leader(1)
+    follower = next(process for process in world.of(1) if process is not leader)
+    world.network.bytes_per_second[leader.address, follower.address] = 25_000
+    await world.clerk().put("large", bytes(300_000))
+    await asyncio.sleep(8)
+    (problem,) = (each for each in problems(await world.overview()) if each.kind in SLOW_KINDS)
+    assert problem.startswith(f"group 1: {follower.address} has a slow link from its leader")
