@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -303,3 +304,30 @@ async def test_space_is_freed_a_minute_after_a_backup_was_killed_but_not_while_i
 async def test_the_flag_of_a_version_without_heartbeats_stays(world):
     await world.store.put("pending/old", b"being made")
     assert await gc_lock.remove_abandoned_flags(world.store) == ["pending/old"]
+
+
+@in_virtual_time
+async def test_the_wait_for_a_heartbeat_ends_with_the_backup(world):
+    async with gc_lock.pending_backup(world.store, "short"):
+        watching = asyncio.create_task(gc_lock.remove_abandoned_flags(world.store))
+        await asyncio.sleep(0.5)
+    assert await watching == [] and world_time() == gc_lock.HEARTBEAT_POLL_SECONDS
+
+
+@in_virtual_time
+async def test_any_deletion_removes_a_day_old_flag_with_its_heartbeat(world, monkeypatch):
+    monkeypatch.setattr(gc_lock, "MAX_PENDING_AGE", -gc_lock.MAX_PENDING_AGE)
+    world.store.objects = {"pending/old": gc_lock.HAS_HEARTBEAT, "cleaning/heartbeat-old": b"1"}
+    assert await catalog.collect_garbage(world.store) == (0, 0) and not world.store.objects
+
+
+@in_virtual_time
+async def test_a_failure_of_an_unknown_kind_also_prunes_but_reads_a_backup_only_for_that(world):
+    for _ in range(2):
+        await world.create()
+    world.create = mock.AsyncMock(side_effect=BackupError("it has failed"))
+    with mock.patch.object(catalog, "verify", wraps=catalog.verify) as verify:
+        for _ in range(2):
+            with pytest.raises(BackupError, match="it has failed"):
+                await world.run(keep=1, after_ms=DAY)
+    assert await world.backups() == ["b2"] and not await garbage(world.store) and verify.call_count == 1

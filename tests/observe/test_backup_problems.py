@@ -2,13 +2,18 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from shardkv.observe.backup_problems import backup_age_seconds, backup_problems
-from shardkv.observe.backup_times import FILE, MAX_AHEAD_MS, BackupTimes
+from shardkv.observe.backup_times import FILE, MAX_AHEAD_MS, BackupTimes, announcing_periods, forget_archiver
+from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
+from shardkv.wire.calls import Code, reject
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration
+from tests.sim.virtual_time import in_virtual_time
 
 START, YEAR = 1_800_000_000, 365 * 86_400
 
@@ -114,3 +119,29 @@ def test_future_times_of_earlier_versions_do_not_last(one):
 def test_a_duration_has_the_largest_unit_that_fits_twice():
     shown = [format_duration(seconds) for seconds in (0.2, 1, 119, 120, 86_400, 172_800)]
     assert shown == ["0.2 seconds", "1 second", "119 seconds", "2 minutes", "24 hours", "2 days"]
+
+
+def controllers_that_reply(code):
+    """A stand-in for both the dialer and the controllers' client."""
+    return SimpleNamespace(addresses=("ctl:1",), changes=AsyncMock(), call=AsyncMock(return_value=reject(code)))
+
+
+@in_virtual_time
+async def test_an_archiver_repeats_its_periods_until_it_ends():
+    cluster = controllers_that_reply(Code.OK)
+    async with announcing_periods(cluster, cluster, {"archive": 10}):
+        await asyncio.sleep(31)
+    await asyncio.sleep(60)
+    assert [json.loads(call.args[2]) for call in cluster.call.call_args_list] == [
+        {"archive_period": 10_000}
+    ] * 2
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [(Code.DENIED, AccessDenied), (Code.STOPPED, ControllerUnavailable)]
+)
+@in_virtual_time
+async def test_forgetting_fails_unless_a_controller_accepts_it(code, error):
+    cluster = controllers_that_reply(code)
+    with pytest.raises(error):
+        await forget_archiver(cluster, cluster, 1.0)
