@@ -344,7 +344,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
 
         revoke = re.search("`(shardkv admin revoke .*?)`", shown)[1]
         assert revoke in blocks("Add and retire")[1].splitlines()
-        shown = admin(f"{revoke}\n{blocks('Schedule backups', 'backups')[0]}")
+        shown = admin(f"{blocks('Schedule backups', 'backups')[0]}\n{revoke}")  # No backup has the revocations.
         assert "revoked 2 certificates" in shown and "is complete" in shown, shown
         assert_cannot_rejoin()
 
