@@ -23,6 +23,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import EnumType
 from pathlib import Path
 from typing import get_overloads
 
@@ -142,6 +143,9 @@ def _module(path: str) -> Iterator[str]:
     for name in names:
         each, full = getattr(module, name), f"python {path}.{name}"
         yield full
+        if isinstance(each, EnumType):  # Its constructor and its methods differ between versions of Python.
+            yield from (f"{full}.{member.name}" for member in each)
+            continue
         if not MADE_BY_CLERKS.fullmatch(name):
             yield from _signature(full, each)
         if not inspect.isclass(each):
