@@ -194,7 +194,6 @@ BACKUPS = [
         ALL_NODES,
         before=["load data.jsonl"],
     ),
-    command("backup forget-archiver", WITH_CONTROLLERS, shows="expects no archiver"),
     command("backup list ./earlier", ALWAYS, shows=str(len(KEYS))),
     command("backup verify ./earlier", ALWAYS, shows="is complete"),
     command(
@@ -269,6 +268,7 @@ MACHINES = [
     command("admin node groups 2", WITH_CONTROLLERS),
     command("admin node can-stop {faulty_host}", WITH_CONTROLLERS, ALL_NODES),
     command("admin node can-stop {other_host}", with_every_machine(LAST_MAJORITY)),
+    command("backup forget-archiver", WITH_CONTROLLERS, shows="expects no archiver"),
     command(
         "admin node decommission {faulty_host} --wait",
         WITH_CONTROLLERS,
