@@ -31,10 +31,13 @@ class SlownessOptions:
     """The thresholds from which a part is reported."""
 
     # A sync or an RTT is an outlier if it exceeds this multiple of the best other one, by `margin_seconds`.
-    factor: float = 3.0
+    # On an overloaded machine, a leader measures several times as long as its followers on the same disk.
+    factor: float = 7.0
     margin_seconds: float = 0.04
-    # A disk whose syncs take longer is slow, whatever the others need. A healthy hard disk needs a tenth.
-    max_sync_seconds: float = 0.15
+    # All disks are slow if even the best one needs longer for a sync. A healthy hard disk needs a tenth.
+    max_best_sync_seconds: float = 0.15
+    # A disk whose syncs take longer is slow, whatever the others need.
+    max_sync_seconds: float = 0.4
     # A longer wait to apply entries is reported. Shorter ones also occur with a cold cache.
     max_apply_seconds: float = 3.0
     # A link is slow if its RTT exceeds this multiple of its own minimum, by `link_margin_seconds`.
@@ -94,7 +97,8 @@ def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
     for address, pace in paces.items():
         seconds = pace.standing_sync_seconds - _loop_delay(pace)
         is_outlier = _is_outlier(seconds, _others(syncs, address), OPTIONS.margin_seconds)
-        if is_outlier or seconds > OPTIONS.max_sync_seconds:
+        is_best_slow = min([seconds, *syncs.values()]) > OPTIONS.max_best_sync_seconds
+        if is_outlier or is_best_slow or seconds > OPTIONS.max_sync_seconds:
             slow.append(address)
     if len(slow) == len(reachable(replicas)) > 1:
         figures = ", ".join(f"{_format(seconds)} at {address}" for address, seconds in syncs.items())

@@ -53,16 +53,18 @@ STALLED = "the disk has not replied for 0.9 s"
 # Each case has a group, and the beginning of each of its problems.
 CASES = {
     "a leader's disk": (
-        group(sync(0.047), FAST, FAST),
-        "a:1 has a slow disk: a sync takes 47 ms (others: 2.0 ms, 2.0 ms)",
+        group(sync(0.055), FAST, FAST),
+        "a:1 has a slow disk: a sync takes 55 ms (others: 2.0 ms, 2.0 ms)",
     ),
-    "a slightly slower disk": (group(sync(0.045), FAST, FAST),),
+    "a slightly slower disk": (group(sync(0.053), FAST, FAST),),
     "two disks": (group(FAST, sync(0.1), sync(0.1)), "b:1 has a slow disk", "c:1 has a slow disk"),
     "one long sync": (group(FAST | {"sync_seconds": 0.6}, FAST, FAST),),
     "a busy process": (group(sync(0.4, **BUSY), FAST, FAST),),
     "a busy process with a slow disk": (group(sync(0.5, **BUSY), FAST, FAST), "a:1 has a slow disk"),
     "others without samples": (group(sync(0.1), sync(0.0), None),),
     "others with few samples": (group(sync(0.1), {"sync_seconds": 0.002}, None), "a:1 has a slow disk"),
+    "a loaded leader": (group(sync(0.4), sync(0.1), sync(0.1)),),
+    "a very slow disk among loaded ones": (group(sync(0.41), sync(0.1), sync(0.1)), "a:1 has a slow disk"),
     "equal disks": (group(*[sync(0.15)] * 3),),
     "all disks": (group(*[sync(0.16)] * 3), "all disks are slow: a sync takes 160 ms at a:1, 160 ms at b:1"),
     "all disks, one stalled": (group(*[sync(1.0)] * 3, disk=STALLED), "all disks are slow"),

@@ -14,6 +14,7 @@ from shardkv.observe.load import LoadTracker
 from shardkv.observe.metrics import problem_metrics
 from shardkv.observe.nodes import node_rows
 from shardkv.observe.overview import Overview
+from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -21,6 +22,7 @@ from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions
+from shardkv.web.verdict import is_map_known
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import overview_of
 
@@ -179,6 +181,15 @@ def test_an_outage_has_current_rates_the_nodes_and_no_invented_shard(monkeypatch
 def test_an_empty_map_is_drawn_only_if_no_other_was_lost(strangers, total):
     overview = overview_of(Config(), {"c:1": leader({}) | {"strangers": strangers}})
     assert server.page_json("name", overview, 0.0, {})["total"] == total
+
+
+def test_a_map_with_groups_is_known_while_the_controllers_wait_for_a_rebuild():
+    assert is_map_known(cluster(), [Problem(ProblemKind.LOST_MAP, "run `rebuild-map`")])
+
+
+def test_the_size_is_unknown_if_no_group_is_found_during_an_outage():
+    outage = Overview(Config(), failure=ControllerUnavailable("no leader"))
+    assert LoadTracker().update(outage, 0.0)[0].unknown
 
 
 def test_an_open_port_samples_the_load_without_a_browser_until_it_is_closed() -> None:
