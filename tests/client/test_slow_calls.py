@@ -52,6 +52,15 @@ async def test_the_warning_names_the_cause_of_a_rejection_but_not_the_key(world:
         assert f"2 s: {cause}" in warning and text in warning and "secret" not in warning
 
 
+@in_world(replicas=1, controllers=1, shards=2)
+async def test_a_known_cause_is_preferred_to_an_older_call_without_one(world: World) -> None:
+    clerk = world.clerk()
+    world.of(2)[0].disk.faults.sync_seconds = (3.0, 3.0)
+    await reject_writes(world, QUOTA, 3.0)
+    await asyncio.gather(clerk.put(THERE, "v"), clerk.put(HERE, "v"))
+    assert QUOTA in take_warning()
+
+
 @in_small_world
 async def test_short_waits_for_a_quota_add_up_only_if_they_are_frequent(world: World) -> None:
     clerk = world.clerk()

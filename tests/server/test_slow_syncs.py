@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.wire.kv import frames
 from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, service_at
@@ -74,6 +75,34 @@ async def test_no_caller_of_a_closed_loop_waits_for_the_replies_of_the_others(wo
             await clerk.put(b"%d" % number, b"v")
 
     await asyncio.gather(*map(call, range(100)))
+
+
+@in_one_group
+async def test_a_slow_group_gets_only_a_window_of_writes_and_less_after_it_was_silent(world: World) -> None:
+    set_syncs(world.of(1), 1.0)
+    leader, clerk = await world.leader(1), world.clerk(timeout=8.0)
+    await clerk.put("k", bytes(100_000))
+    flow = clerk._core.batcher_of(1, WRITE_TRAFFIC).flow
+    window = flow._window
+    leader.host.pause()
+    puts = asyncio.gather(*(clerk.put(f"{n}", bytes(100_000)) for n in range(30)), return_exceptions=True)
+    await asyncio.sleep(0.5)
+    assert 10 <= flow.operations_in_flight <= 15
+    await asyncio.sleep(3.0)
+    assert flow._window < window
+    await clerk.close()
+    await puts
+    leader.host.resume()
+
+
+@in_one_group
+async def test_a_leader_that_is_deposed_with_a_hung_disk_stops_measuring(world: World) -> None:
+    leader = await world.leader(1)
+    leader.disk.faults.hang = True
+    await world.clerk().put("k", "v")
+    await asyncio.sleep(10)
+    assert not leader.group._writes._base_latency.is_running
+    leader.disk.faults.hang = False
 
 
 @in_one_group

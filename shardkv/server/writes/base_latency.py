@@ -16,10 +16,9 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from shardkv.raft.protocol.core import Raft
-from shardkv.raft.protocol.membership import has_quorum
+from shardkv.raft.log_progress import LogProgress
 from shardkv.raft.protocol.messages import Index
-from shardkv.raft.protocol.state import Leader
+from shardkv.raft.replica import Replica
 from shardkv.server.writes.backpressure import WriteBacklog
 
 # A write waits for the remainder of the running sync, and then for its own. A sample may cover only the latter.
@@ -76,11 +75,11 @@ class _StageTimer:
 class BaseLatencyMonitor:
     """Keeps `WriteBacklog.base_latency` current. It is 0 in a group that is fast or idle."""
 
-    def __init__(self, core: Raft, backlog: WriteBacklog) -> None:
-        self._core, self._backlog = core, backlog
+    def __init__(self, replica: Replica, backlog: WriteBacklog) -> None:
+        self._log, self._backlog = LogProgress(replica), backlog
         self._loop = asyncio.get_running_loop()
-        self._sync = _StageTimer(lambda: core.log.durable_index, OPTIONS.slow_disk_bytes_per_second)
-        self._commit = _StageTimer(lambda: core.commit_index, OPTIONS.narrow_link_bytes_per_second)
+        self._sync = _StageTimer(self._log.durable_index, OPTIONS.slow_disk_bytes_per_second)
+        self._commit = _StageTimer(self._log.commit_index, OPTIONS.narrow_link_bytes_per_second)
         self.is_running = False
 
     def start(self) -> None:
@@ -95,24 +94,12 @@ class BaseLatencyMonitor:
         lateness = self._loop.time() - due_at
         idle_seconds = max(0.0, OPTIONS.poll_seconds - lateness)
         for stage in (self._sync, self._commit):
-            stage.on_poll(idle_seconds, self._core.log.last_index, waiting_bytes)
+            stage.on_poll(idle_seconds, self._log.last_index(), waiting_bytes)
         # A commit may also wait for a narrower link, so it counts only as far as the followers are slow.
-        seconds = max(self._sync.seconds, min(self._commit.seconds, SYNCS_PER_WRITE * self._follower_delay()))
+        commit_seconds = min(self._commit.seconds, SYNCS_PER_WRITE * self._log.follower_delay())
+        seconds = max(self._sync.seconds, commit_seconds)
         is_slow = seconds > OPTIONS.negligible_seconds
         self._backlog.base_latency = min(SYNCS_PER_WRITE * seconds, OPTIONS.max_seconds) if is_slow else 0.0
         self.is_running = False
         if waiting_bytes or is_slow:
             self.start()
-
-    def _follower_delay(self) -> float:
-        """The reported delay of the slowest follower that a quorum needs (`raft/protocol/pace.py`)."""
-        role = self._core.role
-        if not isinstance(role, Leader):
-            return 0.0
-        delays = sorted((peer.delay, node) for node, peer in role.progress.items() if not peer.is_silent)
-        fastest = {self._core.id: True}
-        for delay, node in delays:
-            fastest[node] = True
-            if has_quorum(self._core.membership, fastest):
-                return delay
-        return 0.0

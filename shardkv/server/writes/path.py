@@ -65,7 +65,7 @@ class WritePath:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
         self._latency, self._backlog, self._now = latency, WriteBacklog(), asyncio.get_running_loop().time
-        self._base_latency = BaseLatencyMonitor(replica.core, self._backlog)
+        self._base_latency = BaseLatencyMonitor(replica, self._backlog)
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
         self.turns = Turns(replica, machine, waiters)
