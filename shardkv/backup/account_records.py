@@ -184,7 +184,7 @@ class AccountRecorder:
             for gid, incarnation in await self._controller.incarnations(timeout)  # 0.8 exports no claims.
         )
         groups = claimed_groups(config)
-        if not config.groups or not groups:
+        if not groups:
             # Controllers that have lost their disks have no users until the map is rebuilt. That is no removal.
             return False
         if not await self._is_stored(cluster, accounts, groups):

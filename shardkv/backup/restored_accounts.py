@@ -148,7 +148,9 @@ async def read_accounts(
     unreadable: list[Damaged] = []  # No readable version has followed these records yet.
     # The archiver's records may be many, so they are given by name, and read one at a time.
     sources: list[tuple[Position, str | AccountRecord]] = [*await list_records(store, point.cluster.name)]
-    sources += [(record.position, record) for record in await _records_in_backups(store, point, warn)]
+    backup_warnings: list[str] = []
+    backed_up = await _records_in_backups(store, point, backup_warnings.append)
+    sources += [(record.position, record) for record in backed_up]
     for _, source in sorted(sources, key=itemgetter(0)):
         try:
             record = await read_record(store, source) if isinstance(source, str) else source
@@ -171,6 +173,9 @@ async def read_accounts(
             f"{unreadable[-1]}. It is the newest record of users and revocations. To restore without it, "
             "delete that object, and afterwards repeat the latest removals and revocations"
         )
+    if restored is not None:  # Otherwise the caller reports that it restores no users at all.
+        for warning in backup_warnings:
+            warn(warning)
     return restored
 
 

@@ -166,3 +166,17 @@ def test_records_are_pruned_once_every_backup_supersedes_them():
     ]
     asyncio.run(prune_records(store, remaining))
     assert [name for _, name in asyncio.run(list_records(store, "c"))] == kept
+
+
+def test_accounts_in_a_newer_format_are_not_interpreted():
+    store = InMemory()
+    add_backup(store, 10, {1: 7}, state=pb.ExportedState(format=2, accounts=version(1, "a").encode()))
+    assert read(store) is None
+
+
+def test_a_backup_without_users_names_no_chunk_to_read():
+    store = InMemory()
+    remaining = [add_backup(store, 10, {1: 7}), add_backup(store, 20, {1: 8})]
+    record(store, 5, version(1, "a"))
+    store.get_chunk = pytest.fail  # A directory would fail with an error other than Missing.
+    asyncio.run(prune_records(store, remaining))

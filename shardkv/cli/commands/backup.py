@@ -82,8 +82,8 @@ LATER_USERS = (
     "are missing: check `shardkv admin user list` and `shardkv admin revoke --list`"
 )
 UNARCHIVED_CHANGES = (
-    "changes of users and revocations after the archiver's last round are unknown: check `shardkv admin user "
-    "list` and `shardkv admin revoke --list`"
+    "any users, tokens and certificates that were withdrawn after the archiver's last round have returned: "
+    "check `shardkv admin user list` and `shardkv admin revoke --list`"
 )
 
 url_argument = click.argument("url", metavar="URL")
