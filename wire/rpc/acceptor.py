@@ -492,8 +492,9 @@ class Acceptor:
         self._closed = False
         self.turned_away: Counter[str] = Counter()  # The number of closed connections, by reason.
         self.max_connections_of: Callable[[str], int] = lambda user: 0
-        self.on_over_quota: Callable[[str], None] = lambda user: None
         """Returns how many concurrent connections a user may have, or 0 for no limit."""
+        self.on_over_quota: Callable[[str], None] = lambda user: None
+        """Called with a user's name when a connection exceeds that limit."""
         self.has_users: Callable[[], bool] = lambda: True
         """Whether the users are loaded. Until then every login fails, so a failure does not make a source a
         suspect.
