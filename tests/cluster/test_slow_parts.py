@@ -379,6 +379,22 @@ def test_an_operator_can_transfer_the_leadership_to_a_slow_replica(are_all_slow)
     simulate(scenario)
 
 
+@pytest.mark.parametrize("seconds", cases([2, 3], fast=1))
+def test_no_write_overtakes_a_transferee_while_it_syncs_its_vote(seconds):
+    async def scenario(group):
+        target = group.followers[0]
+        group.spawn(parts.slow_syncs(seconds, group.world, target))
+        group.repeat(lambda key: group.clerk.put(key, "x"))
+        await asyncio.sleep(2.2 * seconds)  # A sync has just begun, and further entries wait behind it.
+        await group.clerk.put("just before", "x")
+        transfer_leadership(group.first.raft, target.replica)
+        async with asyncio.timeout(4 * seconds):
+            while not target.raft.is_leader:
+                await asyncio.sleep(0.05)
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("slow", [0, 1])
 def test_a_slow_follower_is_reported_to_the_planner_and_is_not_chosen_for_a_transfer(slow):
     async def scenario(group):

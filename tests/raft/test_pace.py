@@ -103,13 +103,27 @@ def test_one_long_pause_of_the_process_is_forgiven():
         ({"is_silent": True}, inf),
         ({"is_disconnected": True}, inf),
         ({"read_seq": 0}, inf),
-        ({"low_on_space": True}, 1.2),
+        ({"low_on_space": True, "match_index": -1}, 1.2),
         ({"catching_up": True}, 1.2),
     ],
 )
 def test_a_slow_leader_stays_if_the_others_cannot_do_without_it(state, if_hung):
     assert Judged().followers(2, **state).run(10, sync=0.5) == inf
     assert Judged().followers(2, **state).run(10, hangs=True) == pytest.approx(if_hung)
+    assert Judged().followers(2, **state).run(10, apply=0.5) < 2, "no entry waits for a follower to apply it"
+
+
+@pytest.mark.parametrize(("low", "successor"), [(2, 3), (3, 2)])
+def test_a_follower_that_is_low_on_space_but_keeps_up_counts_for_the_quorum_only(low, successor):
+    leader = Judged().followers(low, low_on_space=True)
+    assert leader.run(10, sync=0.5) < 2
+    assert leader.pace.last_handover.successor == successor
+
+
+def test_a_wait_for_a_quorum_without_space_is_not_blamed_on_the_link():
+    leader = Judged().followers(2, low_on_space=True)
+    leader.core.low_on_space = True
+    assert leader.run(20, is_unreplicated=True) == inf
 
 
 @pytest.mark.parametrize(("delay", "seconds"), [(0.0, 1.2), (0.35, 1.2), (0.99, 3.05)])
@@ -276,7 +290,7 @@ def test_a_candidate_allows_its_voters_two_syncs_like_its_own(sync_ticks, allowe
     assert 13 <= ticks_until_new_role(core) - allowed < 27
 
 
-@pytest.mark.parametrize(("sync_ticks", "ticks"), [(0, 14), (100, 114), (101, 14)])
+@pytest.mark.parametrize(("sync_ticks", "ticks"), [(0, 14), (100, 314), (101, 14)])
 def test_a_transfer_waits_for_a_slow_disk_but_not_for_a_hung_one(sync_ticks, ticks):
     core = Core()
     core.win()
