@@ -278,6 +278,21 @@ def test_failed_elections_double_the_timeout_until_there_is_a_leader(is_candidat
     assert ticks_until_new_role(core) < 28
 
 
+@pytest.mark.parametrize("wins", [False, True])
+def test_a_leader_that_gave_way_campaigns_last_even_after_its_successor_has_lost(wins):
+    leader = Judged()
+    leader.run(sync=0.5)
+    core = leader.core
+    core.become_follower(core.term + 1)
+    assert 42 <= ticks_until_new_role(core) < 56
+    if wins:
+        core.win()
+        core.become_follower(core.term)
+    else:
+        core.deliver(2, AppendEntries(0, 0, (), 0, 1))
+    assert ticks_until_new_role(core) < 28
+
+
 @pytest.mark.parametrize(("sync_ticks", "allowed"), [(1, 0), (41, 80), (1000, 196)])
 def test_a_candidate_allows_its_voters_two_syncs_like_its_own(sync_ticks, allowed):
     core = Core()
