@@ -66,7 +66,10 @@ async def find_incidents(
             incidents.append(Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier]))
         if not own_joins or any(join.lost for join in own_joins):
             reason = f"group {gid} was lost" if own_joins else f"group {gid} was lost, or had left"
-            incidents.append(Incident(f"{group}-loss", reason, [*before_join, *with_group]))
+            # Recovered controllers may lack the join of a healthy group for a while. With the backup in the
+            # name, that does not use up the hold for a later, real loss.
+            name = f"{group}-loss-after-{with_group[-1].id}" if with_group else f"{group}-loss"
+            incidents.append(Incident(name, reason, [*before_join, *with_group]))
     return [incident for incident in incidents if incident.earlier]
 
 

@@ -176,10 +176,10 @@ INCIDENTS = {
         [0, 1, 0],
         [LOST, Claim(gid=2, joined=9, incarnation=7)],
         0,
-        {"loss": "12"},
+        {"loss-after-2": "12"},
     ),
     "lost before its first backup": ([0, 0, 0], [LOST], 1, {"loss": "1"}),
-    "forgotten by a rebuild": ([1, 1, 0], [], 0, {"loss": "12"}),
+    "forgotten by a rebuild": ([1, 1, 0], [], 0, {"loss-after-2": "12"}),
     "forgotten before its first backup": ([0, 0, 0], [], 1, {"loss": "12"}),
 }
 
@@ -198,6 +198,25 @@ async def test_an_incident_knows_the_backups_before_it(case):
     earlier = {each.name: "".join(backup.id for backup in each.earlier) for each in found}
     assert earlier == {f"{group}-{name}": ids for name, ids in expected.items()}
     assert all(("had left" in each.reason) == (not joins) for each in found)
+
+
+@pytest.mark.parametrize("joins_after_loss", [[LOST], []])
+@in_virtual_time
+async def test_a_group_that_once_seemed_lost_gets_a_whole_hold_when_it_is(joins_after_loss, monkeypatch):
+    monkeypatch.setattr(holds, "HOLD_SECONDS", 100)
+    store, groups = InMemory(), {2: GroupBackup(1, 1, f"{2:016x}")}
+    first, second = (Manifest(f"b{n}", "c", n, n, groups=groups) for n in (1, 2))
+    keeper = holds.Holds(store, mock.AsyncMock(return_value=True), lambda note: None)
+
+    async def held(backups, joins):
+        return await keeper.update(await find_incidents(store, backups, joins, {}), backups)
+
+    assert await held([first], []) == {"b1"}  # Recovered controllers lack the join until the map is rebuilt.
+    await asyncio.sleep(holds.HOLD_SECONDS)
+    assert not await held([first, second], [JOINED])
+    assert await held([second], joins_after_loss) == {"b2"}
+    await asyncio.sleep(holds.HOLD_SECONDS)
+    assert not await held([second], joins_after_loss)
 
 
 # ---- Pruning
