@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import AppendEntries, Envelope, InstallSnapshot
-from shardkv.raft.protocol.state import Leader
+from shardkv.raft.protocol.state import Leader, RaftState
 
 if TYPE_CHECKING:
     from shardkv.raft.protocol.core import Raft
@@ -49,7 +49,7 @@ def classify_space(free_bytes: int, reserve_bytes: int, previous: Space) -> Spac
     return Space.LOW if below(reserve_bytes, previous is not Space.ENOUGH) else Space.ENOUGH
 
 
-def quorum_has_space(core: Raft) -> bool:
+def quorum_has_space(core: RaftState) -> bool:
     """Return whether a quorum has enough disk space, according to the followers' last reports."""
     has = {core.id: not core.low_on_space}
     if isinstance(core.role, Leader):
