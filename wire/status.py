@@ -118,7 +118,7 @@ class LinkStatus(Document):
 class GaveWay(Document):
     """Why a replica gave up the leadership. It reports this for as long as leadership avoids it."""
 
-    reason: str = ""  # A value of `raft/protocol/pace.py::Reason`.
+    reason: str = ""  # A value of `raft/protocol/handover.py::Reason`.
     wait_seconds: float = 0.0
     age_seconds: float = 0.0
 

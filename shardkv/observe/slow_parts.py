@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from shardkv.observe.replica_problems import Problem, ProblemKind, disk_hangs, relocation_advice
-from shardkv.raft.protocol.pace import DESCRIPTIONS, Reason
+from shardkv.raft.protocol.handover import DESCRIPTIONS, Reason
 from shardkv.wire.status import (
     GaveWay,
     LinkStatus,

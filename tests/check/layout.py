@@ -66,7 +66,9 @@ CLIENT_MAY_IMPORT = {
     "shardctrler/shard_map.py",
 }
 # Other packages may import these types of the Raft protocol, but never its core.
-PROTOCOL_TYPES = {f"raft/protocol/{name}.py" for name in ("clock", "membership", "messages", "space")}
+PROTOCOL_TYPES = {
+    f"raft/protocol/{name}.py" for name in ("clock", "handover", "membership", "messages", "space")
+}
 
 # A pure file uses no clock, disk, network, global randomness or framework. These files are pure, and so is all
 # of raft/protocol/.

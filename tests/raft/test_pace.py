@@ -9,8 +9,9 @@ from click.testing import CliRunner
 
 from shardkv.cli.commands import serve
 from shardkv.raft import transport
+from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVoteReply, TimeoutNow
-from shardkv.raft.protocol.pace import Pace, PaceOptions, Reason
+from shardkv.raft.protocol.pace import Pace, PaceOptions
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from tests.raft.bare import TICK, Core
