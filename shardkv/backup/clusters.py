@@ -18,7 +18,6 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ANY_INCARNATION
 
 GroupIdentity = tuple[int, int]  # A group's number and its incarnation.
-SUFFIX_DIGITS = 8  # This many digits of an incarnation distinguish clusters with the same name.
 
 
 @dataclass
@@ -41,8 +40,7 @@ class BackedUpCluster:
 
     def _long_label(self, group: GroupIdentity) -> str:
         _, incarnation = group
-        suffix = f"{incarnation:016x}"[-SUFFIX_DIGITS:]
-        return f"{self.name}/{suffix}"
+        return f"{self.name}/{incarnation:016x}"
 
 
 def groups_of(manifest: Manifest) -> set[GroupIdentity]:

@@ -33,18 +33,21 @@ def chosen(store, id="", at=None, **options):
 
 
 @pytest.mark.parametrize("at", [None, 30, LATEST])
-@pytest.mark.parametrize(("name", "old", "new"), [("d", "c", "d"), ("c", "c/00000007", "c/00000008")])
+@pytest.mark.parametrize(
+    ("name", "old", "new"), [("d", "c", "d"), ("c", "c/00000007075d1e37", "c/00000008075d1e37")]
+)
 def test_one_of_several_clusters_must_be_chosen(at, name, old, new):
     store = InMemory()
-    add_backup(store, 10, {1: 7})
-    add_backup(store, 20, {1: 7})
+    lost, successor = 0x00000007_075D1E37, 0x00000008_075D1E37  # All new incarnations end alike.
+    add_backup(store, 10, {1: lost})
+    add_backup(store, 20, {1: lost})
     assert chosen(store, at=at) == chosen(store, at=at, own_groups={(1, 9)}) == "b20"
-    add_backup(store, 30, {1: 8}, name)
+    add_backup(store, 30, {1: successor}, name)
     for own_groups in ((), {(1, 9)}):
         with pytest.raises(BackupError, match=rf"several.*--cluster: {old} \(2 backups.*; {new} \(1 backup"):
             chosen(store, at=at, own_groups=own_groups)
-    assert chosen(store, at=at, label=old) == chosen(store, at=at, own_groups={(1, 7)}) == "b20"
-    assert chosen(store, at=at, label=new, own_groups={(1, 7)}) == "b30"
+    assert chosen(store, at=at, label=old) == chosen(store, at=at, own_groups={(1, lost)}) == "b20"
+    assert chosen(store, at=at, label=new, own_groups={(1, lost)}) == "b30"
     assert chosen(store, "b10", at) == chosen(store, "b10", at, label=old) == "b10"
     with pytest.raises(BackupError, match=f"is of cluster {old}, not of {new}"):
         chosen(store, "b10", at, label=new)

@@ -476,8 +476,9 @@ def verify(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
             f"backup {manifest.id} is complete: "
             f"{plural(len(manifest.digests()), 'chunk matches its checksum', 'chunks match their checksums')}, "
             f"and {fields['pairs']:,} {'key matches' if fields['pairs'] == 1 else 'keys match'} "
-            f"the counts and digests of their shards. It is a backup of cluster {manifest.cluster}"
+            "the counts and digests of their shards"
         )
+        print_line(f"it is a backup of cluster {manifest.cluster}")
 
 
 @backup.command()
@@ -539,10 +540,6 @@ def _point_json(point: RestorePoint) -> dict[str, object]:
         "cluster_label": point.cluster.label,
         "moment": format_time(point.time_ms),
     }
-
-
-def _describe_backup(point: RestorePoint) -> str:
-    return f"backup {point.manifest.id} of cluster {point.cluster.label}"
 
 
 def _newer_archive(manifest: Manifest) -> str:
@@ -691,8 +688,9 @@ def restore(
         return
     print_line(
         f"restored {plural(keys, 'key')} ({decimal(size)}) as they were at {shown}, "
-        f"from {_describe_backup(point)}"
+        f"from backup {point.manifest.id}"
     )
+    print_line(f"it is a backup of cluster {point.cluster.label}")
     if users:
         print_line(users)
     for change in applied_changes:
@@ -982,7 +980,7 @@ def put_back_command(
     outcome = f"{found.missing:,} would come back" if dry_run else f"{plural(found.put_back, 'is', 'are')} back"
     others = plural(found.other, "has another value now, and keeps it", "have other values now, and keep them")
     print_line(f"of {plural(found.keys, 'key')} at {format_time(shown)}, {outcome}; {others}")
-    print_line(f"the source is {_describe_backup(point)}")
+    print_line(f"the source is backup {point.manifest.id} of cluster {point.cluster.label}")
     if found.locks:
         print_line(
             "1 lock or registration was skipped: its holder must acquire it again"
