@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from itertools import chain
@@ -11,6 +11,7 @@ from operator import lt
 
 from shardkv.backup.account_records import prune_records
 from shardkv.backup.archive import ArchivedGroup, list_segments, read_watermark, watermark_name
+from shardkv.backup.clusters import group_by_cluster
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
 from shardkv.backup.manifest import (
@@ -187,7 +188,7 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
         archive = await list_segments(store, cluster)
         with_name = [manifest for manifest in remaining if manifest.cluster == cluster]
         # The backups of another cluster with the same name must not keep this archive from being pruned.
-        of_cluster = [manifest for manifest in with_name if _has_any_group(manifest, archive)] or with_name
+        of_cluster = await _backups_of_archived_cluster(store, with_name, archive) or with_name
         of_cluster.sort(key=lambda manifest: manifest.config_num)  # A wrong clock may have dated a backup.
         for group, of_group in archive.items():
             group_backups = [manifest.groups.get(group.gid) for manifest in of_cluster]
@@ -214,6 +215,17 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
             if gone:
                 await store.delete(watermark_name(cluster, group))
     return count
+
+
+async def _backups_of_archived_cluster(
+    store: Store, manifests: list[Manifest], archived: Collection[ArchivedGroup]
+) -> list[Manifest]:
+    """All backups of the cluster with these groups, including those from before any of them had joined."""
+    found = []
+    for cluster in await group_by_cluster(store, manifests):
+        if any(_has_any_group(manifest, archived) for manifest in cluster.backups):
+            found += cluster.backups
+    return found
 
 
 def _has_any_group(manifest: Manifest, groups: Iterable[ArchivedGroup]) -> bool:
