@@ -66,6 +66,7 @@ class LevelUpgrader:
         self._replica, self._dialer, self._call = replica, dialer, call
         self._level, self._entries = level, {**(earlier or {}), newest: entry}
         self.goal = newest  # No upgrade goes beyond this level.
+        self.is_goal_known = True  # Until it is, a due upgrade waits.
         self.is_needed = True
         self.founder_level = 0  # The release that founded the group is known to support this level.
         # Members may still be starting for the first time, so the level does not rise past them by itself.
@@ -159,7 +160,7 @@ class LevelUpgrader:
         """Propose the highest level that the poll allows, if there is one."""
         wanted = [level for level in self._entries if self._level() < level <= self.goal]
         allowed = [level for level in wanted if not self._automatic_obstacles(poll, level)]
-        if not allowed:
+        if not allowed or not self.is_goal_known:
             return
         try:
             await self._replica.propose(self._entries[max(allowed)])

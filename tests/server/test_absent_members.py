@@ -208,3 +208,16 @@ def test_the_record_of_the_oldest_member_only_falls_and_survives_a_restart() -> 
         assert OldestMember(disk.open(), 6).level == 0
 
     loop.run(scenario(), 100)
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_level_that_is_requested_before_the_first_sync_does_not_keep_a_new_group_back(world):
+    joining = asyncio.ensure_future(world.join(2))
+    while not any(process.server and process.raft.is_leader for process in world.of(2)):
+        await asyncio.sleep(0.0002)
+    [process] = world.of(2)
+    process.disk.faults.sync_seconds = (0.5, 0.5)
+    assert not process.group.machine.incarnation
+    process.group._levels.request()
+    await joining
+    assert await levels_of(world, 2) == {LEVEL}
