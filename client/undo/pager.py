@@ -16,9 +16,11 @@ from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
 from shardkv.wire.kv.watches import Span
 
+MIN_UNIX_SECONDS = 10**8  # As a Unix time this is in 1973, and as a duration it is three years.
+
 
 class BadPeriod(ValueError):
-    """The period of an undo is reversed, or lies in the future."""
+    """The period of an undo is reversed, lies in the future, or begins with a duration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,12 @@ class UndoPager(HistoryPager):
         self, span: Span, since: datetime | float, until: datetime | float | None, allows_gaps: bool
     ) -> None:
         super().__init__(span, since, allows_gaps)
+        # Read as a Unix time, "60 seconds ago" would revert the whole log. Only 0 asks for that.
+        if not isinstance(since, datetime) and since != 0 and since < MIN_UNIX_SECONDS:
+            raise BadPeriod(
+                f"`since` must be a datetime or a recent Unix time, but {since:g} looks like a duration: "
+                f"give `time.time() - {abs(since):g}`"
+            )
         self._since = _to_datetime(to_wall_ms(since))
         self._until = None if until is None else _to_datetime(to_wall_ms(until, "until"))
         if self._until is not None and self._until < self._since:

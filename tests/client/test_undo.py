@@ -210,6 +210,8 @@ async def test_the_period_includes_both_ends_and_must_not_be_reversed_or_in_the_
     since = await now(world)
     await clerk.put("a", "1")
     for period, message in (
+        ({"since": 60, "partial": True}, "looks like a duration"),
+        ({"since": -60, "partial": True}, "looks like a duration"),
         ({"since": since + 5}, "begins at .* in the future"),
         ({"since": since, "until": since + 70}, "ends at .* in the future"),
         ({"since": since, "until": since - 1}, "before it begins"),
