@@ -16,6 +16,7 @@ from shardkv.client import AsyncShardClerk
 from shardkv.client.operations import TRAFFIC_BY_CONSISTENCY
 from shardkv.client.transport.replica_selector import RTT_CHECK_SECONDS
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
+from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status
 from tests.backup.in_memory import InMemory
@@ -92,7 +93,10 @@ async def mean_seconds(clerk: AsyncShardClerk, pause: float) -> float:
 async def test_between_three_sites_the_latency_of_each_call_matches_the_distance(world: World) -> None:
     round_trip, max_ratio = 0.07, 1.3
     world.network.distance = three_sites(round_trip / 2)
-    at = (await world.leader(1)).replica % 3
+    leader = await world.leader(1)
+    for peer in leader.raft.core.role.progress.values():
+        peer.rtt = RoundTrips()  # To a leader that has seen the sites side by side, its uplink has become slow.
+    at = leader.replica % 3
     for site, clerk in enumerate([world.clerk() for _ in range(3)]):
         # With each kind of read, the clerk discovers the leader and measures the RTTs.
         for consistency in list(TRAFFIC_BY_CONSISTENCY) * 4:

@@ -27,6 +27,7 @@ from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, 
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
+from tests.raft.bare import Core
 from tests.server.one_replica import OneReplica, sections_in
 from tests.server.test_versions import frame_of
 from tests.sim.loop import world_time
@@ -118,6 +119,7 @@ class Server(OneReplica):
 
     def __init__(self, level=6):
         super().__init__(level=level)
+        self.core = Core()  # The write path times the entries of this log.
         self.upgrade_requests = 0
         full_quorum, queues = (
             SimpleNamespace(blocks_commits=False),
