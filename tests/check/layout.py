@@ -138,6 +138,8 @@ ALLOWED_IMPORTERS = {
     "aiohttp": ("shardkv/web/",),
     "click": ("shardkv/cli/",),
     "cryptography": (
+        "wire/security/certificate_chains.py",
+        "wire/security/certificate_checks.py",
         "wire/security/sealing.py",
         "wire/security/secret_rotation.py",
         "wire/security/tls.py",

@@ -1,0 +1,66 @@
+"""X.509 path building: finds the CAs on which a certificate depends. It needs the package `cryptography`.
+
+Python's `ssl` reveals a verified chain only since 3.13, and none for a certificate that has expired. This file
+checks only names and signatures. Whether a chain is acceptable is up to OpenSSL (`certificate_checks.py`).
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Collection
+from contextlib import suppress
+from datetime import datetime
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+_PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+MAX_CHAIN_LENGTH = 10  # This bounds the search if CAs have signed each other.
+
+
+def certificates_in(pem: bytes) -> list[x509.Certificate]:
+    """The certificates in a PEM file, without those that cannot be parsed."""
+    found = []
+    for block in _PEM.findall(pem):
+        with suppress(ValueError, x509.InvalidVersion):
+            found.append(x509.load_pem_x509_certificate(block))
+    return found
+
+
+def authorities_of(context: ssl.SSLContext) -> list[x509.Certificate]:
+    """The CAs that a context trusts. A bundle may have old ones that `cryptography` cannot parse."""
+    blocks = [ssl.DER_cert_to_PEM_cert(each) for each in context.get_ca_certs(binary_form=True)]
+    return certificates_in("".join(blocks).encode())
+
+
+def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def build_chain(
+    certificate: x509.Certificate,
+    intermediates: Collection[x509.Certificate],
+    trusted: Collection[x509.Certificate],
+) -> list[x509.Certificate]:
+    """The certificate and its CAs, up to a root or as far as the issuers are known.
+
+    Like OpenSSL, this prefers a `trusted` issuer to one of the `intermediates`. If a CA has several
+    certificates, the one that expires last counts, because OpenSSL turns to it once the others have expired.
+    """
+    chain = [certificate]
+    while len(chain) < MAX_CHAIN_LENGTH and not is_issued_by(chain[-1], chain[-1]):
+        trusted_issuers = [each for each in trusted if is_issued_by(chain[-1], each)]
+        issuers = trusted_issuers or [each for each in intermediates if is_issued_by(chain[-1], each)]
+        if not issuers:
+            break
+        chain.append(max(issuers, key=expiry_of))
+    return chain
+
+
+def expiry_of(certificate: x509.Certificate) -> datetime:
+    return certificate.not_valid_after_utc

@@ -1,0 +1,266 @@
+"""Checks that peers would accept a certificate, by TLS handshakes in memory.
+
+OpenSSL judges the chain, the dates, the usages, the host names and the revocation list, exactly as it does on a
+real connection. This file explains its verdict, and adds the checks that come after a handshake, and those of
+gRPC's TLS library. `client_defect` needs only the standard library, so clients can use it.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any
+
+from shardkv.wire.security.auth import (
+    Member,
+    NodeName,
+    certificate_id,
+    common_name,
+    is_valid_for,
+    node_names_in,
+)
+from shardkv.wire.security.tls_contexts import Tls, summarize
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
+
+class DefectKind(Enum):
+    UNTRUSTED = auto()  # The CA file or the revocation list does not cover the certificate's issuer.
+    EXPIRED = auto()
+    NOT_YET_VALID = auto()
+    USAGE = auto()
+    HOST = auto()
+    IDENTITY = auto()  # The certificate names another process, or a user.
+    REVOKED = auto()
+    REVOCATION_LIST = auto()  # The list has expired, or is not valid yet.
+    GRPC = auto()  # Only gRPC clients reject the certificate.
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Defect:
+    """The reason why peers would reject a certificate. The text names the file, and says what to do."""
+
+    kind: DefectKind
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+# OpenSSL's verification errors (X509_V_ERR_* in x509_vfy.h), which `ssl` does not export.
+_KINDS = {
+    2: DefectKind.UNTRUSTED,  # UNABLE_TO_GET_ISSUER_CERT
+    3: DefectKind.UNTRUSTED,  # UNABLE_TO_GET_CRL
+    7: DefectKind.UNTRUSTED,  # CERT_SIGNATURE_FAILURE
+    9: DefectKind.NOT_YET_VALID,  # CERT_NOT_YET_VALID
+    10: DefectKind.EXPIRED,  # CERT_HAS_EXPIRED
+    11: DefectKind.REVOCATION_LIST,  # CRL_NOT_YET_VALID
+    12: DefectKind.REVOCATION_LIST,  # CRL_HAS_EXPIRED
+    18: DefectKind.UNTRUSTED,  # DEPTH_ZERO_SELF_SIGNED_CERT
+    19: DefectKind.UNTRUSTED,  # SELF_SIGNED_CERT_IN_CHAIN
+    20: DefectKind.UNTRUSTED,  # UNABLE_TO_GET_ISSUER_CERT_LOCALLY
+    21: DefectKind.UNTRUSTED,  # UNABLE_TO_VERIFY_LEAF_SIGNATURE
+    23: DefectKind.REVOKED,  # CERT_REVOKED
+    26: DefectKind.USAGE,  # INVALID_PURPOSE
+    62: DefectKind.HOST,  # HOSTNAME_MISMATCH
+    64: DefectKind.HOST,  # IP_ADDRESS_MISMATCH
+}
+_NO_REVOCATION_LIST = 3  # UNABLE_TO_GET_CRL
+_GRPC_CURVES = ("secp256r1", "secp384r1")
+
+# Takes a certificate as `summarize` returns it. Returns why it is not the holder's, or "".
+IdentityCheck = Callable[[Mapping[str, Any]], str]
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """What a server's certificate must say about the process that presents it."""
+
+    hosts: tuple[str, ...] = ()  # The names or addresses that peers dial.
+    identity_problem: IdentityCheck = lambda certificate: ""
+    # Whether other processes of the cluster and gRPC clients connect to it. That is false for a Redis proxy.
+    is_member: bool = True
+
+    @classmethod
+    def replica(cls, member: Member, host: str) -> Holder:
+        def identity_problem(certificate: Mapping[str, Any]) -> str:
+            if is_valid_for(certificate, member):
+                return ""
+            uri = NodeName(member.cluster, member.group, member.replica).uri
+            return f"is not for {member}: it needs the URI {uri} or {NodeName(member.cluster).uri}"
+
+        return cls((host,), identity_problem)
+
+    @classmethod
+    def node(cls, cluster: str, host: str) -> Holder:
+        def identity_problem(certificate: Mapping[str, Any]) -> str:
+            if NodeName(cluster) in node_names_in(certificate):
+                return ""
+            return f"is not for a node of cluster {cluster!r}: it needs the URI {NodeName(cluster).uri}"
+
+        return cls((host,), identity_problem)
+
+    @classmethod
+    def redis_proxy(cls) -> Holder:
+        def identity_problem(certificate: Mapping[str, Any]) -> str:
+            user = common_name(certificate)
+            if not user:
+                return ""
+            return (
+                f"is for the user {user!r}, whose permissions every Redis client would have: "
+                "get one without a common name, as from `shardkv certs DIR --redis`"
+            )
+
+        return cls((), identity_problem, is_member=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Presented:
+    """One version of a server's files, as its peers see it."""
+
+    tls: Tls
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    certificate: Certificate
+
+
+def client_defect(tls: Tls) -> Defect | None:
+    """Why a server would reject this client, or None. Raises BadCertificate if the files cannot be loaded.
+
+    UNTRUSTED is only a suspicion: a client's CA file need not contain its own issuer, if the servers have
+    another one. So that kind is returned only if nothing else is wrong.
+    """
+    client = tls.client()
+    # The server in memory presents the client's certificate, which need not be valid for a server.
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    defect = _handshake_defect(tls, client, tls.server())
+    if defect is None or defect.kind is not DefectKind.UNTRUSTED:
+        return defect
+    # A server that trusts the certificate itself still checks its dates and usages.
+    trusting = Tls(tls.cert, tls.key, ca=tls.cert).server()
+    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return _handshake_defect(tls, client, trusting) or defect
+
+
+def server_defect(files: Presented, holder: Holder, revoked: Collection[bytes] = ()) -> Defect | None:
+    """Why a peer with the same CA file would reject this process as a server or as a client, or None.
+
+    `revoked` has the ids of the certificates that the cluster has revoked.
+    """
+    path, summary = files.tls.cert, summarize(files.certificate)
+    if problem := holder.identity_problem(summary):
+        return Defect(DefectKind.IDENTITY, f"certificate {path} {problem}")
+    if certificate_id(summary) in revoked:
+        return Defect(DefectKind.REVOKED, f"certificate {path}: the cluster has revoked it: get a new one")
+    for host in holder.hosts or (None,):
+        if defect := _handshake_defect(files.tls, files.client, files.server, host):
+            return defect
+    if holder.is_member and (problem := _grpc_problem(files.certificate)):
+        return Defect(DefectKind.GRPC, f"certificate {path}: gRPC clients reject it, because {problem}")
+    return None
+
+
+def switch_defect(old: Presented, new: Presented, holder: Holder, dialled: Iterable[str] = ()) -> Defect | None:
+    """Why those who accept a running process with the `old` files would reject the `new` ones, or None.
+
+    `dialled` are the host names under which clients have reached the process. `new` must have no other defect.
+    """
+    path = new.tls.cert
+    restart = "stop the process, and start it with these files"
+    for host in sorted(dialled):
+        if _is_valid_for_host(old, host) and not _is_valid_for_host(new, host):
+            text = (
+                f"certificate {path} lacks the host {host}, which clients use: add it "
+                f"(`shardkv certs --host`). If they no longer do, {restart}"
+            )
+            return Defect(DefectKind.HOST, text)
+    if not holder.is_member:
+        return None  # The servers' CA file may differ from a proxy's, so the old one proves nothing.
+    # The peers have no way to tell us their CA file. The one that we have shared with them is the best guess.
+    defect = _handshake_defect(new.tls, old.client, new.server)
+    if defect is None or defect.kind is not DefectKind.UNTRUSTED:
+        return None
+    lists = " and its list to their --tls-crl" if new.tls.crl is not None else ""
+    text = (
+        f"certificate {path} is from a CA that this process has not trusted so far, so its peers may not "
+        "either: keep the old certificate until you have added the new CA to the CA file of all "
+        f"processes{lists}. If they trust it already, {restart}"
+    )
+    return Defect(DefectKind.UNTRUSTED, text)
+
+
+def _is_valid_for_host(files: Presented, host: str) -> bool:
+    defect = _handshake_defect(files.tls, files.client, files.server, host)
+    return defect is None or defect.kind is not DefectKind.HOST
+
+
+def _handshake_defect(
+    tls: Tls, client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None
+) -> Defect | None:
+    """Do a handshake in memory, and describe its failure as a defect of the files `tls`."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
+    except ValueError:
+        return Defect(DefectKind.HOST, f"no certificate can be valid for the host {host!r}: use another name")
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    # TLS 1.3 has three flights, or five if the server asks for another key share.
+    for end in (client_end, server_end) * 3:
+        try:
+            with suppress(ssl.SSLWantReadError):
+                # This bypasses the hooks of `TlsFiles`, which are meant for real peers.
+                ssl.SSLObject.do_handshake(end)
+        except ssl.SSLCertVerificationError as error:
+            usage = "serverAuth" if end is client_end else "clientAuth"
+            return _explain(error, tls, usage, host)
+        except ssl.SSLError as error:
+            reason = (error.reason or str(error)).replace("_", " ").lower()
+            text = f"certificate {tls.cert}: a TLS 1.3 handshake with it fails ({reason}): get another one"
+            return Defect(DefectKind.OTHER, text)
+    return None
+
+
+def _explain(error: ssl.SSLCertVerificationError, tls: Tls, usage: str, host: str | None) -> Defect:
+    """Describe a failed verification. `usage` is the extended key usage that the verifying end has required."""
+    kind, cause = _KINDS.get(error.verify_code, DefectKind.OTHER), error.verify_message
+    if error.verify_code == _NO_REVOCATION_LIST:
+        return Defect(kind, f"revocation list {tls.crl}: the CA that signed {tls.cert} has not signed it")
+    if kind is DefectKind.REVOCATION_LIST:
+        return Defect(kind, f"revocation list {tls.crl}: it is not valid now ({cause}): renew it")
+    reasons = {
+        DefectKind.UNTRUSTED: (
+            f"no CA in {tls.ca} has signed it ({cause}): add its root CA there, and append any intermediate "
+            "CAs to the certificate"
+        ),
+        DefectKind.EXPIRED: "it or one of its CAs has expired by this machine's clock: renew it",
+        DefectKind.NOT_YET_VALID: "it or one of its CAs is not valid yet by this machine's clock: wait",
+        DefectKind.USAGE: (
+            f"it or one of its CAs does not allow {usage}: get one with that extended key usage, and with the "
+            "key usage digitalSignature"
+        ),
+        DefectKind.HOST: f"it is not valid for the host {host}: get one with that subject alternative name",
+        DefectKind.REVOKED: f"{tls.crl} lists it as revoked: get a new one",
+    }
+    reason = reasons.get(kind, f"peers reject it ({cause}): get another one")
+    return Defect(kind, f"certificate {tls.cert}: {reason}")
+
+
+def _grpc_problem(certificate: Certificate) -> str:
+    """Why BoringSSL, which gRPC uses in Python and C++, rejects a server that OpenSSL accepts. Empty if not."""
+    from cryptography import x509  # The imports are local because only servers need this package.
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+    with suppress(x509.ExtensionNotFound):
+        if not certificate.extensions.get_extension_for_class(x509.KeyUsage).value.digital_signature:
+            return "it lacks the key usage digitalSignature: get one with it"
+    key = certificate.public_key()
+    is_on_known_curve = isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _GRPC_CURVES
+    if not (is_on_known_curve or isinstance(key, rsa.RSAPublicKey)):
+        return "of its type of key: get one with RSA, or with ECDSA on P-256 or P-384"
+    return ""
