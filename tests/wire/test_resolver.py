@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.wire.rpc import resolver
+from shardkv.wire.util import daemon_calls
 
 # The lookup never returns, so the program only ends if nothing waits for it.
 SILENT_DNS = """
@@ -86,6 +87,6 @@ def test_a_name_is_resolved_when_no_thread_can_start(monkeypatch: pytest.MonkeyP
     def fail(*_: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    monkeypatch.setattr(resolver, "_thread", SimpleNamespace(start_new_thread=fail))
+    monkeypatch.setattr(daemon_calls, "_thread", SimpleNamespace(start_new_thread=fail))
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses("127.0.0.1"))
     assert asyncio.run(resolver.resolve("at-exit.invalid")) == ["127.0.0.1"]

@@ -22,7 +22,7 @@ from typing import Any
 
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, HandshakeRejected
-from shardkv.wire.rpc.resolver import resolve, unpatched
+from shardkv.wire.rpc.resolver import resolve
 from shardkv.wire.rpc.stream import (
     CALL,
     PING,
@@ -36,6 +36,7 @@ from shardkv.wire.rpc.stream import (
 )
 from shardkv.wire.security.auth import LOGIN
 from shardkv.wire.util.address import split_address
+from shardkv.wire.util.daemon_calls import unpatched
 from shardkv.wire.util.platform import IS_POSIX
 
 RECEIVE_BYTES = 64 << 10
