@@ -3,8 +3,9 @@
     shardkv://10.0.0.1:7400,10.0.0.2:7400?timeout=5
     shardkv://app:TOKEN@10.0.0.1:7400?tls_cert=app.pem&tls_key=app.key&tls_ca=ca.pem
 
-The environment variables are those that the command line reads. Files are read once, when the clerk is created.
-Invalid settings raise ValueError or TypeError, whose messages never contain a token or a secret.
+The environment variables are those that the command line reads. Token and secret files are read once, when the
+clerk is created. Invalid settings raise ValueError or TypeError, whose messages never contain a token or a
+secret.
 """
 
 from __future__ import annotations

@@ -52,6 +52,13 @@ class HandshakeFailed(Unreachable):
     """The peer is running, but one end rejected the other's secret, certificate or cluster id."""
 
 
+class CertificateRejected(HandshakeFailed):
+    """The server has closed the connection right after it got our certificate.
+
+    It gives no reason, so a server that stops or is overloaded at that moment causes this error too.
+    """
+
+
 class Dialer(Protocol):
     """An RPC client that can call any address."""
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 import uvloop
 
 from shardkv.resp.proxy import RedisProxy
-from shardkv.wire.security.auth import common_name
-from shardkv.wire.security.tls import Tls, TlsFiles
+from shardkv.resp.tls_files import ProxyTlsFiles, describe_user_certificate
+from shardkv.wire.security.tls import Tls
 
 
 class CannotOpen(Exception):
@@ -27,11 +27,8 @@ def run(
     on_open: Callable[[int], object],
 ) -> None:
     """Serve until a signal arrives. `on_open` is called with the port. Raises CannotOpen, BadCertificate."""
-    if tls is not None and (user := common_name(tls.shown())):
-        raise CannotOpen(
-            f"{tls.cert} is a certificate of the user {user!r}, whose permissions every Redis client would "
-            "have: give one that has no permissions, from `shardkv certs DIR --redis`"
-        )
+    if tls is not None and (problem := describe_user_certificate(tls)):
+        raise CannotOpen(problem)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(controllers, host, port, timeout, prefix, tls, on_open))
 
@@ -46,7 +43,7 @@ async def _serve(
     on_open: Callable[[int], object],
 ) -> None:
     loop, stopped = asyncio.get_running_loop(), asyncio.Event()
-    certificates = TlsFiles(tls) if tls is not None else None
+    certificates = ProxyTlsFiles(tls) if tls is not None else None
     watching = loop.create_task(certificates.watch()) if certificates is not None else None
     if certificates is not None:
         loop.add_signal_handler(signal.SIGHUP, certificates.wake)

@@ -79,6 +79,7 @@ class Stage(IntEnum):
     NO_CONTACT = auto()
     REFUSED = auto()
     BROKEN_HANDSHAKE = auto()  # TLS has failed, or the server has closed the connection before its welcome.
+    CERTIFICATE_REJECTED = auto()  # The server has closed it right after it got our certificate.
     REJECTED = auto()  # One end has rejected the other's hello or welcome.
     DENIED = auto()  # The server does not accept our login.
 

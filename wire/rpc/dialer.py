@@ -22,6 +22,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
+    CertificateRejected,
     Code,
     Dialer,
     HandshakeFailed,
@@ -49,6 +50,7 @@ from shardkv.wire.rpc.stream import (
     tcp_min_rtt,
 )
 from shardkv.wire.security.auth import LOGIN, Credentials, Login
+from shardkv.wire.security.client_contexts import DialContexts
 from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import host_of, split_address
@@ -71,6 +73,11 @@ DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the r
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 SUSPECT_CERTIFICATE = "our certificate may have expired or be revoked"
 
+# How far a stream has come if it ends with this type of error.
+_STAGES: dict[type[Unreachable], Stage] = {
+    HandshakeFailed: Stage.BROKEN_HANDSHAKE,
+    CertificateRejected: Stage.CERTIFICATE_REJECTED,
+}
 
 MessageHandler = Callable[[bytes], None]
 
@@ -83,6 +90,7 @@ class _ClientStream(Stream):
         self._connection, self._handshake = connection, handshake
         self._paused = True  # Records are queued until the welcome arrives.
         self._welcomed = False
+        self.welcomed_at = inf
         self._dialled_at, self._hello_sent_at = self._loop.time(), 0.0
         self._channel = Channel()
         self._progress_reported_at = -inf  # When the server last reported that a record of ours is arriving.
@@ -126,11 +134,12 @@ class _ClientStream(Stream):
             self._connection.rtt_seconds = self.keepalive.rtt_seconds
         self._channel = Channel.of(transport)
         abort_when_revoked(self, transport)
+        self.failure_type = HandshakeFailed
         if transport.get_extra_info("ssl_object") is not None:
             # With TLS 1.3, the handshake ends for us before the server verifies our certificate.
             self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: {SUSPECT_CERTIFICATE}"
+            self.failure_type = CertificateRejected
         self._hello_sent_at = self._loop.time()
-        self.failure_type = HandshakeFailed
         self._transport.write(self._handshake.begin(self._channel))
 
     def resume_writing(self) -> None:
@@ -156,7 +165,7 @@ class _ClientStream(Stream):
             if was_pinged:  # Send one pong, even if many pings have piled up during a stall of this process.
                 self.send_record(PONG, 0, "", b"")
         except HandshakeRejected as error:
-            self.failure_reason = str(error)
+            self.failure_reason, self.failure_type = str(error), HandshakeFailed
             if self.outcome is None:
                 self._connection.on_rejected(self, self.failure_reason, error.denied)
             self._lose_race(Stage.DENIED if error.denied else Stage.REJECTED)
@@ -179,6 +188,7 @@ class _ClientStream(Stream):
             self.abort()
             return False
         self._welcomed, self._paused = True, False
+        self.welcomed_at = self._loop.time()
         # At a busy server, this is longer than the RTT.
         handshake_seconds = self._loop.time() - self._hello_sent_at
         self.keepalive.rtt_seconds = min(self.keepalive.rtt_seconds, handshake_seconds)
@@ -224,7 +234,9 @@ class _ClientStream(Stream):
     def connection_lost(self, error: Exception | None) -> None:
         # This comes first, because the send queue shows which calls were never sent.
         self._connection.on_broken(self, self.failure_reason)
-        self._lose_race(Stage.BROKEN_HANDSHAKE if self.failure_type is HandshakeFailed else Stage.NO_CONTACT)
+        if self.failure_type is CertificateRejected:
+            self._connection.on_certificate_rejected()
+        self._lose_race(_STAGES.get(self.failure_type, Stage.NO_CONTACT))
         super().connection_lost(error)
 
 
@@ -467,6 +479,7 @@ class Connection:
             seconds = LONG_DIAL_SECONDS
         try:
             async with asyncio.timeout(seconds):
+                await _refresh(self._tls)
                 ips = await self._look_up()
                 if len(ips) == 1:
                     await self._open_socket(stream, ips[0])
@@ -532,7 +545,9 @@ class Connection:
 
     def _on_failure(self, stream: _ClientStream, failure: Failure) -> None:
         """Fail the calls that wait in a stream that has not connected."""
-        if failure.stage >= Stage.BROKEN_HANDSHAKE:
+        if failure.stage is Stage.CERTIFICATE_REJECTED:
+            stream.failure_type = CertificateRejected
+        elif failure.stage >= Stage.BROKEN_HANDSHAKE:
             stream.failure_type = HandshakeFailed
         if failure.stage < Stage.REJECTED:
             self.on_broken(stream, failure.reason)
@@ -591,6 +606,10 @@ class Connection:
             log.info("%s accepts our stream again", self.address)
         self._rejections, self._denial, self._logged_rejection, self._no_messages_until = 0, None, "", 0.0
 
+    def on_certificate_rejected(self) -> None:
+        if isinstance(self._tls, DialContexts):
+            self._tls.on_rejected()
+
     def on_rejected(self, stream: _ClientStream, reason: str, denied: bool) -> None:
         """Handle a handshake that one end has rejected. Pending calls fail with the reason."""
         may_be_new = isinstance(self._credentials, Login) and not self._requested_reload
@@ -623,6 +642,10 @@ class Connection:
             return
         self._stream, self._denial = None, None
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
+        if isinstance(self._tls, DialContexts):
+            # After a revocation, all servers close a client's established streams together. Callers that try
+            # each replica once would find none during the delay, although a renewed certificate would work.
+            self._no_dial_until = min(self._no_dial_until, stream.welcomed_at + RETRY_SECONDS)
         # Calls fail with this error until the next attempt.
         self._failure_reason, self._failure_type = (
             reason,
@@ -649,13 +672,19 @@ class Connection:
                 self.on_broken(stream, "this process closed the connection")
 
 
+async def _refresh(tls: Callable[[], ssl.SSLContext] | None) -> None:
+    """Load a client's TLS files if they have changed. A server polls its files instead."""
+    if isinstance(tls, DialContexts):
+        await tls.refresh()
+
+
 class TcpDialer:
     """A `Dialer` for TCP, with one `Connection` for each address."""
 
     def __init__(
         self,
         cluster: str = "",
-        tls: Tls | TlsFiles | None = None,
+        tls: Tls | TlsFiles | DialContexts | None = None,
         login: Credentials = None,
         founding: FoundingId | None = None,
     ) -> None:
@@ -668,8 +697,8 @@ class TcpDialer:
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
 
     def clone(self) -> TcpDialer:
-        """Return a dialer with the same login, certificates and founding id, and no connections. It reads no
-        file, because a forked worker may have dropped its privileges.
+        """Return a dialer with the same login, certificates and founding id, and no connections. It shares
+        the last good TLS files, because a forked worker may have lost the permission to read them.
         """
         clone = TcpDialer(login=self._credentials, founding=self.founding)
         clone._tls = self._tls
@@ -727,6 +756,7 @@ class TcpDialer:
         """Open a stream for blocking callers, to the same machine as the first one. Raises Unreachable."""
         connection = self._connection(address)
         handshake = ClientHandshake(self._credentials, self.cluster, address, None, founding=self.founding)
+        await _refresh(self._tls)
         context = None if self._tls is None else self._tls()
         try:
             async with asyncio.timeout(LONG_DIAL_SECONDS):

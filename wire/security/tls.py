@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from shardkv.wire.security.auth import Audit, NoAudit, certificate_id
+from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
+from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.tls_contexts import BadCertificate as BadCertificate
 from shardkv.wire.security.tls_contexts import Tls as Tls
 from shardkv.wire.security.tls_contexts import certificate_hash as certificate_hash
@@ -46,9 +48,6 @@ WARNING_INTERVAL_SECONDS = 86_400.0
 
 _CRL_BEGIN = b"-----BEGIN X509 CRL-----"
 
-# The modification time, size and inode of each file.
-FileVersions = tuple[tuple[int, int, int], ...]
-
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
@@ -61,6 +60,7 @@ class _Loaded:
     certificate_id: bytes
     expires_at: float  # The earliest expiry of our certificate or a CA's, as a Unix time in seconds.
     crl_expires_at: float | None  # When the revocation list must be replaced, if known.
+    crl: bytes
 
 
 class _CheckedConnection(ssl.SSLObject):
@@ -89,23 +89,38 @@ class TlsFiles:
     after SIGHUP. They do so on a thread, because the file system may hang.
     """
 
+    _truncation_seconds = 0.0  # See `Reloader`. A CA that is removed from a server must not stay trusted.
+
     def __init__(self, tls: Tls, audit: Audit | None = None) -> None:
         """Load the files. Raises BadCertificate."""
         self.tls = tls
         self.audit: Audit = audit or NoAudit()
-        self._versions = _file_versions(tls)
         self.revoked: set[bytes] = set()  # The ids of the certificates that the cluster has revoked.
         self.outgoing: WeakKeyDictionary[Any, bytes] = WeakKeyDictionary()  # Each stream's peer certificate.
         self._connection_class = type("Connection", (_CheckedConnection,), {"files": self})
-        self._loaded = _load(tls, self._connection_class)
+        self._reloader = Reloader(
+            tls,
+            lambda: _load(tls, self._connection_class),
+            self._reload,
+            self._on_reloaded,
+            self._on_problem,
+            self._truncation_seconds,
+        )
         self.certificate_hashes: tuple[bytes, ...] = (self._loaded.certificate_hash,)
-        self._crl = _read_crl(tls.crl)
         self._woken = asyncio.Event()
         self._expiry_warnings = LogThrottle(WARNING_INTERVAL_SECONDS)
         # This callback runs when the revocation list has changed.
         self.on_revocations: Callable[[], None] = lambda: None
         self.reloads = 0
-        self.problem = ""  # The reason why the files on disk are not in use, or "".
+
+    @property
+    def _loaded(self) -> _Loaded:
+        return self._reloader.loaded
+
+    @property
+    def problem(self) -> str:
+        """The reason why the files on disk are not in use, or ""."""
+        return self._reloader.problem
 
     def server(self) -> ssl.SSLContext:
         return self._loaded.server
@@ -115,6 +130,10 @@ class TlsFiles:
 
     def client(self) -> ssl.SSLContext:
         return self._loaded.client
+
+    def dial_contexts(self) -> Callable[[], ssl.SSLContext]:
+        """The source of contexts for this process's dialers."""
+        return self.client
 
     def revoke(self, ids: Iterable[bytes]) -> bool:
         """Reject these certificates from now on, and abort the outgoing streams to them. Returns whether any of
@@ -150,7 +169,7 @@ class TlsFiles:
             except TimeoutError:
                 continue
             self._woken.clear()
-            self._versions = ()  # After `wake`, read the files even if they appear unchanged.
+            self._reloader.force_next_check()
 
     def wake(self) -> None:
         """Make `watch` read the files now."""
@@ -158,29 +177,30 @@ class TlsFiles:
 
     async def reload_if_changed(self) -> None:
         """Load the files if they have changed since the last check."""
-        versions = await asyncio.to_thread(_file_versions, self.tls)
-        if versions == self._versions:
-            return
-        self._versions = versions
-        try:
-            loaded, crl = await asyncio.to_thread(self._read)
-        except BadCertificate as error:
-            self.problem = str(error)
-            log.error("cannot use the changed TLS files, so the old ones stay in use: %s", error)
-            self._audit_reload(False, self.problem)
-            return
+        await self._reloader.refresh()
+
+    def _on_reloaded(self, replaced: _Loaded) -> None:
         # A handshake that is in progress may still present the previous certificate.
-        self.certificate_hashes = (loaded.certificate_hash, self._loaded.certificate_hash)
-        self._loaded, self.problem = loaded, ""
+        self.certificate_hashes = (self._loaded.certificate_hash, replaced.certificate_hash)
         self.reloads += 1
         self._expiry_warnings.reset()
         log.info("reloaded the TLS files")
         self._audit_reload(True, "")
-        if crl != self._crl:
-            self._crl = crl
+        if self._loaded.crl != replaced.crl:
             self.on_revocations()
 
-    def _read(self) -> tuple[_Loaded, bytes]:
+    def _on_problem(self, problem: str) -> None:
+        log.error("cannot use the changed TLS files, so the old ones stay in use: %s", problem)
+        self._audit_reload(False, problem)
+
+    def _reload(self, in_use: Snapshot, found: Snapshot) -> _Loaded:
+        self._check_renewal()
+        return self._read()
+
+    def _check_renewal(self) -> None:
+        """A subclass raises BadCertificate here if it has further reasons not to use changed files."""
+
+    def _read(self) -> _Loaded:
         """Load the files. Raises BadCertificate, also if no peer would accept the certificate."""
         self.tls.check_signed()
         loaded = _load(self.tls, self._connection_class)
@@ -190,7 +210,7 @@ class TlsFiles:
             raise BadCertificate(
                 f"revocation list {self.tls.crl}: it has expired on {_day(loaded.crl_expires_at)}: renew it"
             )
-        return loaded, _read_crl(self.tls.crl)
+        return loaded
 
     def _audit_reload(self, allowed: bool, reason: str) -> None:
         self.audit.record(
@@ -218,31 +238,15 @@ class TlsFiles:
             log.warning("the %s %s", what, when)
 
 
-def client_context_factory(tls: Tls | TlsFiles | None) -> Callable[[], ssl.SSLContext] | None:
+def client_context_factory(tls: Tls | TlsFiles | DialContexts | None) -> Callable[[], ssl.SSLContext] | None:
     """Return a function that provides the SSL context for each outgoing connection. Raises BadCertificate."""
-    if tls is None:
-        return None
     if isinstance(tls, TlsFiles):
-        return tls.client
-    context = tls.client()
-    return lambda: context
+        return tls.dial_contexts()
+    return ClientContexts(tls) if isinstance(tls, Tls) else tls
 
 
 def _day(timestamp: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(timestamp))
-
-
-def _file_versions(tls: Tls) -> FileVersions:
-    """Return a value that changes whenever a file changes. A missing file yields zeros."""
-
-    def of(path: Path) -> tuple[int, int, int]:
-        try:
-            found = path.stat()
-        except OSError:
-            return 0, 0, 0
-        return found.st_mtime_ns, found.st_size, found.st_ino
-
-    return tuple(of(path) for path in (tls.cert, tls.key, tls.ca, tls.crl) if path is not None)
 
 
 def _read_crl(path: Path | None) -> bytes:
@@ -262,7 +266,7 @@ def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
         *(ssl.cert_time_to_seconds(str(authority["notAfter"])) for authority in client.get_ca_certs()),
     ]
     own = tls.certificate_hash(), certificate_id(tls.shown())
-    return _Loaded(server, tls.browsers(), client, *own, min(expiries), _crl_expiry(tls))
+    return _Loaded(server, tls.browsers(), client, *own, min(expiries), _crl_expiry(tls), _read_crl(tls.crl))
 
 
 def _revocation_lists(path: Path) -> list[CertificateRevocationList]:

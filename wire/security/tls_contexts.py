@@ -59,8 +59,7 @@ class Tls:
 
     def files(self) -> dict[str, str]:
         """The given files by name, as absolute paths."""
-        named = {"cert": self.cert, "key": self.key, "ca": self.ca, "crl": self.crl}
-        return {name: str(path.resolve()) for name, path in named.items() if path is not None}
+        return {name: str(path.resolve()) for name, path in paths_of(self).items()}
 
     def server(self) -> ssl.SSLContext:
         """A context for a server. Raises BadCertificate."""
@@ -141,6 +140,17 @@ class Tls:
                 raise BadCertificate(f"revocation list {self.crl}: {_reason(error, self.crl)}") from None
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
         return context
+
+
+def paths_of(tls: Tls) -> dict[str, Path]:
+    """The given files by name."""
+    named = {"cert": tls.cert, "key": tls.key, "ca": tls.ca, "crl": tls.crl}
+    return {name: path for name, path in named.items() if path is not None}
+
+
+def with_absolute_paths(tls: Tls) -> Tls:
+    """The same files, wherever the process changes to. Links are not resolved, as a renewal may swap them."""
+    return Tls(**{name: path.absolute() for name, path in paths_of(tls).items()})
 
 
 def load_identity(context: ssl.SSLContext, tls: Tls) -> None:

@@ -1,0 +1,120 @@
+"""The SSL context of a client's next connection, from its TLS files as they are now.
+
+A client has no background task that polls. It checks its files before each dial (`reloading.py`). It needs only
+the standard library for that, because client installations lack `cryptography`.
+
+A client cannot know what the servers trust, so it verifies new files against its own CA file and revocation
+list. Those need not cover its own certificate. So new files only have to pass the checks that the files in use
+have passed (`Assurance`).
+"""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import IntEnum
+from math import inf
+from typing import Any
+
+from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect
+from shardkv.wire.security.reloading import Reloader, Snapshot
+from shardkv.wire.security.tls_contexts import BadCertificate, Tls, paths_of, with_absolute_paths
+from shardkv.wire.util.loggers import logger_with_aliases
+
+log = logger_with_aliases(__name__, "shardkv.wire.tls")
+
+
+@dataclass(frozen=True)
+class ClientTlsOptions:
+    """The times that govern how a client reloads its TLS files."""
+
+    # A dial waits this long for the file system, and then uses the files that were loaded last.
+    refresh_timeout_seconds: float = 0.25
+    # A file that has only lost its last PEM blocks counts as half written until it is this old.
+    truncation_seconds: float = 10.0
+    # A server's rejection counts for this long. That exceeds the interval at which unusable files are retried.
+    rejection_seconds: float = 2.0
+
+
+OPTIONS = ClientTlsOptions()
+
+
+class Assurance(IntEnum):
+    """The strictest check that a client's certificate passes. Each includes the ones before it."""
+
+    NONE = 0
+    VALID = 1  # It is valid now, and for clients.
+    TRUSTED = 2  # The client's own CA file and revocation list accept it.
+
+
+class DialContexts:
+    """Provides the SSL context for each outgoing connection. A dialer awaits `refresh` before it calls this."""
+
+    def __init__(self, current: Callable[[], ssl.SSLContext], reloader: Reloader[Any]) -> None:
+        self._current, self._reloader = current, reloader
+        self._rejected_at = -inf
+
+    def __call__(self) -> ssl.SSLContext:
+        return self._current()
+
+    async def refresh(self) -> None:
+        await self._reloader.refresh(OPTIONS.refresh_timeout_seconds)
+
+    def on_rejected(self) -> None:
+        """Note that a server has apparently rejected the certificate in use."""
+        self._rejected_at = time.monotonic()
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    context: ssl.SSLContext
+    assurance: Assurance
+
+
+class ClientContexts(DialContexts):
+    """The contexts of a clerk or a command. Relative paths keep their meaning after a `chdir`."""
+
+    def __init__(self, tls: Tls) -> None:
+        """Load the files, even if servers would reject them. Raises BadCertificate."""
+        self._tls = with_absolute_paths(tls)
+
+        def load() -> _Loaded:
+            context = tls.client()
+            if not all(path.is_file() for path in paths_of(tls).values()):  # A pipe can be read only once.
+                return _Loaded(context, Assurance.NONE)
+            return _Loaded(context, _assurance_of(client_defect(tls)))
+
+        reloader = Reloader(tls, load, self._reload, _log_reload, _log_problem, OPTIONS.truncation_seconds)
+        super().__init__(lambda: reloader.loaded.context, reloader)
+
+    def _reload(self, in_use: Snapshot, found: Snapshot) -> _Loaded:
+        """Load changed files. Raises BadCertificate if they are worse than those in use."""
+        context = self._tls.client()
+        defect = client_defect(self._tls)
+        is_same_certificate = found.contents["cert"] == in_use.contents.get("cert")
+        if defect is not None and defect.kind is DefectKind.REVOKED and is_same_certificate:
+            defect = None  # The old list would not save our certificate, and would hide revoked servers.
+        assurance = _assurance_of(defect)
+        required = self._reloader.loaded.assurance
+        if time.monotonic() - self._rejected_at < OPTIONS.rejection_seconds:
+            # The files in use are worthless, and the servers may trust a CA that our CA file lacks.
+            required = min(required, Assurance.VALID)
+        if assurance < required:
+            raise BadCertificate(str(defect))
+        return _Loaded(context, assurance)
+
+
+def _log_reload(replaced: _Loaded) -> None:
+    log.info("reloaded the TLS files")
+
+
+def _log_problem(problem: str) -> None:
+    log.warning("cannot use the changed TLS files, so the old ones stay in use: %s", problem)
+
+
+def _assurance_of(defect: Defect | None) -> Assurance:
+    if defect is None:
+        return Assurance.TRUSTED
+    return Assurance.VALID if defect.kind is DefectKind.UNTRUSTED else Assurance.NONE
