@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceeded
+from shardkv.client.coordination.certificate_rejections import CertificateRejections
+from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceeded, PermissionDenied
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
@@ -96,6 +97,7 @@ class Place:
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
         self._is_poller = False
+        self._certificate_rejections = CertificateRejections()
         self.has_queue = True  # False while the group's leader runs a version without queues.
         client.places[self] = None
 
@@ -115,7 +117,14 @@ class Place:
             if not await retries.pause(result.retry_after):
                 text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
                 raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
-            await client.probe(self._first_key, deadline)
+            # With a rejected certificate, the probe would only wait for the deadline.
+            if not self._is_certificate_rejected():
+                await client.probe(self._first_key, deadline)
+
+    def _is_certificate_rejected(self) -> bool:
+        router = self._client.router
+        gid = router.lookup(self._first_key)[1]
+        return self._certificate_rejections.is_majority(router.addresses(gid))
 
     async def wait(self, timeout: float) -> QueueReply:
         """Wait until the outcome is not WAITING. `timeout` bounds an outage. Raises ShardKVError."""
@@ -178,6 +187,8 @@ class Place:
             tried.add(address)
             untried = [other for other in untried if other != address]
             result = await self._call(address, action, wait, deadline)
+            if denial := self._certificate_rejections.record(result, addresses, self._loop.time()):
+                raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
             code = result.code
             if code is Code.OK:
                 if address in addresses:

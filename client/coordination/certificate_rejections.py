@@ -1,0 +1,66 @@
+"""Detects that a group rejects the clerk's certificate, for callers that would otherwise retry for ever.
+
+Watches and lock waiters outlast any outage. A revoked or expired certificate looks much like one, because a
+server just closes the connection during the handshake, as it does when it crashes or sheds connections. So a
+rejection is final only once a majority of the replicas have repeated it over some seconds. Each of those
+attempts has used the TLS files as they were then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from math import inf
+
+from shardkv.wire.calls import CertificateRejected
+from shardkv.wire.rpc.retries import CallResult
+
+
+@dataclass(frozen=True)
+class RejectionOptions:
+    """How persistent the rejections of one replica must be."""
+
+    min_count: int = 3
+    # A rejection that follows sooner is not counted. It may only repeat the result of the same dial.
+    min_gap_seconds: float = 1.0
+    # After this time without a rejection, the count starts again. It covers a round of dials that time out.
+    max_gap_seconds: float = 15.0
+
+
+OPTIONS = RejectionOptions()
+
+
+@dataclass(frozen=True, slots=True)
+class _Streak:
+    count: int = 0
+    last_at: float = -inf
+
+
+class CertificateRejections:
+    """Counts the rejections by the replicas of one group since their last reply."""
+
+    def __init__(self) -> None:
+        self._streaks: dict[str, _Streak] = {}
+
+    def record(self, result: CallResult, replicas: Collection[str], now: float) -> str:
+        """Record the result of an attempt. Returns an error's message if the rejection is final, or else ""."""
+        if result.error is None:
+            self._streaks.pop(result.address, None)
+        if not isinstance(result.error, CertificateRejected):
+            return ""
+        self._streaks = {
+            address: streak
+            for address, streak in self._streaks.items()
+            if now - streak.last_at <= OPTIONS.max_gap_seconds
+        }
+        streak = self._streaks.get(result.address, _Streak())
+        if now - streak.last_at >= OPTIONS.min_gap_seconds:
+            self._streaks[result.address] = _Streak(streak.count + 1, now)
+        if not self.is_majority(replicas, OPTIONS.min_count):
+            return ""
+        return f"the servers reject this client's certificate ({result.error}): renew it, and try again"
+
+    def is_majority(self, replicas: Collection[str], min_count: int = 1) -> bool:
+        """Whether most of the replicas have rejected the certificate at least `min_count` times."""
+        counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
+        return 2 * sum(count >= min_count for count in counts) > len(replicas)
