@@ -61,6 +61,7 @@ class Service:
         It may write to the directory `data`. Only root can read `environment`. Raises CannotStart, OSError.
         """
         data, settings = data or self.credentials, dict(settings)
+        reloaded = {self.credentials / name for option, name in COPIES.items() if option.startswith("tls-")}
         for option in [option for option in COPIES if option in settings]:
             path = Path(str(settings[option]))
             # An archiver shares the files of this machine's node, so that it follows their renewals.
@@ -80,7 +81,8 @@ class Service:
         os.umask(mask)
         has_changed = False
         for path, content in self._files.items():
-            has_changed |= not self._is_node and _differs(path, content)  # A node reloads these files.
+            # A node reloads all of its credentials, and an archiver its TLS files.
+            has_changed |= not self._is_node and path not in reloaded and _differs(path, content)
             # A running service may read the file at any moment, so it gets its owner before it gets its name.
             staged = self.credentials / ".new"
             replace_file(staged, content)
