@@ -213,7 +213,7 @@ class NodeFile(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum")
+    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -222,6 +222,7 @@ class Heartbeat(_message.Message):
     SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     NODES_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    TLS_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     node: Node
@@ -230,7 +231,8 @@ class Heartbeat(_message.Message):
     spare_bytes: int
     failure: str
     nodes_checksum: int
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ...) -> None: ...
+    tls_problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LocalReplica(_message.Message):
     __slots__ = ("assignment", "is_missing", "failure", "bytes")

@@ -228,6 +228,11 @@ class Certificates(Document):
     revocations_until: TimeSeconds | None = None
     reloads: int = 0
     problem: str = ""  # Why the changed files cannot be used.
+    defect: str = ""  # Why peers or clients reject the files in use.
+    expiring_ca: str = ""  # The subject of the CA that expires at `expires_at`, unless the certificate does.
+    # The subjects of the trusted CAs and of the certificate's intermediate ones, by `fingerprint` in
+    # `certificate_chains.py`. Empty if there are too many.
+    authorities: dict[str, str] = {}
 
 
 class SizeLimits(Document):
@@ -308,6 +313,7 @@ class NodeReport(Document):
     replicas: list[HostedReplica] = []
     controllers: list[str] = []
     nodes: list[str] = []
+    dialled_hosts: list[str] = []  # With TLS, the names and addresses under which clients have reached it.
 
 
 class ChangeLogStatus(Document):

@@ -157,6 +157,8 @@ class NodeService:
                 status.problems.append(
                     f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}"
                 )
+            if site.heartbeat is not None:
+                status.problems.extend(f"node {site.address} {text}" for text in site.heartbeat.tls_problems)
             for replica in replicas:
                 local = survey.local.get(replica.replica)
                 if replica.state in RUNNING and survey.is_missing(replica):

@@ -111,6 +111,7 @@ class NodeAgent:
         self.is_exposed = False  # Whether other machines can reach the node's ports, for `init`.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
         self._has_controllers, self._disk_failure = False, ""
+        self.tls_problems: Callable[[], list[str]] = list  # It returns the problems of the node's TLS files.
         self._nodes_checksum = checksum_of(stored.nodes)
         self._is_recovering = False  # The controllers' last reply had no orders, as before `rebuild-map`.
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
@@ -284,6 +285,7 @@ class NodeAgent:
             spare_bytes=machine.spare_bytes(),
             failure=self._disk_failure,
             nodes_checksum=self._nodes_checksum,
+            tls_problems=self.tls_problems(),
         )
         for replica in stored.replicas:
             heartbeat.replicas.add(

@@ -12,6 +12,7 @@ import asyncio
 import json
 import logging
 import signal
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
@@ -28,6 +29,7 @@ from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_address, ports_of
 from shardkv.observe.http import http_response, serve_http
+from shardkv.observe.tls_problems import tls_problems
 from shardkv.process.identity import CannotStart
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
@@ -49,6 +51,7 @@ from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
+from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
 from shardkv.wire.security.secrets import Secrets, Verifier
@@ -61,6 +64,7 @@ from shardkv.wire.util.text import plural
 log = logging.getLogger(__name__)
 
 MAX_DESCRIPTORS = 8192  # The supervisor only redirects its clients, so it plans with at most this many.
+MAX_PROBLEM_LENGTH = 1000  # A problem in a heartbeat is truncated to this many characters.
 NEEDS_LOGIN = "this node needs the cluster's secret (--secret-file), or a node's certificate"
 
 
@@ -116,8 +120,9 @@ class Supervisor:
     def __init__(self, options: SupervisorOptions, is_exposed: bool = True) -> None:
         self._options, self._rng = options, Random(SystemRandom().getrandbits(128))
         self._is_exposed = is_exposed
-        self._certificates = TlsFiles(options.tls) if options.tls is not None else None
         self._certified_cluster = cluster_of(options.tls) if options.tls is not None else ""
+        holder = Holder.node(self._certified_cluster, options.host)
+        self._certificates = TlsFiles(options.tls, holder=holder) if options.tls is not None else None
         self._secrets = Secrets(read_secrets(options.secret_file) if options.secret_file is not None else ())
         self._login = supervisor_login(self._certified_cluster, self._secrets)
         self.dialer = TcpDialer(self._certified_cluster, self._certificates, self._login)
@@ -178,6 +183,8 @@ class Supervisor:
         if certificates is not None:
             certificates.audit = audit
             certificates.on_revocations = lambda: listener.acceptor.evict_all("the revocation list changed")
+            self._authenticator.on_dialled = certificates.record_dialled
+            self._agent.tls_problems = partial(_tls_problems_for_heartbeat, certificates)
             self._jobs.append(certificates.watch)
 
         host, port = options.listen_host, options.port + options.listen_offset
@@ -233,6 +240,7 @@ class Supervisor:
             return self._agent.redirect()
         if method == "node.status":
             own = NodeReport(unit=self._options.unit, login=self._options.login_arguments())
+            own.dialled_hosts = sorted(self._certificates.dialled_hosts) if self._certificates else []
             report = self._agent.report(str(self._options.data)) | own
             return ok_reply(ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked)).encode())
         if method == "node.secret":
@@ -300,6 +308,13 @@ class _DenialAsFailure:
 
     async def close(self) -> None:
         await self._dialer.close()
+
+
+def _tls_problems_for_heartbeat(certificates: TlsFiles) -> list[str]:
+    """The replicas report their own copies, but a node may have none, and knows other names of itself."""
+    texts = tls_problems(certificates.status(), time.time())
+    # A path may have bytes that are not UTF-8, which protobuf rejects.
+    return [text[:MAX_PROBLEM_LENGTH].encode(errors="replace").decode() for text in texts]
 
 
 async def _no_grpc() -> NoReturn:

@@ -311,7 +311,9 @@ def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
         )
     yield _counter("certificate_reloads", "Reloads of changed TLS files", certificates.reloads)
     yield _gauge(
-        "certificate_files_broken", "1 while the TLS files cannot be used", float(bool(certificates.problem))
+        "certificate_files_broken",
+        "1 while the TLS files cannot be used",
+        float(bool(status.problem or status.defect)),
     )
 
 

@@ -10,20 +10,19 @@ off, so the advice to start it always has a condition.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from enum import StrEnum, auto
 from statistics import median
 from typing import Self
 
+from shardkv.observe.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
-from shardkv.wire.util.text import plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
 LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
 SHORT_WINDOW_SECONDS = 60  # A change buffer that covers less time than this gets a note.
 USERS_DELAY_SECONDS = 2.0  # A change of the users normally reaches every replica within milliseconds.
 MAX_LAG_ENTRIES = 10_000  # A replica that is further behind the commit index is a problem.
-CERTIFICATE_DAYS = 30  # A certificate that expires within this time is a problem.
 MAX_CLOCK_SKEW_MS = 2000  # A wall clock that is further from its group's median is a problem.
 STALL_SECONDS = 0.7  # A replica reports a stall once its disk has been silent for this long.
 HANG_FACTOR = 3  # A stall is a hang once it exceeds this multiple of the disk's recent syncs.
@@ -115,7 +114,8 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
         for text in _connection_limits(status)
     ]
     found += [
-        Problem(ProblemKind.CERTIFICATE, f" {text}: renew its TLS files") for text in _tls_problems(status)
+        Problem(ProblemKind.CERTIFICATE, f" {text}")
+        for text in tls_problems(status.certificates, status.wall_ms / 1000)
     ]
     found += [problem.with_prefix(" ") for problem in _disk_identity_problems(status, has_leader, has_nodes)]
     found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
@@ -187,21 +187,6 @@ def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
     for (kind, count), limit in zip(counts.items(), connections.places, strict=False):
         if count >= limit:
             yield f"has reached its limit of connections ({kind}: {limit}), and closes idle ones"
-
-
-def _tls_problems(status: ReplicaStatus) -> Iterator[str]:
-    """Describe unusable TLS files, and a certificate or revocation list that expires soon."""
-    if problem := status.certificates.problem:
-        yield f"cannot use its new TLS files, so the old ones stay in use: {problem}"
-    for name, expires_at, min_days in (
-        ("TLS certificate or its CA", status.certificates.expires_at, CERTIFICATE_DAYS),
-        ("revocation list", status.certificates.revocations_until, 1),
-    ):
-        if expires_at:
-            days = (expires_at - status.wall_ms / 1000) / 86_400
-            if days < min_days:
-                expiry = "has EXPIRED" if days <= 0 else f"expires in {plural(round(days), 'day')},"
-                yield f"has a {name} that {expiry} on {datetime.fromtimestamp(expires_at, UTC):%Y-%m-%d}"
 
 
 def _disk_identity_problems(status: ReplicaStatus, has_leader: bool, has_nodes: bool) -> Iterator[Problem]:

@@ -262,9 +262,12 @@ def build_greeter(
         return certificates.certificate_hashes if certificates is not None else ()
 
     founding = FoundingId(options.founding)
-    return Authenticator(
+    greeter = Authenticator(
         options.member, secrets, addresses, authorizer.user_verifier, hashes, authorizer.refresh, founding
     )
+    if certificates is not None:
+        greeter.on_dialled = certificates.record_dialled
+    return greeter
 
 
 def build_authorizer(

@@ -91,11 +91,13 @@ from shardkv.wire.rpc.handshake import FoundingId
 from shardkv.wire.rpc.listener import GrpcConnections, Listener
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS, timed, timed_batches
 from shardkv.wire.security.auth import AssertedLogin, Login, NodeLogin, may_assert_users
+from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secret_rotation import SecretRotation
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.util.address import split_address
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel, resolve
@@ -149,6 +151,8 @@ async def serve(options: ProcessOptions) -> None:
         if not options.cluster:
             options = replace(options, cluster=await learn_cluster(directory, options, secrets, rng))
         check_certificate(options)
+        if certificates is not None:
+            certificates.holder = Holder.replica(options.member, split_address(options.address)[0])
         login = NodeLogin(options.member, secrets)
         identity = await claim_directory(directory, Identity.new(options, rng), str(options.data))
         check_recorded_level(identity)

@@ -6,20 +6,15 @@ import ssl
 from collections.abc import Callable
 
 from shardkv.wire.security import client_contexts
-from shardkv.wire.security.auth import common_name
+from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.client_contexts import DialContexts
-from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
+from shardkv.wire.security.tls import Tls, TlsFiles
 
 
 def describe_user_certificate(tls: Tls) -> str:
     """Why the proxy must not use this certificate, or "" if it names no user. Raises BadCertificate."""
-    user = common_name(tls.shown())
-    if not user:
-        return ""
-    return (
-        f"{tls.cert} is a certificate of the user {user!r}, whose permissions every Redis client would "
-        "have: give one that has no permissions, from `shardkv certs DIR --redis`"
-    )
+    problem = Holder.redis_proxy().identity_problem(tls.shown())
+    return f"{tls.cert} {problem}" if problem else ""
 
 
 class ProxyTlsFiles(TlsFiles):
@@ -30,9 +25,8 @@ class ProxyTlsFiles(TlsFiles):
 
     _truncation_seconds = client_contexts.OPTIONS.truncation_seconds
 
+    def __init__(self, tls: Tls) -> None:
+        super().__init__(tls, holder=Holder.redis_proxy())
+
     def dial_contexts(self) -> Callable[[], ssl.SSLContext]:
         return DialContexts(self.client, self._reloader)
-
-    def _check_renewal(self) -> None:
-        if problem := describe_user_certificate(self.tls):
-            raise BadCertificate(problem)

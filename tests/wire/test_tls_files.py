@@ -271,17 +271,15 @@ def test_a_certificate_that_no_peer_would_trust_is_not_used(
 ) -> None:
     """The files of another CA match each other, but cut each process off from all others."""
     ours, other = certify(tmp_path / "ours", "node"), certify(tmp_path / "other", "node")
-    files = TlsFiles(ours)
     ours.cert.write_bytes(signed_again(ours, days=-0.5))
-    asyncio.run(files.reload_if_changed())
-    assert files.reloads == 1, "the files are loaded anyway, because our clock may be wrong"
+    files = TlsFiles(ours)  # A process starts anyway, because its clock may be wrong.
     with suppress(TimeoutError):
         asyncio.run(asyncio.wait_for(files.watch(), 0.5))
     assert "the TLS certificate or its CA has EXPIRED on" in caplog.text
     ours.key.write_bytes(other.key.read_bytes())
     ours.cert.write_bytes(other.cert.read_bytes())
     asyncio.run(files.reload_if_changed())
-    assert files.reloads == 1 and f"no CA in {ours.ca} has signed it" in files.problem
+    assert files.reloads == 0 and f"no CA in {ours.ca} has signed it" in files.problem
     ours.ca.write_bytes(other.ca.read_bytes())
     asyncio.run(files.reload_if_changed())
-    assert files.reloads == 2 and not files.problem
+    assert files.reloads == 1 and not files.problem, "nobody accepts the expired files anyway"

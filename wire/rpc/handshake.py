@@ -402,6 +402,7 @@ class Authenticator:
         self.member, self._secrets, self._addresses = member, secrets or Secrets(), frozenset(addresses)
         self._user_verifier, self._certificate_hashes = user_verifier, certificate_hashes
         self._decoy_secret = random_bytes.token_hex()
+        self.on_dialled: Callable[[str], None] = lambda address: None  # It gets the address in each hello.
 
     def needs_refresh(self, version: int, body: bytes) -> bool:
         """Whether to call `refresh` before replying to this hello. Raises MalformedStream.
@@ -421,6 +422,7 @@ class Authenticator:
         hello = Hello.decode(body)
         if hello.cluster and hello.cluster != self.member.cluster:
             return _reject(f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}")
+        self.on_dialled(hello.dialled)
         if self._founding.excludes(expected := _founding_in(hello.nonce)):
             return _reject(_other_cluster(self.member.cluster, self._founding.value, expected))
         welcome = Welcome(_new_nonce(self._founding.value), self.member)

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from datetime import datetime
+from hashlib import blake2b
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from shardkv.wire.security.tls_contexts import BadCertificate, Tls, summarize
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+FINGERPRINT_BYTES = 16
 MAX_CHAIN_LENGTH = 10  # This bounds the search if CAs have signed each other.
 
 
@@ -32,6 +37,17 @@ def authorities_of(context: ssl.SSLContext) -> list[x509.Certificate]:
     """The CAs that a context trusts. A bundle may have old ones that `cryptography` cannot parse."""
     blocks = [ssl.DER_cert_to_PEM_cert(each) for each in context.get_ca_certs(binary_form=True)]
     return certificates_in("".join(blocks).encode())
+
+
+def chain_of(tls: Tls, context: ssl.SSLContext) -> list[x509.Certificate]:
+    """Our own certificate and its CAs. `context` has loaded the CA file. Raises BadCertificate."""
+    try:
+        pem = tls.cert.read_bytes()
+        own = x509.load_pem_x509_certificate(pem)
+        summarize(own)  # Extensions are parsed only when they are first used.
+    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
+        raise BadCertificate(f"certificate {tls.cert}: {error}") from None
+    return build_chain(own, certificates_in(pem), authorities_of(context))
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -60,6 +76,19 @@ def build_chain(
             break
         chain.append(max(issuers, key=expiry_of))
     return chain
+
+
+def fingerprint(authority: x509.Certificate) -> str:
+    """Identify a CA by its name and key, which stay the same when its certificate is renewed."""
+    try:
+        key = authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    except (ValueError, UnsupportedAlgorithm):
+        key = authority.tbs_certificate_bytes
+    return blake2b(authority.subject.public_bytes() + key, digest_size=FINGERPRINT_BYTES).hexdigest()
+
+
+def names_by_fingerprint(authorities: Iterable[x509.Certificate]) -> dict[str, str]:
+    return {fingerprint(each): each.subject.rfc4514_string() for each in authorities}
 
 
 def expiry_of(certificate: x509.Certificate) -> datetime:

@@ -71,6 +71,8 @@ _KINDS = {
     64: DefectKind.HOST,  # IP_ADDRESS_MISMATCH
 }
 _NO_REVOCATION_LIST = 3  # UNABLE_TO_GET_CRL
+# With these defects, a process still serves some of its callers.
+_PARTLY_USABLE = (DefectKind.USAGE, DefectKind.GRPC)
 _GRPC_CURVES = ("secp256r1", "secp384r1")
 
 # Takes a certificate as `summarize` returns it. Returns why it is not the holder's, or "".
@@ -112,8 +114,8 @@ class Holder:
             if not user:
                 return ""
             return (
-                f"is for the user {user!r}, whose permissions every Redis client would have: "
-                "get one without a common name, as from `shardkv certs DIR --redis`"
+                f"is a certificate of the user {user!r}, whose permissions every Redis client would have: "
+                "give one that has no permissions, from `shardkv certs DIR --redis`"
             )
 
         return cls((), identity_problem, is_member=False)
@@ -155,33 +157,70 @@ def server_defect(files: Presented, holder: Holder, revoked: Collection[bytes] =
     """
     path, summary = files.tls.cert, summarize(files.certificate)
     if problem := holder.identity_problem(summary):
-        return Defect(DefectKind.IDENTITY, f"certificate {path} {problem}")
+        return Defect(DefectKind.IDENTITY, f"{path} {problem}")
     if certificate_id(summary) in revoked:
         return Defect(DefectKind.REVOKED, f"certificate {path}: the cluster has revoked it: get a new one")
     for host in holder.hosts or (None,):
         if defect := _handshake_defect(files.tls, files.client, files.server, host):
             return defect
+    if not holder.hosts and not hosts_of(files.certificate):
+        return Defect(DefectKind.HOST, f"certificate {path} names no host: add the one that clients dial")
     if holder.is_member and (problem := _grpc_problem(files.certificate)):
         return Defect(DefectKind.GRPC, f"certificate {path}: gRPC clients reject it, because {problem}")
     return None
 
 
-def switch_defect(old: Presented, new: Presented, holder: Holder, dialled: Iterable[str] = ()) -> Defect | None:
-    """Why those who accept a running process with the `old` files would reject the `new` ones, or None.
+def switch_defect(
+    old: Presented,
+    new: Presented,
+    holder: Holder,
+    revoked: Collection[bytes] = (),
+    dialled: Iterable[str] = (),
+) -> Defect | None:
+    """Why a running process must keep its `old` files, or None if it may switch to the `new` ones.
 
-    `dialled` are the host names under which clients have reached the process. `new` must have no other defect.
+    `dialled` are the hosts under which clients have reached the process.
+    """
+    old_defect = server_defect(old, holder, revoked)
+    new_defect = server_defect(new, holder, revoked)
+    if new_defect is not None:
+        # Keeping the old files would cure nothing, and would hold back a new CA or revocation list.
+        is_no_worse = new_defect == old_defect
+        # A list takes effect even if it revokes the certificate in use, which may have been stolen.
+        revokes_own = new_defect.kind is DefectKind.REVOKED and new.certificate == old.certificate
+        if not (is_no_worse or revokes_own):
+            return new_defect
+    if old_defect is not None and old_defect.kind not in _PARTLY_USABLE:
+        return None  # Nobody accepts the old files, so there is nothing to lose.
+    return continuity_defect(old, new, holder, dialled)
+
+
+def continuity_defect(old: Presented, new: Presented, holder: Holder, dialled: Iterable[str]) -> Defect | None:
+    """Why those who accept the `old` files would reject the `new` ones, although these are valid. None if not.
+
+    A process cannot be sure of that, so the operator can overrule it with a restart.
     """
     path = new.tls.cert
     restart = "stop the process, and start it with these files"
     for host in sorted(dialled):
-        if _is_valid_for_host(old, host) and not _is_valid_for_host(new, host):
+        if not _is_valid_for_host(new, host) and _is_valid_for_host(old, host):
             text = (
                 f"certificate {path} lacks the host {host}, which clients use: add it "
                 f"(`shardkv certs --host`). If they no longer do, {restart}"
             )
             return Defect(DefectKind.HOST, text)
     if not holder.is_member:
-        return None  # The servers' CA file may differ from a proxy's, so the old one proves nothing.
+        # Redis clients do not say which host they have dialled, but it is one of these.
+        hosts = hosts_of(old.certificate)
+        kept = [host for host in hosts if host in hosts_of(new.certificate) or _is_valid_for_host(new, host)]
+        if hosts and not kept:
+            text = f"certificate {path} has none of the hosts {', '.join(hosts)}: add one, or {restart}"
+            return Defect(DefectKind.HOST, text)
+        return None  # The servers' CA file may differ from a proxy's, so its old one proves nothing.
+    if _is_for_all_processes(old) and not _is_for_all_processes(new):
+        # The process has decided at its start to assert the names of its gRPC callers (`may_assert_users`).
+        text = f"certificate {path} is no longer valid for every process of the cluster: {restart}"
+        return Defect(DefectKind.IDENTITY, text)
     # The peers have no way to tell us their CA file. The one that we have shared with them is the best guess.
     defect = _handshake_defect(new.tls, old.client, new.server)
     if defect is None or defect.kind is not DefectKind.UNTRUSTED:
@@ -193,6 +232,10 @@ def switch_defect(old: Presented, new: Presented, holder: Holder, dialled: Itera
         f"processes{lists}. If they trust it already, {restart}"
     )
     return Defect(DefectKind.UNTRUSTED, text)
+
+
+def _is_for_all_processes(files: Presented) -> bool:
+    return any(name.group is None for name in node_names_in(summarize(files.certificate)))
 
 
 def _is_valid_for_host(files: Presented, host: str) -> bool:
@@ -207,7 +250,7 @@ def _handshake_defect(
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     try:
         client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
-    except ValueError:
+    except (ValueError, ssl.SSLError):
         return Defect(DefectKind.HOST, f"no certificate can be valid for the host {host!r}: use another name")
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
     # TLS 1.3 has three flights, or five if the server asks for another key share.
@@ -249,6 +292,17 @@ def _explain(error: ssl.SSLCertVerificationError, tls: Tls, usage: str, host: st
     }
     reason = reasons.get(kind, f"peers reject it ({cause}): get another one")
     return Defect(kind, f"certificate {tls.cert}: {reason}")
+
+
+def hosts_of(certificate: Certificate) -> list[str]:
+    """The host names and IP addresses among a certificate's subject alternative names, in their order."""
+    from cryptography import x509
+
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
 def _grpc_problem(certificate: Certificate) -> str:

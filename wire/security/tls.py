@@ -1,8 +1,8 @@
 """Mutual TLS for running processes: hot reloading of their files (`tls_contexts.py`), and revocations.
 
 New connections use a renewed certificate, CA or revocation list without a restart (`TlsFiles`). If the new
-files are unusable (half written, or the key or the CA does not match), the old ones stay in use, and the status
-and the audit log report the problem.
+files are half written, or if peers would reject them (`certificate_checks.py`), the old ones stay in use, and
+the status and the audit log report the problem.
 
 A server also rejects the certificates that its cluster has revoked (`TlsFiles.revoke`). That check ends the
 handshake itself, so it covers both directions and every protocol, before any login.
@@ -13,24 +13,28 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from shardkv.wire.security.auth import Audit, NoAudit, certificate_id
+from shardkv.wire.security.certificate_checks import DefectKind, Holder, Presented, server_defect, switch_defect
 from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
 from shardkv.wire.security.reloading import Reloader, Snapshot
+from shardkv.wire.security.renewal_advice import LIST_ADVICE, WARNING_DAYS, certificate_advice
 from shardkv.wire.security.tls_contexts import BadCertificate as BadCertificate
 from shardkv.wire.security.tls_contexts import Tls as Tls
 from shardkv.wire.security.tls_contexts import certificate_hash as certificate_hash
 from shardkv.wire.security.tls_contexts import summarize as summarize
+from shardkv.wire.util.address import split_address
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
 
 if TYPE_CHECKING:
-    from cryptography.x509 import CertificateRevocationList
+    from cryptography.x509 import Certificate, CertificateRevocationList
 
     from shardkv.wire.status import Certificates
 
@@ -40,11 +44,15 @@ REVOKED = "its certificate is revoked"
 # The interval between two checks for changed files.
 POLL_SECONDS = 5.0
 # How long before a certificate expires the warnings begin.
-CERTIFICATE_WARNING_SECONDS = 30 * 86_400.0
+CERTIFICATE_WARNING_SECONDS = WARNING_DAYS * 86_400.0
 # The same for a revocation list. It is short, because many lists are valid for only a day.
 CRL_WARNING_SECONDS = 3600.0
 # The interval between repeated warnings about the same file.
 WARNING_INTERVAL_SECONDS = 86_400.0
+# A process remembers at most this many of the hosts that its clients have dialled.
+MAX_DIALLED_HOSTS = 32
+# A status names the trusted CAs only if there are at most this many.
+MAX_REPORTED_AUTHORITIES = 32
 
 _CRL_BEGIN = b"-----BEGIN X509 CRL-----"
 
@@ -53,14 +61,15 @@ _CRL_BEGIN = b"-----BEGIN X509 CRL-----"
 class _Loaded:
     """The contexts and expiry dates from one version of the files."""
 
-    server: ssl.SSLContext
+    presented: Presented
     browsers: ssl.SSLContext
-    client: ssl.SSLContext
     certificate_hash: bytes  # The hash of our own certificate.
     certificate_id: bytes
-    expires_at: float  # The earliest expiry of our certificate or a CA's, as a Unix time in seconds.
+    expires_at: float  # The earliest expiry in our certificate's chain, as a Unix time in seconds.
+    expiring_ca: str  # The subject of the CA that expires then, or "" if our own certificate does.
     crl_expires_at: float | None  # When the revocation list must be replaced, if known.
     crl: bytes
+    authorities: dict[str, str]  # See `Certificates.authorities`.
 
 
 class _CheckedConnection(ssl.SSLObject):
@@ -91,9 +100,13 @@ class TlsFiles:
 
     _truncation_seconds = 0.0  # See `Reloader`. A CA that is removed from a server must not stay trusted.
 
-    def __init__(self, tls: Tls, audit: Audit | None = None) -> None:
+    def __init__(self, tls: Tls, audit: Audit | None = None, holder: Holder | None = None) -> None:
         """Load the files. Raises BadCertificate."""
         self.tls = tls
+        self.holder = holder or Holder()
+        self.dialled_hosts: set[str] = set()  # The names and addresses under which clients have reached us.
+        self.defect = ""  # The reason why peers reject the files that are in use, or "".
+        self._checked: tuple[_Loaded, int] | None = None  # The files and the number of revocations then.
         self.audit: Audit = audit or NoAudit()
         self.revoked: set[bytes] = set()  # The ids of the certificates that the cluster has revoked.
         self.outgoing: WeakKeyDictionary[Any, bytes] = WeakKeyDictionary()  # Each stream's peer certificate.
@@ -122,14 +135,18 @@ class TlsFiles:
         """The reason why the files on disk are not in use, or ""."""
         return self._reloader.problem
 
+    @property
+    def presented(self) -> Presented:
+        return self._loaded.presented
+
     def server(self) -> ssl.SSLContext:
-        return self._loaded.server
+        return self.presented.server
 
     def browsers(self) -> ssl.SSLContext:
         return self._loaded.browsers
 
     def client(self) -> ssl.SSLContext:
-        return self._loaded.client
+        return self.presented.client
 
     def dial_contexts(self) -> Callable[[], ssl.SSLContext]:
         """The source of contexts for this process's dialers."""
@@ -145,6 +162,16 @@ class TlsFiles:
             stream.abort()
         return bool(new)
 
+    def record_dialled(self, address: str) -> None:
+        """Remember the host that a client says it has dialled. A renewal must stay valid for it."""
+        if len(self.dialled_hosts) < MAX_DIALLED_HOSTS:
+            with suppress(ValueError):
+                self.dialled_hosts.add(split_address(address)[0])
+
+    def check_revocation_lists(self) -> None:
+        """Raise BadCertificate if a running process would not switch to these lists."""
+        _check_revocation_lists(self.tls, self._loaded)
+
     def status(self) -> Certificates:
         from shardkv.wire.status import Certificates  # Only servers need it, so clients do not load it.
 
@@ -156,12 +183,16 @@ class TlsFiles:
             revocations_until=loaded.crl_expires_at,
             reloads=self.reloads,
             problem=self.problem,
+            defect=self.defect,
+            expiring_ca=loaded.expiring_ca,
+            authorities=loaded.authorities,
         )
 
     async def watch(self) -> None:
         """Check the files for as long as this process runs."""
         while True:
             await self.reload_if_changed()
+            await self._check_files_in_use()
             self._warn_of_expiry()
             try:
                 async with asyncio.timeout(POLL_SECONDS):
@@ -194,22 +225,12 @@ class TlsFiles:
         self._audit_reload(False, problem)
 
     def _reload(self, in_use: Snapshot, found: Snapshot) -> _Loaded:
-        self._check_renewal()
-        return self._read()
-
-    def _check_renewal(self) -> None:
-        """A subclass raises BadCertificate here if it has further reasons not to use changed files."""
-
-    def _read(self) -> _Loaded:
-        """Load the files. Raises BadCertificate, also if no peer would accept the certificate."""
-        self.tls.check_signed()
+        """Load the files. Raises BadCertificate, also if peers or clients would reject them."""
         loaded = _load(self.tls, self._connection_class)
-        _check_lists_differ(self.tls)
-        if loaded.crl_expires_at is not None and loaded.crl_expires_at <= time.time():
-            # With an expired list, no handshake succeeds.
-            raise BadCertificate(
-                f"revocation list {self.tls.crl}: it has expired on {_day(loaded.crl_expires_at)}: renew it"
-            )
+        _check_revocation_lists(self.tls, loaded)
+        dialled = tuple(self.dialled_hosts)  # The event loop may add to the set meanwhile.
+        if defect := switch_defect(self.presented, loaded.presented, self.holder, self.revoked, dialled):
+            raise BadCertificate(defect.text)
         return loaded
 
     def _audit_reload(self, allowed: bool, reason: str) -> None:
@@ -217,25 +238,35 @@ class TlsFiles:
             "certificate", listener="main", what="read the TLS files", allowed=allowed, why=reason
         )
 
+    async def _check_files_in_use(self) -> None:
+        """Find out whether peers reject the files in use, with which the process may have started."""
+        checked = self._loaded, len(self.revoked)
+        if checked == self._checked and not self.defect:  # A defect may pass with time, so it is checked again.
+            return
+        self._checked = checked
+        found = await asyncio.to_thread(server_defect, self.presented, self.holder, self.revoked)
+        # Expiries have warnings of their own.
+        is_expiry = found is not None and found.kind is DefectKind.EXPIRED
+        defect = "" if found is None or is_expiry else found.text
+        if defect and defect != self.defect:
+            log.error("peers or clients reject the TLS files in use: %s", defect)
+        self.defect = defect
+
     def _warn_of_expiry(self) -> None:
         """Log a warning, at most daily, for each file that has expired or is about to."""
-        now = time.monotonic()
-        for what, expires_at, lead_seconds in (
-            ("TLS certificate or its CA", self._loaded.expires_at, CERTIFICATE_WARNING_SECONDS),
+        now, loaded = time.monotonic(), self._loaded
+        renewal = certificate_advice(loaded.expiring_ca)
+        for what, expires_at, lead_seconds, advice in (
+            ("TLS certificate or its CA", loaded.expires_at, CERTIFICATE_WARNING_SECONDS, renewal),
             # Lists are short-lived, and renewed late. With an expired one, no handshake succeeds.
-            (f"revocation list {self.tls.crl}", self._loaded.crl_expires_at, CRL_WARNING_SECONDS),
+            (f"revocation list {self.tls.crl}", loaded.crl_expires_at, CRL_WARNING_SECONDS, LIST_ADVICE),
         ):
             if expires_at is None or expires_at - time.time() >= lead_seconds:
                 continue
             if not self._expiry_warnings.allows(now, what):
                 continue
-            day = _day(expires_at)
-            when = (
-                f"has EXPIRED on {day}: renew it"
-                if expires_at <= time.time()
-                else f"expires on {day}: renew it before"
-            )
-            log.warning("the %s %s", what, when)
+            expiry = "has EXPIRED" if expires_at <= time.time() else "expires"
+            log.warning("the %s %s on %s: %s", what, expiry, _day(expires_at), advice)
 
 
 def client_context_factory(tls: Tls | TlsFiles | DialContexts | None) -> Callable[[], ssl.SSLContext] | None:
@@ -259,14 +290,38 @@ def _read_crl(path: Path | None) -> bytes:
 
 def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
     """Build the contexts from the files. Raises BadCertificate."""
+    # The import is local because only servers have the package `cryptography`.
+    from shardkv.wire.security.certificate_chains import (
+        authorities_of,
+        chain_of,
+        expiry_of,
+        names_by_fingerprint,
+    )
+
     client, server = tls.client(), tls.server()
     client.sslobject_class = server.sslobject_class = connection_class
-    expiries = [
-        tls.expires_at(),
-        *(ssl.cert_time_to_seconds(str(authority["notAfter"])) for authority in client.get_ca_certs()),
-    ]
-    own = tls.certificate_hash(), certificate_id(tls.shown())
-    return _Loaded(server, tls.browsers(), client, *own, min(expiries), _crl_expiry(tls), _read_crl(tls.crl))
+    chain = chain_of(tls, client)
+    own, first_to_expire = chain[0], min(chain, key=expiry_of)
+    authorities = names_by_fingerprint([*authorities_of(client), *chain[1:]])
+    return _Loaded(
+        presented=Presented(tls, server, client, own),
+        browsers=tls.browsers(),
+        certificate_hash=tls.certificate_hash(),
+        certificate_id=certificate_id(summarize(own)),
+        expires_at=expiry_of(first_to_expire).timestamp(),
+        expiring_ca="" if first_to_expire is own else first_to_expire.subject.rfc4514_string(),
+        crl_expires_at=_crl_expiry(tls, chain),
+        crl=_read_crl(tls.crl),
+        authorities=authorities if len(authorities) <= MAX_REPORTED_AUTHORITIES else {},
+    )
+
+
+def _check_revocation_lists(tls: Tls, loaded: _Loaded) -> None:
+    """Raise BadCertificate if the revocation lists would make OpenSSL reject valid certificates."""
+    _check_lists_differ(tls)
+    if loaded.crl_expires_at is not None and loaded.crl_expires_at <= time.time():
+        day = _day(loaded.crl_expires_at)
+        raise BadCertificate(f"revocation list {tls.crl}: it has expired on {day}: {LIST_ADVICE}")
 
 
 def _revocation_lists(path: Path) -> list[CertificateRevocationList]:
@@ -306,7 +361,7 @@ def _check_lists_differ(tls: Tls) -> None:
             )
 
 
-def _crl_expiry(tls: Tls) -> float | None:
+def _crl_expiry(tls: Tls, chain: Sequence[Certificate]) -> float | None:
     """Return when the first revocation list expires. Raises BadCertificate if none is from our CA.
 
     OpenSSL accepts any list that it can parse, and then rejects every certificate.
@@ -319,10 +374,11 @@ def _crl_expiry(tls: Tls) -> float | None:
         return None
     try:
         lists = _revocation_lists(tls.crl)
-        authorities = x509.load_pem_x509_certificates(tls.ca.read_bytes())
-        own = x509.load_pem_x509_certificate(tls.cert.read_bytes())
+        trusted = x509.load_pem_x509_certificates(tls.ca.read_bytes())
     except (OSError, ValueError) as error:
         raise BadCertificate(f"revocation list {tls.crl}: {error}") from None
+    own, *issuers = chain
+    authorities = [*trusted, *issuers]  # An intermediate CA may be only in the certificate's file.
     signed = [
         crl
         for crl in lists
