@@ -115,7 +115,7 @@ class Page:
                 # The request arrived in time, so the browser may send more.
                 inbound.set_auth_state(AuthState.KNOWN)
             address = inbound.address if inbound is not None else "?"
-            login = _parse_login(request.headers.get("Authorization", ""))
+            login = _login_of(request)
             if rejection := check_origin(request.method, request.headers, self._host_names):
                 response = _error_response(request, rejection.status, rejection.text)
             elif closed := self._check_address(address):
@@ -167,7 +167,7 @@ class Page:
         return web.Response(body=body, status=503 if failure else 200, content_type="application/json")
 
     def _visibility(self, request: Any) -> KeyVisibility:
-        return self._visibility_of(_parse_login(request.headers.get("Authorization", "")))
+        return self._visibility_of(_login_of(request))
 
     async def _fetch_with_retry(self) -> Overview:
         """Fetch an overview, retrying a rejected login briefly. Raises ControllerUnavailable, AccessDenied."""
@@ -205,6 +205,12 @@ def _error_response(request: Any, status: int, reason: str) -> Any:
     if request.path.startswith("/api/"):
         return web.json_response({"error": reason}, status=status)
     return web.Response(status=status, text=f"{reason}\n")
+
+
+def _login_of(request: Any) -> Login | None:
+    """The login of a request, or None if its Authorization headers do not agree on one."""
+    logins = {_parse_login(header) for header in request.headers.getall("Authorization", ())}
+    return logins.pop() if len(logins) == 1 else None
 
 
 def _parse_login(header: str) -> Login | None:

@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 from selenium import webdriver
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
@@ -59,6 +60,13 @@ def replica(role: str, **facts: object) -> dict[str, Any]:
 def test_a_malformed_login_is_none(header: str) -> None:
     """It must not cause a status 500."""
     assert server._parse_login(header) is None
+
+
+@pytest.mark.parametrize(("second", "name"), [("basic YTpi", "a"), ("Basic Yzpk", None), ("Bearer x", None)])
+def test_repeated_logins_must_agree(second, name):
+    headers = [("Authorization", "Basic YTpi"), ("Authorization", second)]
+    login = server._login_of(make_mocked_request("GET", "/", headers))
+    assert (login and login.name) == name
 
 
 @pytest.mark.versions

@@ -17,7 +17,7 @@ from shardkv.resp.session import SESSION_COMMANDS
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc import acceptor
 from tests.live_files import contents
-from tests.resp.raw_client import RawClient
+from tests.resp.raw_client import RawClient, encode_commands
 from tests.sim.network import SimDialer
 from tests.sim.world import in_world
 
@@ -66,6 +66,37 @@ def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeou
         await proxy.close()
 
     scenario()
+
+
+@pytest.mark.parametrize(
+    "login",
+    [
+        ["AUTH", ""],
+        ["AUTH", "token"],
+        ["AUTH", "shop:"],
+        ["auth", "shop", ""],
+        ["AUTH", "", "token"],
+        ["AUTH", b"\xff", "token"],
+        ["AUTH", "shop", b"\0"],
+        ["hello", 2, "auth", "default", ":token"],
+    ],
+)
+def test_no_command_runs_with_the_previous_login_after_a_malformed_one(login, monkeypatch):
+    async def is_login_valid(proxy, login):
+        return login is not None
+
+    async def scenario():
+        proxy = RedisProxy(["127.0.0.1:1"], 1.0)
+        await proxy._acceptor.open("127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+        writer.write(encode_commands([["AUTH", "service", "token"], login, ["PING"], ["QUIT"]]))
+        replies = (await reader.read()).splitlines()
+        writer.close()
+        await proxy.close()
+        assert [reply.split()[0] for reply in replies] == [b"+OK", b"-WRONGPASS"]
+
+    monkeypatch.setattr(RedisProxy, "_is_login_valid", is_login_valid)
+    asyncio.run(scenario())
 
 
 @pytest.mark.processes

@@ -24,6 +24,8 @@ BATCH_READS = frozenset(
     for name in pb.BatchRequest.Operation.DESCRIPTOR.fields_by_name
     if GRPC_PERMISSIONS[f"/shardkv.shardkv.KV/{name.title().replace('_', '')}"] is Permission.READ
 )
+# gRPC sends a binary value only under the second key. It is never a valid login, but is meant as one.
+AUTHORIZATION_KEYS = ("authorization", "authorization-bin")
 # This stands for metadata `authorization` that does not contain exactly one login.
 UNREADABLE_LOGIN = UnvalidatedLogin("", "")
 
@@ -39,14 +41,16 @@ def login_in(metadata: Any) -> Login | None:
     The result is None only if the call has no `authorization`, because it then runs as the user of its
     certificate. A caller that meant to log in as somebody else must never get those permissions.
     """
-    logins = [_parse_authorization(value) for key, value in metadata or () if key == "authorization"]
+    logins = [_parse_authorization(value) for key, value in metadata or () if key in AUTHORIZATION_KEYS]
     if not logins:
         return None
     is_unambiguous = all(login == logins[0] for login in logins)
     return logins[0] if is_unambiguous else UNREADABLE_LOGIN
 
 
-def _parse_authorization(value: str) -> Login:
+def _parse_authorization(value: str | bytes) -> Login:
+    if isinstance(value, bytes):
+        return UNREADABLE_LOGIN
     scheme, _, credentials = value.partition(" ")
     name, _, token = credentials.lstrip(" ").partition(":")
     if scheme.lower() != "bearer" or not name or not token:  # Schemes are case-insensitive (RFC 9110, 11.1).
