@@ -22,9 +22,10 @@ from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.wire.calls import GRPC_PERMISSIONS, USERS_NOT_LOADED, Permission
 from shardkv.wire.rpc.acceptor import OVER_QUOTA
 from shardkv.wire.rpc.fairness import OWNER
+from shardkv.wire.rpc.handshake import ORIGIN
 from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.rpc.server_stream import OVER_QUOTA_SECONDS
-from shardkv.wire.security.auth import AssertedLogin, Caller
+from shardkv.wire.security.auth import AssertedLogin, Caller, Origin
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(__name__, "shardkv.server.grpc_interceptor")
@@ -128,15 +129,19 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> Caller:
         """Authenticate and authorize the caller, and wait for the call's turn. Raises CallFailed."""
-        access, peer = self._access, context.peer()
+        access, connections, peer = self._access, self._connections, context.peer()
         login = login_in(context.invocation_metadata())
-        sent = login, self._connections.address(peer), self._connections.certificate_user(peer)
+        address, serial = connections.address(peer), connections.certificate_serial(peer)
+        sent = login, address, connections.certificate_user(peer), serial
         caller = access.grpc_caller(*sent)
         if caller.wrong_login and not access.is_open:
             await access.refresh()
             caller = access.grpc_caller(*sent)
-        owner = self._connections.set_auth_state(peer, *access.auth_state(caller))
+        if access.audit_grpc_login(peer, caller, login):
+            connections.set_audited(peer)
+        owner = connections.set_auth_state(peer, *access.auth_state(caller))
         OWNER.set(owner)
+        ORIGIN.set(Origin(address, serial))
         _check(access.grpc_rejection(caller, path, None))
         if not owner:
             raise CallFailed.busy(OVER_QUOTA, OVER_QUOTA_SECONDS)

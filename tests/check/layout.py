@@ -140,6 +140,7 @@ ALLOWED_IMPORTERS = {
     "cryptography": (
         "wire/security/certificate_chains.py",
         "wire/security/certificate_checks.py",
+        "wire/security/rejected_certificates.py",
         "wire/security/sealing.py",
         "wire/security/secret_rotation.py",
         "wire/security/tls.py",
@@ -378,7 +379,8 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
                     yield f"the protocol {node.name} redeclares the private name {name}"
         if isinstance(node, ast.Attribute) and re.match(r"_[a-z]", node.attr) and node.attr not in own:
             # Python's ssl reads certificates in no other way, and `os._exit` and `_replace` are public.
-            if not dotted(node).startswith("ssl._ssl") and node.attr not in ("_exit", "_replace"):
+            is_from_ssl = dotted(node).startswith("ssl._ssl") or node.attr == "_msg_callback"
+            if not is_from_ssl and node.attr not in ("_exit", "_replace"):
                 yield f"{ast.unparse(node)} is private to another file"
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in PACKAGES:
             for alias in node.names:

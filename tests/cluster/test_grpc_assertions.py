@@ -101,6 +101,30 @@ def is_audited(process, who, what):
     return any(each.get("who") == who and each.get("what", "").startswith(what) for each in events)
 
 
+def serial_of(certificate):
+    return Tls(certificate, certificate, certificate).shown()["serialNumber"]
+
+
+def audited(process, **fields):
+    events = map(json.loads, (Path(process.data) / "audit.log").read_text().splitlines())
+    return [each for each in events if fields.items() <= each.items()]
+
+
+def check_origins(site, user):
+    """Check that the lines of forwarded calls name a connection that the user has made, and its certificate."""
+    processes = site.live.cluster().processes
+    own, node = (serial_of(site.authority.directory / f"{name}.pem") for name in (user, "node"))
+
+    def lines(**fields):
+        return [line for process in processes for line in audited(process, who=user, **fields)]
+
+    forwarded = lines(kind="login", listener="stream", serial=node)
+    assert {line["origin_serial"] for line in forwarded} == {own}
+    direct = lines(kind="login", listener="grpc", serial=own)
+    assert {line["origin_address"] for line in forwarded} <= {line["address"] for line in direct}
+    return {line["what"] for line in forwarded}
+
+
 def call_as(directory, login, address, method):
     """Make an empty call on a stream, with the processes' certificate."""
 
@@ -176,6 +200,9 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
             if address != (leader := live.leader(0)).address:
                 assert site.pin(address) == {}
                 until(partial(is_audited, leader, "root", "pin"))
+                assert audited(leader, kind="admin", origin_serial=serial_of(tmp_path / "root.pem"))
+        assert check_origins(site, "root") == {"asserted login"}
+        assert check_origins(site, "ann") == {"asserted login", "login"}
 
         watches = [stub.Watch(pb.WatchRequest(start=b"app/x", end=b"app0"), timeout=SECONDS) for stub in stubs]
         assert [next_change(watch).value for watch in watches] == [b"3"] * 4
@@ -233,6 +260,8 @@ def test_an_older_replica_runs_no_asserted_call_and_callers_are_redirected(
         assert redirect(stub.Txn, add_to_both())[0] == "denied"
         assert site.pin(live.controllers[1])["shardkv-address"] == old[0].address
         site.stub("ann", own).Put(put, timeout=SECONDS)
+        # A token is forwarded, and the older replica ignores the origin in the hello.
+        stub.Put(put, timeout=SECONDS, metadata=[("authorization", f"Bearer ann:{site.tokens['ann']}")])
         assert stub.Get(pb.GetRequest(key=NEAR), timeout=SECONDS).value == b"1"
         assert next_change(stub.Watch(pb.WatchRequest(start=NEAR, end=b"app/b"), timeout=SECONDS)).value == b"1"
 

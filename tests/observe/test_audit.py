@@ -10,13 +10,14 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from shardkv.observe import logs
 from shardkv.observe.logs import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
-from shardkv.server.access.audit import BURST, KEPT_FILES, MAX_TEXT, AuditLog, describe
+from shardkv.server.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT, AuditLog, describe
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 
 
@@ -70,6 +71,57 @@ def test_the_rejections_of_one_user_do_not_hide_those_of_another(tmp_path):
     loud = [line for line in found if line["who"] == "loud"]
     written = sum(line["kind"] == "denied" for line in loud)
     assert written + sum(line.get("left_out", 0) for line in loud) == 2 * BURST
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The clock of the audit log, which stands still until a test sets `now`."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=time.time)
+    monkeypatch.setattr("shardkv.server.access.audit.time", clock)
+    return clock
+
+
+@pytest.mark.parametrize(("kind", "allowed"), [("login", True), ("login", False), ("tls", False)])
+def test_ordinary_traffic_hides_no_use_from_another_host_or_with_another_certificate(
+    tmp_path, clock, kind, allowed
+):
+    audit = AuditLog(tmp_path / "audit.log")
+    ordinary = [("10.0.0.1", "A")] * 2 * BURST
+    for port, (host, serial) in enumerate(ordinary + [("10.0.0.2", "A"), ("10.0.0.1", "B")] * 2):
+        audit.record(kind, who="app", address=f"{host}:{port}", allowed=allowed, serial=serial)
+    audit.close()
+    found = lines(tmp_path / "audit.log")
+    written = [(line["address"].partition(":")[0], line["serial"]) for line in found if "serial" in line]
+    assert written == [*ordinary[:BURST], ("10.0.0.2", "A"), ("10.0.0.1", "B")]
+    assert sum(line.get("left_out", 0) for line in found) == BURST + 2
+
+
+def test_first_uses_are_limited_too_and_forged_certificates_hide_no_real_one(tmp_path, clock):
+    audit = AuditLog(tmp_path / "audit.log")
+    for number in range(3 * BURST):
+        audit.record("login", who="app", address=f"host {number}:1", allowed=True)
+        audit.record("tls", address="10.0.0.1:1", allowed=False, serial=f"{number:X}", is_verified=False)
+    audit.record("tls", who="revoked", address="10.0.0.1:1", allowed=False, serial="A")
+    audit.close()
+    found = lines(tmp_path / "audit.log")
+    assert sum(line["kind"] == "login" for line in found) == 2 * BURST
+    assert [line["who"] for line in found if line["kind"] == "tls"] == [""] * BURST + ["revoked"]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "max_uses", "count"), [(KNOWN_USE_SECONDS - 1, 2, 1), (KNOWN_USE_SECONDS, 2, 2), (0, 1, 2)]
+)
+def test_a_use_counts_as_a_first_one_again_once_it_is_forgotten(
+    tmp_path, monkeypatch, clock, seconds, max_uses, count
+):
+    monkeypatch.setattr("shardkv.server.access.audit.MAX_KNOWN_USES", max_uses)
+    audit = AuditLog(tmp_path / "audit.log")
+    audit.record("login", who="app", address="thief:1", allowed=True)
+    clock.now = seconds
+    for address in ["10.0.0.1:1"] * BURST + ["thief:1"]:
+        audit.record("login", who="app", address=address, allowed=True)
+    audit.close()
+    assert sum(line.get("address") == "thief:1" for line in lines(tmp_path / "audit.log")) == count
 
 
 def test_many_names_have_a_bounded_number_of_limits(tmp_path, monkeypatch):

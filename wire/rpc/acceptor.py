@@ -25,13 +25,14 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.tls_handshakes import HandshakeScheduler
-from shardkv.wire.security.auth import Audit, AuthState, NoAudit, certificate_id
+from shardkv.wire.security.auth import Audit, AuthState, NoAudit, certificate_id, common_name, serial_number
+from shardkv.wire.security.rejected_certificates import PresentedCertificate
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
@@ -108,6 +109,8 @@ class Inbound:
         self.owes_proof = False  # True if it has begun a TLS handshake or a stream, but has not logged in.
         self.predates_users = False  # True if it connected before this process had loaded the users.
         self.transport: Any = None
+        self.certificate: Mapping[str, Any] | None = None  # The client's verified certificate.
+        self.is_audited = False  # Whether the audit log has a line with that certificate for this connection.
         self.certificate_expires_at: float | None = None  # When its certificate expires, as a Unix time.
         self.close_reason = ""  # The reason why we closed it, or "".
 
@@ -694,12 +697,38 @@ class Acceptor:
         if isinstance(error, ConnectionResetError | BrokenPipeError):
             return
         reason = str(getattr(error, "verify_message", "") or getattr(error, "reason", "") or error)
-        self._record_tls_failure(inbound, reason)
+        self._record_tls_failure(inbound, reason, PresentedCertificate.of(error))
 
-    def _record_tls_failure(self, inbound: Inbound, reason: str) -> None:
+    def _record_tls_failure(
+        self, inbound: Inbound, reason: str, presented: PresentedCertificate | None = None
+    ) -> None:
         self.turned_away["TLS"] += 1
+        certificate = presented.summary() if presented is not None else None
         self._audit.record(
-            "tls", address=inbound.address, listener=self.name, what="handshake", allowed=False, why=reason
+            "tls",
+            who=common_name(certificate),
+            address=inbound.address,
+            listener=self.name,
+            what="handshake",
+            allowed=False,
+            why=reason,
+            serial=serial_number(certificate),
+            is_verified=presented is not None and presented.is_verified,
+        )
+
+    def _record_unaudited_certificate(self, inbound: Inbound) -> None:
+        """Record a certificate that was accepted, but never used for a login, as in a health check."""
+        if inbound.certificate is None or inbound.is_audited:
+            return
+        inbound.is_audited = True
+        self._audit.record(
+            "tls",
+            who=common_name(inbound.certificate),
+            address=inbound.address,
+            listener=self.name,
+            what="handshake",
+            allowed=True,
+            serial=serial_number(inbound.certificate),
         )
 
     # ---- Authenticated connections
@@ -801,7 +830,9 @@ class Acceptor:
             what=inbound.auth_state.value,
             allowed=False,
             why=reason,
+            serial=serial_number(inbound.certificate),
         )
+        inbound.is_audited = True
         inbound.close_reason = reason
         self._memory.release(inbound)
         self._untrack(inbound)  # Its descriptor is freed at the end of this loop iteration.
@@ -831,6 +862,7 @@ class Acceptor:
             inbound.raw_socket = None
 
     def on_closed(self, inbound: Inbound) -> None:
+        self._record_unaudited_certificate(inbound)
         self._untrack(inbound)
         self._memory.release(inbound)
         self._suspect(inbound)

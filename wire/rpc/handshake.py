@@ -19,6 +19,9 @@ A process that forwards the calls of a user without a token *asserts* the user's
 hello is an anonymous one with a name, so a release that ignores the name sees a caller without any login, and
 never a process. A server that accepts the assertion says so in its welcome. Otherwise the client sends no call.
 
+Under TLS, a process that forwards a call also names the call's *origin* for the server's audit log. Released
+versions reject further fields, so the origin follows the dialled address, which they do not check under TLS.
+
 Clusters with the same certificates have the same name. So the ends also compare their founding ids, if both
 have one. The id travels in the nonce, because released versions reject further fields, and accept any nonce.
 """
@@ -29,6 +32,7 @@ import ipaddress
 import secrets as random_bytes
 import struct
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -44,13 +48,19 @@ from shardkv.wire.security.auth import (
     Member,
     NodeLogin,
     Operator,
+    Origin,
     common_name,
     common_names,
     is_valid_for,
     may_assert_users,
+    node_names_in,
+    serial_number,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof, is_server_proof, key_id
 from shardkv.wire.security.tls import certificate_hash
+
+# The gRPC caller whose call the current task serves. A stream that the task opens with a user's login names it.
+ORIGIN: ContextVar[Origin | None] = ContextVar("ORIGIN", default=None)
 
 
 class HandshakeRejected(Exception):
@@ -89,6 +99,7 @@ _FOUNDING_PREFIX = b"founding"
 MAX_TEXT_BYTES = 300  # The size limit of each name and address.
 RELOAD_USERS = 1  # A flag in a user's hello: the server must reload the users before it rejects the login.
 _ASSERTION_ACCEPTED = b"asserted"  # It takes the place of the proof in a welcome.
+_ORIGIN_SEPARATOR = " for "  # No address contains a space.
 _HELLO = struct.Struct("<B32sQQ")
 _WELCOME = struct.Struct("<32sQQ")
 _LENGTH = struct.Struct("<H")
@@ -116,10 +127,22 @@ class Hello:
     replica: int = 0
     name: str = ""  # The user's name.
     key: bytes = b""  # The id of the secret that the client will prove, or of an asserted user's certificate.
-    dialled: str = ""  # The host:port that the client dialled.
+    dialled: str = ""  # The host:port that the client dialled. Under TLS, an origin may follow.
     # The hash of the server's certificate or, without TLS, the address that the client's socket is connected
     # to.
     channel_binding: bytes = b""
+
+    @property
+    def origin(self) -> Origin | None:
+        """The origin that the client claims, if any."""
+        _, separator, origin = self.dialled.partition(_ORIGIN_SEPARATOR)
+        address, _, serial = origin.partition(" ")
+        return Origin(address, serial) if separator else None
+
+    def with_origin(self, origin: Origin) -> Hello:
+        """Return this hello with an origin, or unchanged if that does not fit."""
+        dialled = f"{self.dialled}{_ORIGIN_SEPARATOR}{origin.address} {origin.serial}"
+        return replace(self, dialled=dialled) if len(dialled.encode()) <= MAX_TEXT_BYTES else self
 
     def encode(self) -> bytes:
         head = _HELLO.pack(self.kind, self.nonce, self.group, self.replica)
@@ -271,6 +294,8 @@ class ClientHandshake:
         self._secret, self._founding = "", founding or FoundingId()
         self.server_founding = 0  # The founding id in the server's welcome.
         self._hello = self._make_hello(credentials, cluster, address)
+        # A process's own streams serve all callers, so they have no origin.
+        self._origin = ORIGIN.get() if isinstance(credentials, Login) else None
 
     def _make_hello(self, credentials: Credentials, cluster: str, address: str) -> Hello:
         hello = Hello(_new_nonce(self._founding.value), cluster=cluster, dialled=address)
@@ -302,6 +327,8 @@ class ClientHandshake:
             self._hello = replace(self._hello, key=b"")
         binding = channel.certificate_hash if channel.tls else channel.peer.encode()
         self._hello = replace(self._hello, channel_binding=binding)
+        if channel.tls and self._origin is not None and self._hello.origin is None:
+            self._hello = self._hello.with_origin(self._origin)
         return pack_hello(PROTOCOL_VERSION, self._hello.encode())
 
     def verify_welcome(self, status: int, body: bytes, channel: Channel) -> bytes:
@@ -420,6 +447,13 @@ class Authenticator:
         if version != PROTOCOL_VERSION:
             return _reject(f"protocol version {version}, this server speaks {PROTOCOL_VERSION}")
         hello = Hello.decode(body)
+        greeting = self._greet(hello, channel)
+        # Only a process may name an origin. Otherwise any user could put others' certificates into the log.
+        origin = hello.origin if node_names_in(channel.certificate) else None
+        caller = replace(greeting.caller, serial=serial_number(channel.certificate), origin=origin)
+        return replace(greeting, caller=caller)
+
+    def _greet(self, hello: Hello, channel: Channel) -> Greeting:
         if hello.cluster and hello.cluster != self.member.cluster:
             return _reject(f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}")
         self.on_dialled(hello.dialled)

@@ -17,7 +17,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 from shardkv.wire.calls import BatchHandler, Handler
@@ -36,7 +36,7 @@ from shardkv.wire.rpc.acceptor import (
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
-from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name
+from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name, serial_number
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import name_unix_socket, unix_peer_name
 
@@ -228,6 +228,17 @@ class _ClientPipe(_Pipe):
         super().connection_lost(error)
 
 
+class _ClientCertificate(NamedTuple):
+    """What gRPC calls need of their connection's certificate. All fields are empty if there is none."""
+
+    user: str = ""
+    id: bytes = b""
+    serial: str = ""
+
+
+_NO_CERTIFICATE = _ClientCertificate()
+
+
 class GrpcConnections:
     """The proxied gRPC connections, by the names of their ends of the private socket.
 
@@ -240,8 +251,7 @@ class GrpcConnections:
         self._count = self._calls_without_login = 0
         self._by_name: dict[str, tuple[Inbound, _ClientPipe]] = {}
         self._name_of: dict[Inbound, str] = {}
-        # The user and the id of each connection's certificate, so that it is parsed only once.
-        self._certificates: dict[str, tuple[str, bytes]] = {}
+        self._certificates: dict[str, _ClientCertificate] = {}  # Each certificate is parsed only once.
         self.is_draining = False
 
     @property
@@ -264,7 +274,9 @@ class GrpcConnections:
         self._name_of[inbound] = name
         if inbound.transport is not None:
             certificate = inbound.transport.get_extra_info("peercert")
-            self._certificates[name] = common_name(certificate), certificate_id(certificate)
+            self._certificates[name] = _ClientCertificate(
+                common_name(certificate), certificate_id(certificate), serial_number(certificate)
+            )
         return name
 
     def unregister(self, inbound: Inbound) -> None:
@@ -279,11 +291,21 @@ class GrpcConnections:
 
     def certificate_user(self, peer: str) -> str:
         """Return the user in the client's certificate, or "" if there is none."""
-        return self._certificates.get(unix_peer_name(peer), ("", b""))[0]
+        return self._certificates.get(unix_peer_name(peer), _NO_CERTIFICATE).user
 
     def certificate_id(self, peer: str) -> bytes:
         """Return the id of the client's certificate, or b"" if there is none."""
-        return self._certificates.get(unix_peer_name(peer), ("", b""))[1]
+        return self._certificates.get(unix_peer_name(peer), _NO_CERTIFICATE).id
+
+    def certificate_serial(self, peer: str) -> str:
+        """Return the serial number of the client's certificate, or "" if there is none."""
+        return self._certificates.get(unix_peer_name(peer), _NO_CERTIFICATE).serial
+
+    def set_audited(self, peer: str) -> None:
+        """Record that the audit log has a login on this connection."""
+        connection = self._by_name.get(unix_peer_name(peer))
+        if connection is not None:
+            connection[0].is_audited = True
 
     @contextmanager
     def without_login_deadline(self, peer: str) -> Iterator[None]:
@@ -329,6 +351,7 @@ class _PendingConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = self._inbound.transport = transport
+        self._inbound.certificate = transport.get_extra_info("peercert")
         if self._inbound.close_reason:
             self._transport.abort()
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler, busy_text, reject
@@ -33,15 +34,20 @@ from shardkv.wire.rpc.stream import (
     is_peer_kernel_alive,
 )
 from shardkv.wire.security.auth import (
+    ASSERTED_LOGIN,
+    CERTIFICATE_LOGIN,
     LOGIN,
     UNAUTHENTICATED_CALLER,
     AllowAll,
     Audit,
     Authorizer,
     AuthState,
+    Caller,
     FastPath,
     NoAudit,
+    common_name,
     recheck_permissions,
+    serial_number,
 )
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel
@@ -61,6 +67,9 @@ MAX_CALLS_PER_ITERATION = 32
 # Up to this size, the buffers of an authenticated caller are not counted against the server's memory.
 UNCOUNTED_BYTES = 4 << 10
 MAX_UNREAD_BYTES = 4 << 20  # With more unread replies than this, the server stops reading from the stream.
+# The audit log's reasons for a certificate that passes the handshake, but gives no permissions.
+UNKNOWN_USER = "the cluster has no user with the name in the certificate"
+UNKNOWN_OR_REVOKED = "the cluster has no such user, or the user's certificate is revoked"
 
 ServerMessageHandler = Callable[[str, bytes, "ServerStream"], None]
 
@@ -125,6 +134,8 @@ class ServerStream(Stream):
         self._fast_paths: dict[str, FastPath] = {}  # The results of `Authorizer.fast_path`, by method.
         self._parser.limit_payloads = True
         self._welcomed = False
+        # Whether the caller has only a certificate, and the audit log does not show yet that it was accepted.
+        self._awaits_audit = False
         self._hello: tuple[int, bytes] | None = None  # The hello, kept while the server reloads the users.
         self._refreshing: asyncio.Future[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -219,6 +230,8 @@ class ServerStream(Stream):
             if kind == CALL:
                 self._reply(number, rejection)
             return None
+        if self._awaits_audit:  # The users have changed since the handshake, or have only now been loaded.
+            self._audit_certificate_login()
         if kind == CALL:
             payload = self._authorizer.admit(self.caller, method, payload)
         if (fast_path := self._authorizer.fast_path(self.caller, method)) is not None:
@@ -302,8 +315,7 @@ class ServerStream(Stream):
             return False
         greeting = self._authenticator.greet(*hello, self._channel)
         self._transport.write(greeting.reply)
-        if greeting.caller.asserted_certificate is not None:
-            self._audit_login(greeting.caller.name, greeting.rejection, "asserted login")
+        self._audit_hello(greeting)
         if greeting.rejection:
             log.warning("refused a stream from %s: %s", self._inbound.address, greeting.rejection)
             self._transport.close()
@@ -332,21 +344,51 @@ class ServerStream(Stream):
                 raise MalformedStream("the client sent a call before it logged in")
             self.caller = greeting.verify_proof(payload)
         except MalformedStream as error:
-            self._audit_login(greeting.caller.name, str(error))
+            self._audit_login(greeting.caller, str(error))
             raise
         self._inbound.owes_proof = False
-        self._audit_login(greeting.caller.name, "")
+        self._audit_login(greeting.caller, "")
         self._finish_handshake()
 
-    def _audit_login(self, caller_name: str, failure: str, what: str = "login") -> None:
+    def _audit_hello(self, greeting: Greeting) -> None:
+        """Record a login that the hello alone decides. Any other is recorded when its proof arrives."""
+        caller = greeting.caller
+        if caller.asserted_certificate is not None:
+            is_valid = self._authorizer.is_login_valid(caller)
+            failure = greeting.rejection or ("" if is_valid else UNKNOWN_OR_REVOKED)
+            self._audit_login(caller, failure, ASSERTED_LOGIN)
+            self._awaits_audit = bool(failure)
+        elif self._channel.certificate is None or greeting.awaits_proof:
+            return
+        elif greeting.rejection:
+            holder = replace(caller, user=common_name(self._channel.certificate))
+            self._audit_login(holder, greeting.rejection, CERTIFICATE_LOGIN)
+        elif not self._authorizer.is_login_valid(caller):
+            self._audit_login(caller, UNKNOWN_USER, CERTIFICATE_LOGIN)
+            self._awaits_audit = True
+        elif self._authorizer.auth_state(caller)[0] is AuthState.UNAUTHENTICATED:
+            self._awaits_audit = True  # The users are not loaded yet, or the certificate names nobody.
+        else:
+            self._audit_login(caller, "", CERTIFICATE_LOGIN)
+
+    def _audit_certificate_login(self) -> None:
+        """Record a certificate that was not accepted at the handshake, but is now."""
+        self._awaits_audit = False
+        is_asserted = self.caller.asserted_certificate is not None
+        self._audit_login(self.caller, "", ASSERTED_LOGIN if is_asserted else CERTIFICATE_LOGIN)
+
+    def _audit_login(self, caller: Caller, failure: str, what: str = LOGIN) -> None:
+        self._inbound.is_audited = True
         self._audit.record(
             "login",
-            who=caller_name,
+            who=caller.name,
             address=self._inbound.address,
             listener="stream",
             what=what,
             allowed=not failure,
             why=failure,
+            serial=serial_number(self._channel.certificate),
+            origin=caller.origin,
         )
 
     def recheck(self) -> None:
@@ -477,10 +519,10 @@ class ServerStream(Stream):
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
-        self._inbound.on_closed()
         cancel(self._throttle_timer)
         if self._greeting is not None:
             # The client has left because our proof showed that we do not have its secret.
-            self._audit_login(self._greeting.caller.name, "it left without logging in")
+            self._audit_login(self._greeting.caller, "it left without logging in")
             self._greeting = None
+        self._inbound.on_closed()
         cancel(*self._tasks, self._refreshing)

@@ -25,6 +25,8 @@ MAX_USER_NAME_LENGTH = 128  # The limit is in characters.
 SECRET_FILE_BYTES = 16 << 10
 CERTIFICATE_ID_BYTES = 16
 LOGIN = "login"  # The method name of the record that contains the client's proof.
+# In the audit log, a login is one of these two, or `LOGIN` if it uses a token or the secret.
+CERTIFICATE_LOGIN, ASSERTED_LOGIN = "certificate login", "asserted login"
 
 
 # ---- Credentials
@@ -195,6 +197,12 @@ def certificate_id(certificate: Mapping[str, Any] | None) -> bytes:
     return blake2b(text.encode(), digest_size=CERTIFICATE_ID_BYTES).digest()
 
 
+def serial_number(certificate: Mapping[str, Any] | None) -> str:
+    """Return a certificate's serial number as `admin revoke` prints it, or "" if there is none."""
+    serial = (certificate or {}).get("serialNumber")
+    return f"{int(serial, 16):X}" if serial else ""  # OpenSSL may have added a leading zero.
+
+
 def is_valid_for(certificate: Mapping[str, Any] | None, member: Member) -> bool:
     return any(name.covers(member) for name in node_names_in(certificate))
 
@@ -229,6 +237,14 @@ def common_name(certificate: Mapping[str, Any] | None) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Origin:
+    """The gRPC caller for which a process has opened a stream, as that process reports it."""
+
+    address: str
+    serial: str  # The serial number of the caller's certificate.
+
+
+@dataclass(frozen=True, slots=True)
 class Caller:
     """The authenticated identity of a stream's peer. With only an address, the peer is unauthenticated."""
 
@@ -244,6 +260,9 @@ class Caller:
     asserted_certificate: bytes | None = None
     # True if a gRPC call had a login that is not understood. Access control rejects it, whatever `user` is.
     unreadable_login: bool = False
+    # These two are only for the audit log. The serial number is that of the connection's certificate.
+    serial: str = ""
+    origin: Origin | None = None
 
     @property
     def name(self) -> str:
@@ -353,8 +372,14 @@ class Audit(Protocol):
         what: str = "",
         allowed: bool,
         why: str = "",
+        serial: str = "",
+        is_verified: bool = True,
+        origin: Origin | None = None,
     ) -> None:
-        """Record an event without blocking. `kind` is one of a few fixed words; other texts are untrusted."""
+        """Record an event without blocking. `kind` is one of a few fixed words; other texts are untrusted.
+
+        `serial` identifies the connection's certificate. Unless that `is_verified`, anybody may have made it.
+        """
         return  # `NoAudit` inherits this body.
 
 

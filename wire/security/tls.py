@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 from shardkv.wire.security.auth import Audit, NoAudit, certificate_id
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, Presented, server_defect, switch_defect
 from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
+from shardkv.wire.security.rejected_certificates import ObservedConnection, PresentedCertificate
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.renewal_advice import LIST_ADVICE, WARNING_DAYS, certificate_advice
 from shardkv.wire.security.tls_contexts import BadCertificate as BadCertificate
@@ -72,7 +73,7 @@ class _Loaded:
     authorities: dict[str, str]  # See `Certificates.authorities`.
 
 
-class _CheckedConnection(ssl.SSLObject):
+class _CheckedConnection(ObservedConnection):
     """A TLS connection whose handshake fails if the peer's certificate is revoked."""
 
     files: TlsFiles
@@ -82,6 +83,7 @@ class _CheckedConnection(ssl.SSLObject):
         if self.files.revoked and certificate_id(self.getpeercert()) in self.files.revoked:
             error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, REVOKED)
             error.verify_message = REVOKED
+            PresentedCertificate(self.getpeercert(True) or b"", is_verified=True).attach_to(error)
             raise error
 
 

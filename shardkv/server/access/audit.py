@@ -5,18 +5,30 @@
     who       the name of the user or the certificate, if it is known
     address   where the connection comes from
     listener  main (streams and gRPC), stream, grpc, page or metrics
-    what      the method; for admin requests, also their arguments
+    what      the method; for admin requests, also their arguments; for logins, see below
     allowed   true or false
     why       the reason for a rejection, or for a step of the nodes' planner
+    serial    the serial number of the connection's certificate, as `admin revoke` prints it
+    verified  false if TLS has rejected that certificate, so that `serial` and `who` may be forged
+    origin_address, origin_serial
+              the gRPC caller for whose call another process has opened the connection, as it reports
     left_out  how many lines of this kind and user were dropped before this one
 
 The kind `busy` means that a quota was exceeded, and `read-all` stands for a backup.
+
+A login has one line for each connection and user. Its `what` is `login` for a token or the secret,
+`certificate login` for a certificate alone, and `asserted login` if a process forwards for a gRPC caller that
+has only a certificate. Callers with the same login share a forwarding connection, so only the process that a
+caller has connected to records all of them. A connection that ends without a login, like that of a health
+check, leaves its certificate in a line of the kind `tls`.
 
 To prevent log injection, untrusted text is escaped to ASCII without control characters, and truncated to
 `MAX_TEXT` characters. The log never contains tokens, hashes of tokens, or values.
 
 Lines are rate-limited for each kind and user, and the excess is only counted. So a flood of one kind, or from
-one user, does not hide the others. All unauthenticated callers share one limit.
+one user, does not hide the others. All unauthenticated callers share one limit. A thief has the name and the
+certificate of a legitimate client, whose traffic could use up their limit. So the *first use* of a login or a
+verified certificate from a host has a second limit, which traffic from known hosts does not touch.
 
 The file is in the data directory, is readable only by its owner, and is rotated by size, so its total size is
 bounded. If it is moved or deleted, the next line starts a new one. A separate thread writes it, because its
@@ -31,10 +43,11 @@ import queue
 import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from datetime import UTC, datetime
+from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.text_format import MessageToString
@@ -42,6 +55,7 @@ from google.protobuf.text_format import MessageToString
 from shardkv.server.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
+from shardkv.wire.security.auth import Origin
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
 
@@ -59,6 +73,43 @@ MAX_LIMITS = 1000  # The number of separate rate limits. Beyond it, new users sh
 UNAUTHENTICATED_KINDS = ("connection", "tls", "login refused")
 # After this long, the count of dropped lines is written even if no other line follows.
 DROP_REPORT_SECONDS = 10.0
+# A use counts as a first one again if it has had no line for this long. So even `MAX_KNOWN_USES` busy hosts
+# need fewer than `LINES_PER_SECOND` of the second limit.
+KNOWN_USE_SECONDS = 600.0
+MAX_KNOWN_USES = 10_000  # Beyond this number, the use with the oldest line is forgotten.
+
+
+class _Use(NamedTuple):
+    """An event with authenticated credentials, without the details that vary between its repetitions."""
+
+    kind: str
+    allowed: bool
+    user: str  # It is empty if the name is unauthenticated.
+    serial: str
+    host: str
+
+
+class _FirstUses:
+    """The second rate limit, for uses that have had no line recently."""
+
+    def __init__(self) -> None:
+        self._logged_at: OrderedDict[_Use, float] = OrderedDict()  # The oldest comes first.
+        self._throttle = LogThrottle(1 / LINES_PER_SECOND, BURST)
+
+    def allows(self, use: _Use, now: float) -> bool:
+        """Whether the use may have a line although the limit of its kind and user is used up."""
+        if now - self._logged_at.get(use, -inf) < KNOWN_USE_SECONDS:
+            return False
+        limit = use.kind, use.user, use.serial
+        if not self._throttle.has_room_for(limit, MAX_LIMITS, now):
+            limit = use.kind, "", ""
+        return self._throttle.allows(now, limit)
+
+    def on_logged(self, use: _Use, now: float) -> None:
+        self._logged_at[use] = now
+        self._logged_at.move_to_end(use)
+        if len(self._logged_at) > MAX_KNOWN_USES:
+            self._logged_at.popitem(last=False)
 
 
 class AuditLog:
@@ -75,6 +126,7 @@ class AuditLog:
         self._lock = threading.Lock()
         self._dropped: Counter[tuple[str, str]] = Counter()  # The number of dropped lines, by kind and user.
         self._throttle = LogThrottle(1 / LINES_PER_SECOND, BURST)  # It limits each kind and user separately.
+        self._first_uses = _FirstUses()
         self.written = 0
         self._failed = False
         self._thread = threading.Thread(target=self._write_forever, name="audit", daemon=True)
@@ -90,17 +142,26 @@ class AuditLog:
         what: str = "",
         allowed: bool,
         why: str = "",
+        serial: str = "",
+        is_verified: bool = True,
+        origin: Origin | None = None,
     ) -> None:
         """Queue a line. Never blocks."""
         kind = kind if allowed or kind != "login" else "login refused"
-        limit = kind, who if kind not in UNAUTHENTICATED_KINDS else ""
+        user = who if kind not in UNAUTHENTICATED_KINDS else ""
+        use = None
+        if kind == "login" or (serial and is_verified):
+            use = _Use(kind, allowed, user, serial, host=address.rpartition(":")[0])
+        limit = kind, user
         now = time.monotonic()
         if not self._throttle.has_room_for(limit, MAX_LIMITS, now):
             limit = kind, ""
         if not self._throttle.allows(now, limit):
-            with self._lock:
-                self._dropped[limit] += self._throttle.take_dropped(limit)
-            return
+            dropped = self._throttle.take_dropped(limit)
+            if use is None or not self._first_uses.allows(use, now):
+                with self._lock:
+                    self._dropped[limit] += dropped
+                return
         line = {
             "kind": kind,
             "who": who,
@@ -111,11 +172,20 @@ class AuditLog:
         }
         if why:
             line["why"] = why
+        if serial:
+            line["serial"] = serial
+        if serial and not is_verified:
+            line["verified"] = False
+        if origin is not None:
+            line["origin_address"], line["origin_serial"] = origin.address, origin.serial
         try:
             self._lines.put_nowait((time.time(), limit, line))
         except queue.Full:  # The disk hangs.
             with self._lock:
                 self._dropped[limit] += 1
+            return
+        if use is not None:
+            self._first_uses.on_logged(use, now)
 
     def close(self) -> None:
         """Write the queued lines, unless the disk hangs."""

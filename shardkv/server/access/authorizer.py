@@ -18,6 +18,7 @@ from typing import Any
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.server.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
+from shardkv.server.access.callers import authenticate_token, user_of
 from shardkv.server.access.login_advice import login_advice
 from shardkv.server.access.nodes import node_denial
 from shardkv.server.access.payloads import (
@@ -32,6 +33,7 @@ from shardkv.server.access.payloads import (
     snapshot_request,
 )
 from shardkv.server.access.quotas import QuotaEnforcer
+from shardkv.server.access.request_logins import RequestLogins
 from shardkv.server.access.unary import (
     STREAM_METHODS,
     UNCHARGED_REQUESTS,
@@ -113,6 +115,8 @@ class AccessControl:
         self._accounts, self._member, self._secrets, self._tls = accounts, member, secrets, tls
         self._limits = limits
         self._audit: Audit = audit or NoAudit()
+        self._grpc_logins = RequestLogins(self._audit, "grpc")
+        self._page_logins = RequestLogins(self._audit, "page")
         self.quotas = QuotaEnforcer(accounts, self._audit)
         self.refresh: Callable[[], Awaitable[None]] = _no_refresh
         """Fetches the latest users, if a controller is reachable. It is called after a failed login, because
@@ -166,7 +170,7 @@ class AccessControl:
             return False
         if caller.verifier is None:  # The name in a certificate has no meaning until access control is on.
             return not accounts.enabled or caller.user in accounts.users
-        return self._user(accounts, caller) is not None
+        return user_of(accounts, caller) is not None
 
     def auth_state(self, caller: Caller) -> tuple[AuthState, str]:
         """The caller's authentication state, and the name under which its connections are counted."""
@@ -179,7 +183,7 @@ class AccessControl:
             return AuthState.UNAUTHENTICATED, ""
         if not accounts.enabled:
             return AuthState.KNOWN, ""
-        user = self._user(accounts, caller)
+        user = user_of(accounts, caller)
         return (AuthState.KNOWN, user.name) if user is not None else (AuthState.UNAUTHENTICATED, "")
 
     def rejection(self, caller: Caller, method: str, payload: bytes) -> bytes | None:
@@ -291,19 +295,9 @@ class AccessControl:
             "(`admin user token`), or repeat the command with that user's certificate"
         )
 
-    @staticmethod
-    def _user(accounts: Accounts, caller: Caller) -> User | None:
-        """The user as whom the caller has authenticated, if those credentials are still valid."""
-        if caller.unreadable_login:
-            return None
-        user = accounts.users.get(caller.user) if caller.user else None
-        if user is None or (caller.verifier is not None and caller.verifier != user.verifier):
-            return None
-        return user
-
     def _role_denial(self, accounts: Accounts, caller: Caller, permission: Permission, listener: str) -> str:
         """Why the caller's role lacks a permission, or an empty string if it has it."""
-        user = self._user(accounts, caller)
+        user = user_of(accounts, caller)
         if user is None:
             return login_advice(caller, permission, listener)
         if user.role is Role.ADMIN or permission is Permission.USER:
@@ -363,7 +357,7 @@ class AccessControl:
     def _restricted_user(self, caller: Caller) -> User | None:
         """The caller's user, if key prefixes restrict what it may read and write."""
         accounts = self._accounts()
-        user = self._user(accounts, caller) if accounts is not None and accounts.enabled else None
+        user = user_of(accounts, caller) if accounts is not None and accounts.enabled else None
         return user if user is not None and user.role is not Role.ADMIN and user.prefixes else None
 
     def _mark_denied_watches(self, caller: Caller, payload: bytes) -> bytes:
@@ -408,7 +402,7 @@ class AccessControl:
             if accounts is None or not accounts.enabled:
                 return request.by_user("").pack()
             is_admin = self._is_operator(caller) or (
-                (account := self._user(accounts, caller)) is not None and account.role is Role.ADMIN
+                (account := user_of(accounts, caller)) is not None and account.role is Role.ADMIN
             )
             return request.by_user("" if is_admin and request.action is Action.CLOSE else caller.name).pack()
         if user is None or request is None or request.action is not Action.SCOPE:
@@ -423,7 +417,7 @@ class AccessControl:
 
     def page_visibility(self, login: Login | None) -> KeyVisibility:
         """The visibility of a browser with this login, once the web page has admitted it."""
-        return self.visibility(self._authenticate_token(self._accounts(), "?", login))
+        return self.visibility(authenticate_token(self._accounts(), "?", login))
 
     def history_name(self, caller: Caller) -> str:
         """The name of an admitted caller for the history of changes. Empty while access control is off."""
@@ -483,7 +477,14 @@ class AccessControl:
         kind = "admin" if method in ADMIN_CALLS else "read-all"
         what = describe(method, payload)
         self._audit.record(
-            kind, who=caller.name, address=caller.address, listener="main", what=what, allowed=True
+            kind,
+            who=caller.name,
+            address=caller.address,
+            listener="main",
+            what=what,
+            allowed=True,
+            serial=caller.serial,
+            origin=caller.origin,
         )
 
     def _deny(self, caller: Caller, what: str, reason: str, listener: str = "main") -> str:
@@ -496,6 +497,7 @@ class AccessControl:
             what=what,
             allowed=False,
             why=reason,
+            serial=caller.serial,
         )
         return reason
 
@@ -506,8 +508,10 @@ class AccessControl:
             raise UsersNotLoaded(USERS_NOT_LOADED)
         if not accounts.enabled:
             return ""
-        caller = self._authenticate_token(accounts, address, login)
+        caller = authenticate_token(accounts, address, login)
         reason = self._role_denial(accounts, caller, Permission.USER, "page")
+        if not reason:
+            self._page_logins.record(accounts, address, caller, login)
         # Do not log requests without a login, because a browser's first request never has one.
         return self._deny(caller, "kv.status", reason, "page") if reason and login is not None else reason
 
@@ -516,29 +520,28 @@ class AccessControl:
         if (
             login is not None
             and not self.is_open
-            and self._authenticate_token(self._accounts(), address, login).wrong_login
+            and authenticate_token(self._accounts(), address, login).wrong_login
         ):
             await self.refresh()
         return self.login_rejection(login, address)
 
-    @staticmethod
-    def _authenticate_token(accounts: Accounts | None, address: str, login: Login | None) -> Caller:
-        """Authenticate a name and a token that a browser or a gRPC client has sent."""
-        user = accounts.users.get(login.name) if accounts is not None and login is not None else None
-        if user is None or login is None or user.verifier is None or not user.verifier.matches(login.token):
-            return Caller(address, wrong_login=login is not None)
-        return Caller(address, user=user.name, verifier=user.verifier)
-
     # ---- gRPC
 
-    def grpc_caller(self, login: Login | None, address: str, certified: str = "") -> Caller:
-        """Identify the caller by the login in its metadata, or else by its certificate."""
+    def grpc_caller(self, login: Login | None, address: str, certified: str = "", serial: str = "") -> Caller:
+        """Identify the caller by the login in its metadata, or else by `certified`, its certificate's user."""
         if login is UNREADABLE_LOGIN:
             # The certificate still names the caller in the audit log, and while access control is off.
-            return Caller(address, user=certified, unreadable_login=True)
+            return Caller(address, user=certified, unreadable_login=True, serial=serial)
         if login is None and certified:
-            return Caller(address, user=certified)
-        return self._authenticate_token(self._accounts(), address, login)
+            return Caller(address, user=certified, serial=serial)
+        return authenticate_token(self._accounts(), address, login, serial)
+
+    def audit_grpc_login(self, connection: str, caller: Caller, login: Login | None) -> bool:
+        """Write a call's login to the audit log, once per connection. Returns False if the call has none, or
+        if it cannot be checked yet.
+        """
+        accounts = self._accounts()
+        return accounts is not None and self._grpc_logins.record(accounts, connection, caller, login)
 
     def grpc_rejection(self, caller: Caller, path: str, request: Any) -> str:
         """Why a gRPC call is rejected, or "" if it is allowed. `request` is None until it is received.
@@ -566,7 +569,13 @@ class AccessControl:
             return reason if reason is USERS_NOT_LOADED else self._deny(caller, what, reason, "grpc")
         if is_admin:
             self._audit.record(
-                "admin", who=caller.name, address=caller.address, listener="grpc", what=what, allowed=True
+                "admin",
+                who=caller.name,
+                address=caller.address,
+                listener="grpc",
+                what=what,
+                allowed=True,
+                serial=caller.serial,
             )
         return ""
 

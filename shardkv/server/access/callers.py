@@ -1,0 +1,26 @@
+"""Authentication against the table of users: finds the user of a token, and of a caller."""
+
+from __future__ import annotations
+
+from shardkv.shardctrler.access.accounts import Accounts, User
+from shardkv.wire.security.auth import Caller, Login
+
+
+def authenticate_token(
+    accounts: Accounts | None, address: str, login: Login | None, serial: str = ""
+) -> Caller:
+    """Authenticate a name and a token that a browser or a gRPC client has sent."""
+    user = accounts.users.get(login.name) if accounts is not None and login is not None else None
+    if user is None or login is None or user.verifier is None or not user.verifier.matches(login.token):
+        return Caller(address, wrong_login=login is not None, serial=serial)
+    return Caller(address, user=user.name, verifier=user.verifier, serial=serial)
+
+
+def user_of(accounts: Accounts, caller: Caller) -> User | None:
+    """The user as whom the caller has authenticated, if those credentials are still valid."""
+    if caller.unreadable_login:
+        return None
+    user = accounts.users.get(caller.user) if caller.user else None
+    if user is None or (caller.verifier is not None and caller.verifier != user.verifier):
+        return None
+    return user
