@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import pwd
 import re
 import shutil
 import socket
-import ssl
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -22,10 +19,12 @@ from shardkv.node.addresses import check_addresses
 from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
 from shardkv.node.supervisor import Supervisor
+from shardkv.node.tls_installation import TlsInstallation
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.file_permissions import DIRECTORY_MODE
-from shardkv.wire.security.tls import BadCertificate, Tls
+from shardkv.wire.calls import Dialer
+from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.files import replace_file, sync_directory
 
 USER = "shardkv"
@@ -154,37 +153,46 @@ async def check_installation(options: SupervisorOptions) -> str:
     check_machine(options.data)
     stored = check_directory(options, may_be_running=True)
     is_member = bool(stored and stored.founding.id)
-    with suppress(DirectoryInUse), ExitStack() as locks:  # The service may be running already.
-        check_directory(options)
-        claim_ports(options, options.describe(stored), not is_member, locks, ips)
+    is_running = False
+    try:
+        with ExitStack() as locks:
+            check_directory(options)
+            claim_ports(options, options.describe(stored), not is_member, locks, ips)
+    except DirectoryInUse:
+        is_running = True
     # The service's user becomes the owner of the directory, which must not affect other files.
     if stored is None and any(path.name != "lost+found" for path in options.data.glob("*")):
         raise CannotStart(f"{options.data} is not empty: give the node a directory of its own")
-    if options.tls is not None and _has_expired(options.tls):
-        raise CannotStart(
-            f"certificate {options.tls.cert} or its CA has expired by this machine's clock: repeat `shardkv "
-            "certs`, and copy all files of the node's folder"
-        )
+    renewal = None if options.tls is None else TlsInstallation(options, options.tls, _installed_tls())
+    warnings = [] if renewal is None else [renewal.check_files()]
     dialer = Supervisor(options).dialer
+    try:
+        warnings.append(await _check_peers(dialer, options, renewal if is_member else None))
+        if renewal is not None and is_running:
+            await renewal.check_running_node(dialer)
+    finally:
+        await dialer.close()
+    return "; ".join(filter(None, warnings))
+
+
+async def _check_peers(dialer: Dialer, options: SupervisorOptions, renewal: TlsInstallation | None) -> str:
+    """Raise CannotStart if the other nodes reject this one. Returns a warning if that is to be expected."""
     try:
         await check_join(dialer, options.join)
     except LoginRejected as error:
         # The certificates of all nodes expire together, so the first renewed one works with no peer.
-        installed = Tls(*(NODE.credentials / COPIES[f"tls-{name}"] for name in ("cert", "key", "ca")))
-        if not (is_member and options.tls and (error.is_expiry or _has_expired(installed))):
+        if renewal is None or not (error.is_expiry or renewal.has_installed_expired):
             raise
         return f"the node reaches the others once their certificates are renewed too ({error.reason})"
-    finally:
-        await dialer.close()
     return ""
 
 
-def _has_expired(tls: Tls) -> bool:
-    """Whether the certificate has expired, or all of the CAs have. False if the files are unusable."""
-    with suppress(BadCertificate):
-        authorities = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in tls.client().get_ca_certs()]
-        return min(tls.expires_at(), max(authorities, default=math.inf)) <= time.time()
-    return False
+def _installed_tls() -> Tls:
+    """The copies that an earlier installation has made. They may not exist."""
+    cert, key, ca, crl = (NODE.credentials / COPIES[f"tls-{name}"] for name in ("cert", "key", "ca", "crl"))
+    # The copy of a list stays behind when its option is removed.
+    uses_crl = NODE.config.exists() and "tls-crl = " in NODE.config.read_text()
+    return Tls(cert, key, ca, crl if uses_crl else None)
 
 
 def _differs(path: Path, content: bytes) -> bool:

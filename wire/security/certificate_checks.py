@@ -181,25 +181,27 @@ def switch_defect(
 
     `dialled` are the hosts under which clients have reached the process.
     """
-    old_defect = server_defect(old, holder, revoked)
     new_defect = server_defect(new, holder, revoked)
     if new_defect is not None:
         # Keeping the old files would cure nothing, and would hold back a new CA or revocation list.
-        is_no_worse = new_defect == old_defect
+        is_no_worse = new_defect == server_defect(old, holder, revoked)
         # A list takes effect even if it revokes the certificate in use, which may have been stolen.
         revokes_own = new_defect.kind is DefectKind.REVOKED and new.certificate == old.certificate
         if not (is_no_worse or revokes_own):
             return new_defect
-    if old_defect is not None and old_defect.kind not in _PARTLY_USABLE:
-        return None  # Nobody accepts the old files, so there is nothing to lose.
-    return continuity_defect(old, new, holder, dialled)
+    return continuity_defect(old, new, holder, revoked, dialled)
 
 
-def continuity_defect(old: Presented, new: Presented, holder: Holder, dialled: Iterable[str]) -> Defect | None:
+def continuity_defect(
+    old: Presented, new: Presented, holder: Holder, revoked: Collection[bytes], dialled: Iterable[str]
+) -> Defect | None:
     """Why those who accept the `old` files would reject the `new` ones, although these are valid. None if not.
 
     A process cannot be sure of that, so the operator can overrule it with a restart.
     """
+    old_defect = server_defect(old, holder, revoked)
+    if old_defect is not None and old_defect.kind not in _PARTLY_USABLE:
+        return None  # Nobody accepts the old files, so there is nothing to lose.
     path = new.tls.cert
     restart = "stop the process, and start it with these files"
     for host in sorted(dialled):

@@ -130,7 +130,12 @@ def node(install: bool, output: str, **given: Any) -> None:
 
     --install creates the user shardkv, copies the TLS files and the secret to /etc/shardkv/node/, and writes
     the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate, also after
-    it has expired.
+    it has expired. It changes nothing if peers or clients would reject the TLS files.
+
+    A running node and its replicas load changed TLS files only if the certificate is valid now, is not revoked,
+    allows serverAuth and clientAuth, suits gRPC, and names the cluster and --address. Unless they are
+    restarted, it must also keep the hosts that clerks and commands have dialled, and come from a CA that they
+    have trusted before.
 
     \b
     Example:
