@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not export.
 _HOST_MISMATCHES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH.
+_INVALID_PURPOSE = 26  # OpenSSL's X509_V_ERR_INVALID_PURPOSE.
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
 
@@ -58,8 +59,8 @@ class Tls:
             object.__setattr__(self, name, None if path is None else Path(path))
 
     def files(self) -> dict[str, str]:
-        """The given files by name, as absolute paths."""
-        return {name: str(path.resolve()) for name, path in paths_of(self).items()}
+        """The given files by name, as absolute paths. Links are not resolved, as a renewal may swap them."""
+        return {name: str(path) for name, path in paths_of(with_absolute_paths(self)).items()}
 
     def server(self) -> ssl.SSLContext:
         """A context for a server. Raises BadCertificate."""
@@ -108,6 +109,8 @@ class Tls:
             reason = f"no CA in {self.ca} has signed it ({error.verify_message})"
             if error.verify_code in _HOST_MISMATCHES:
                 reason = f"it is not valid for the host {host}"
+            elif error.verify_code == _INVALID_PURPOSE:
+                reason = "it is not valid for a server: get one with the usages serverAuth and clientAuth"
             raise BadCertificate(f"certificate {self.cert}: {reason}") from None
         except (OSError, ssl.SSLError) as error:  # A file has changed since it was loaded.
             raise BadCertificate(f"certificate {self.cert} with CA {self.ca}: {_reason(error)}") from None
@@ -150,7 +153,18 @@ def paths_of(tls: Tls) -> dict[str, Path]:
 
 def with_absolute_paths(tls: Tls) -> Tls:
     """The same files, wherever the process changes to. Links are not resolved, as a renewal may swap them."""
-    return Tls(**{name: path.absolute() for name, path in paths_of(tls).items()})
+    return Tls(**{name: _absolute(path) for name, path in paths_of(tls).items()})
+
+
+def _absolute(path: Path) -> Path:
+    """Unlike `Path.absolute`, the result for `../file` does not need the current directory to exist later."""
+    if path.parts[:1] != ("..",):
+        return path.absolute()
+    # The current directory has no links in its path, so its parents are found by name.
+    directory, parts = Path.cwd(), path.parts
+    while parts[:1] == ("..",):
+        directory, parts = directory.parent, parts[1:]
+    return directory.joinpath(*parts)
 
 
 def load_identity(context: ssl.SSLContext, tls: Tls) -> None:

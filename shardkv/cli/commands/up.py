@@ -6,6 +6,7 @@ cluster's *plan* is its list of processes and their addresses, which the manifes
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
@@ -518,11 +519,10 @@ def _switch_tls(cluster: Cluster) -> None:
     """
     tls, context = given_tls(), click.get_current_context()
     sources = {context.get_parameter_source(f"tls_{name}") for name in TLS_FILES}
-    if (
-        tls is None
-        or tls.files() == cluster.tls
-        or (cluster.tls and click.core.ParameterSource.COMMANDLINE not in sources)
-    ):
+    if tls is None or (cluster.tls and click.core.ParameterSource.COMMANDLINE not in sources):
+        return
+    if _targets(tls.files()) == _targets(cluster.tls):
+        cluster.tls = tls.files()  # Up to 0.8, the plan had the targets of links instead of the links.
         return
     if any(process.running for process in cluster.members):
         has = "with other TLS files" if cluster.tls else "without TLS"
@@ -536,6 +536,11 @@ def _switch_tls(cluster: Cluster) -> None:
             f"`shardkv certs DIRECTORY --cluster {cluster.cluster}` creates a certificate for them"
         )
     cluster.tls = tls.files()
+
+
+def _targets(files: dict[str, str]) -> dict[str, str]:
+    """The files to which these paths lead now."""
+    return {name: os.path.realpath(path) for name, path in files.items()}
 
 
 def _restart_empty(cluster: Cluster, departed: Sequence[Process]) -> list[Process]:
