@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shardkv.wire.security.auth import NodeName
+from shardkv.wire.security.renewal_advice import AUTHORITY_DAYS as AUTHORITY_DAYS
 from shardkv.wire.security.tls import BadCertificate
 from shardkv.wire.util.files import replace_file
 
 VALIDITY_DAYS = 365
-AUTHORITY_DAYS = 3653  # The default lifetime of a CA is ten years.
 AUTHORITY_NAME = "shardkv CA"
 RECORDS = "issued"  # The subdirectory with a copy of each certificate.
 # This subject has no common name, because servers of every release would take that for a user's name.
@@ -64,17 +64,21 @@ class Authority:
         replace_file(self.certificate, signed.public_bytes(serialization.Encoding.PEM), 0o644)
         return key
 
-    def renew_if_expired(self, days: int = AUTHORITY_DAYS) -> bool:
-        """Sign an expired CA again for `days`, and return whether it was expired. Raises BadCertificate.
+    def renew_if_expired(self, days: int = AUTHORITY_DAYS, within_days: int = 0) -> bool:
+        """Sign the CA again for `days` if it has expired, or will `within_days`. Returns whether it did so.
 
-        The CA keeps its name and key, so the certificates that it has signed work with the new ca.pem.
+        The CA keeps its name and key, so the certificates that it has signed work with the new ca.pem. Raises
+        BadCertificate.
         """
         key, now = self.ensure(), datetime.datetime.now(datetime.UTC)
         name, everyone = self._name_of(key), x509.load_pem_x509_certificates(self.certificate.read_bytes())
         own = [each for each in everyone if each.public_key() == key.public_key()]
-        if any(each.not_valid_after_utc > now for each in own):
+        expires = max(each.not_valid_after_utc for each in own)
+        if expires > now + datetime.timedelta(days=within_days):
             return False
         if own[0].issuer != name:
+            if expires > now:
+                return False
             raise BadCertificate(f"the CA in {self.certificate} has expired: let its issuer renew it")
         begins, ends = now - datetime.timedelta(minutes=5), now + datetime.timedelta(days=days)
         serial, extensions = x509.random_serial_number(), list(own[0].extensions)

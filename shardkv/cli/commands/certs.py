@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -19,8 +20,12 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.output import print_result, warn
 from shardkv.wire.security.auth import NodeName
+from shardkv.wire.security.renewal_advice import AUTHORITY_DAYS, WARNING_DAYS
 from shardkv.wire.util.address import bare_host
 from shardkv.wire.util.extras import install_advice
+
+if TYPE_CHECKING:
+    from shardkv.process.certificates import Authority
 
 DEFAULT_HOSTS = ("127.0.0.1", "localhost")
 
@@ -37,6 +42,22 @@ def _check_file_name(context: click.Context, parameter: click.Parameter, value: 
 def _parse_hosts(values: Sequence[str]) -> tuple[str, ...]:
     """Validate host names, each of which may begin with the wildcard `*.`."""
     return tuple(value[:2] * (value[:2] == "*.") + bare_host(value.removeprefix("*.")) for value in values)
+
+
+def _renew_authority(authority: Authority, ca_days: int | None) -> None:
+    """Renew a CA that has expired. With --ca-days, also renew one of which `status` warns."""
+    advice = f"give {authority.certificate} to all nodes and clients"
+    if authority.renew_if_expired(ca_days or AUTHORITY_DAYS):
+        warn(f"shardkv: the expired CA is renewed: {advice}")
+    elif ca_days is None:
+        return
+    elif ca_days > WARNING_DAYS and authority.renew_if_expired(ca_days, within_days=WARNING_DAYS):
+        warn(f"shardkv: the CA is renewed: {advice}")
+    else:
+        warn(
+            f"shardkv: {authority.certificate} exists, and keeps its lifetime: --ca-days extends a CA only in "
+            f"its last {WARNING_DAYS} days, and to more than that. Otherwise it needs a new directory"
+        )
 
 
 def parse_nodes(values: Sequence[str]) -> tuple[str, ...]:
@@ -86,7 +107,9 @@ def parse_nodes(values: Sequence[str]) -> tuple[str, ...]:
     help="Group of the process; 0 means the controllers. By default any group.",
 )
 @click.option("--replica", type=Number(), help="Number of the replica in its group (--id). By default any.")
-@click.option("--ca-days", type=click.IntRange(1, 36_525), help="Lifetime of a new CA. By default ten years.")
+@click.option(
+    "--ca-days", type=click.IntRange(1, 36_525), help="Lifetime of a new or renewed CA. By default ten years."
+)
 @output_option_with("ca, cert, key, ok (with --node: ca, nodes, ok)")
 @handle_errors
 def certs(
@@ -113,7 +136,8 @@ def certs(
 
     Certificates expire 365 days after they were created: repeat the command to renew them. The CA lasts for ten
     years or --ca-days, and no certificate works after its CA has expired. The command then renews ca.pem too,
-    with the same key. For automatic renewal, use your own CA.
+    with the same key. With --ca-days, it already does so in the CA's last 30 days. For automatic renewal, use
+    your own CA.
 
     Renewing invalidates nothing. DIRECTORY/issued keeps a copy of each certificate for `shardkv admin revoke`.
 
@@ -127,7 +151,7 @@ def certs(
       shardkv certs pki --client --name app
     """
     try:
-        from shardkv.process.certificates import AUTHORITY_DAYS, Authority
+        from shardkv.process.certificates import Authority
     except ImportError:
         raise Failed(f"certs needs the package cryptography: {install_advice('certs')}") from None
     if nodes and (client or group is not None or name != "node"):
@@ -140,12 +164,8 @@ def certs(
     if NodeName.parse(node_name.uri) != node_name:
         raise click.UsageError(f"--cluster {cluster!r}: use 1 to 128 characters, without spaces and slashes")
     authority = Authority(directory)
-    if authority.certificate.exists() and authority.renew_if_expired(ca_days or AUTHORITY_DAYS):
-        warn(f"shardkv: the expired CA is renewed: give {authority.certificate} to all nodes and clients")
-    elif ca_days is not None and authority.certificate.exists():
-        warn(
-            f"shardkv: {authority.certificate} exists, and keeps its lifetime: --ca-days needs a new directory"
-        )
+    if authority.certificate.exists():
+        _renew_authority(authority, ca_days)
     authority.ensure(ca_days or AUTHORITY_DAYS)
     try:
         if nodes:
