@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -12,6 +12,7 @@ from pathlib import Path
 from cryptography import x509
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.issuers import Issuers, Origin
 from shardkv.process.certificates import RECORDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role
@@ -23,6 +24,8 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
 )
 from shardkv.wire.security.auth import certificate_id, common_name
+from shardkv.wire.security.certificate_chains import is_authority
+from shardkv.wire.security.certificate_checks import hosts_of
 from shardkv.wire.security.tls import Tls, summarize
 from shardkv.wire.util.text import plural
 
@@ -34,18 +37,17 @@ class Issued:
     revocation: pb.Revocation
     holder: tuple[object, ...]  # A renewal has the same value.
     created: tuple[datetime, int]  # The file's time orders the certificates of one second.
-    is_expired: bool
+    can_connect: bool  # Whether its dates and usages allow a client to connect now.
+    certificate: x509.Certificate
 
 
 def read_certificates(file: Path) -> list[Issued]:
     """The certificates in a PEM file, without those of CAs. Raises OSError, ValueError."""
     found = []
     for certificate in x509.load_pem_x509_certificates(file.read_bytes()):
-        extensions = [each.value for each in certificate.extensions]
-        if any(isinstance(each, x509.BasicConstraints) and each.ca for each in extensions):
+        if is_authority(certificate):
             continue
-        names = [name for each in extensions if isinstance(each, x509.SubjectAlternativeName) for name in each]
-        hosts = [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+        hosts = hosts_of(certificate)
         shown = summarize(certificate)
         revocation = pb.Revocation(
             id=certificate_id(shown),
@@ -56,8 +58,16 @@ def read_certificates(file: Path) -> list[Issued]:
         )
         holder = certificate.subject, revocation.host, shown["subjectAltName"]
         created = certificate.not_valid_before_utc, file.stat().st_mtime_ns
-        found.append(Issued(revocation, holder, created, certificate.not_valid_after_utc <= datetime.now(UTC)))
+        found.append(Issued(revocation, holder, created, _can_connect(certificate), certificate))
     return found
+
+
+def _can_connect(certificate: x509.Certificate) -> bool:
+    with suppress(x509.ExtensionNotFound):
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        if x509.ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
+            return False
+    return certificate.not_valid_before_utc <= datetime.now(UTC) < certificate.not_valid_after_utc
 
 
 def read_given(file: Path) -> list[Issued]:
@@ -79,6 +89,33 @@ def read_directory(directory: Path) -> list[Issued]:
     return list({each.revocation.id: each for each in reversed(found)}.values())
 
 
+def keep_trusted(
+    path: Path, issued: Collection[Issued], issuers: Issuers, force: bool
+) -> tuple[list[Issued], str]:
+    """Those of the certificates from `path` that the cluster may accept, and a warning about the others.
+
+    Raises Failed if none is left. With `force`, those whose issuer cannot be judged are kept.
+    """
+    origins = [(each, issuers.origin_of(each.certificate)) for each in issued]
+    accepted = (Origin.TRUSTED, Origin.UNKNOWN) if force else (Origin.TRUSTED,)
+    kept = [each for each, origin in origins if origin in accepted]
+    doubtful = [(each, origin) for each, origin in origins if origin is not Origin.TRUSTED]
+    if not doubtful:
+        return kept, ""
+    names = ", ".join(repr(name) for name in sorted({each.revocation.issuer for each, _ in doubtful}))
+    cause = (
+        f"{path} has {plural(len(doubtful), 'certificate')} from a CA that the cluster does not trust ({names})"
+    )
+    advice = "Give the files of this cluster's CA"
+    if any(origin is Origin.UNKNOWN for _, origin in doubtful):
+        advice += ". If that is an intermediate CA of it, append its certificate to the file, or add --force"
+    if not kept:
+        raise Failed(f"{cause}, so nothing is revoked. {advice}")
+    if len(kept) == len(issued):
+        return kept, f"{cause}: unless that is an intermediate CA of the cluster's, revoking has no effect"
+    return kept, f"{cause}, which this command skips. {advice}"
+
+
 def select(
     issued: Collection[Issued], nodes: Iterable[str], users: Iterable[str], keep_newest: bool
 ) -> list[Issued]:
@@ -95,7 +132,47 @@ def select(
             )
         chosen += [each for each in issued if getattr(each.revocation, field) in names]
     newest = {each.holder: each for each in sorted(chosen, key=lambda each: each.created)}
-    return [each for each in chosen if not (keep_newest and each is newest[each.holder])]
+    # Two directories may have copies of one certificate, so the ids are compared.
+    spared = {each.revocation.id for each in newest.values()} if keep_newest else set()
+    return [each for each in chosen if each.revocation.id not in spared]
+
+
+@dataclass(frozen=True)
+class Choice:
+    """What a `revoke` command has found in its files and directories."""
+
+    chosen: list[Issued]  # The certificates to revoke.
+    recorded: list[Issued]  # All certificates in the directories that are from a trusted CA.
+    warnings: list[str]
+
+
+def choose(
+    directories: Mapping[Path, list[Issued]],
+    files: Mapping[Path, list[Issued]],
+    nodes: Collection[str],
+    users: Collection[str],
+    keep_newest: bool,
+    issuers: Issuers,
+    force: bool,
+) -> Choice:
+    """Choose the certificates of the nodes and users in `directories`, and all in `files`. Raises Failed."""
+    issued = [each for found in directories.values() for each in found]
+    named = {each.revocation.id for each in select(issued, nodes, users, keep_newest=False)}
+    candidates, given, warnings = list[Issued](), list[Issued](), list[str]()
+    for path, found in directories.items():
+        kept, warning = keep_trusted(
+            path, [each for each in found if each.revocation.id in named], issuers, force
+        )
+        candidates += kept
+        warnings.append(warning)
+    for path, found in files.items():
+        kept, warning = keep_trusted(path, found, issuers, force)
+        given += kept
+        warnings.append(warning)
+    # The newest certificate is chosen among the trusted ones. Otherwise its holder could lose all that work.
+    chosen = select(candidates, nodes, users, keep_newest) + given
+    recorded = [each for each in issued if issuers.origin_of(each.certificate) is Origin.TRUSTED]
+    return Choice(chosen, recorded, [warning for warning in warnings if warning])
 
 
 def _canonical_host(host: str) -> str:

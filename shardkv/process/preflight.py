@@ -20,7 +20,7 @@ from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations
 from shardkv.observe.nodes import placement_problems
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
-from shardkv.process.revocation_checks import check_revocation
+from shardkv.process.revocation_checks import check_admin_remains, check_revocation
 from shardkv.raft.replica import all_addresses, voters
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -65,6 +65,7 @@ class PreflightChecks:
                 await self._check_logins()
             case "revoke":
                 revoke = pb.Revoke.FromString(request.revoke)
+                check_admin_remains(self._server.machine.accounts, revoke, request.user)
                 ids = {each.id for each in revoke.certificates}
                 await check_revocation(self._server, self._dialer, ids, revoke.force, revoke.allows_silent)
         return ""

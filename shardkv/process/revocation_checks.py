@@ -1,5 +1,5 @@
 """The preflight check of a revocation (`preflight.py`): every process must be able to enforce it, and it must
-not cut off a replica.
+neither cut off a replica nor lock out the admins.
 """
 
 from __future__ import annotations
@@ -10,15 +10,40 @@ from functools import partial
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.raft.replica import all_addresses
-from shardkv.shardctrler.access.accounts import FORCE_ADVICE
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
+from shardkv.shardctrler.shardctrler_pb2 import Revoke
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
+
+
+def check_admin_remains(accounts: Accounts, request: Revoke, caller: str) -> None:
+    """Raise AdminRejection if the request takes an admin's certificate, and no admin is known to keep one.
+
+    The state machine assumes that every admin has a certificate until one of theirs is revoked. But an admin
+    may have only a token, which is no way in, because every connection needs a certificate. The stricter rule
+    is here, because controllers of all versions must apply a log entry alike.
+    """
+    if request.force or not accounts.enabled:
+        return
+    admins = {user.name for user in accounts.users.values() if user.role is Role.ADMIN}
+    new = [each for each in request.certificates if each.id not in accounts.revoked]
+    revokes_caller = any(each.id == request.caller for each in new)
+    # An admin with a token may have connected with a certificate that names somebody else.
+    affected = {each.user for each in new} | ({caller} if revokes_caller else set())
+    certified = set(request.certified) | (set() if revokes_caller else {caller})
+    if admins & affected and not admins & certified:
+        reason = (
+            f"no admin would have a certificate left, as far as is known ({', '.join(sorted(admins))}), and a "
+            "token alone does not connect: run this command as an admin whose certificate stays valid, or "
+            "create one with `shardkv certs` first"
+        )
+        raise AdminRejection(RejectionCode.NO_ADMIN, f"{reason}{FORCE_ADVICE}")
 
 
 async def check_revocation(

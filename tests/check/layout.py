@@ -145,6 +145,7 @@ ALLOWED_IMPORTERS = {
         "wire/security/secret_rotation.py",
         "wire/security/tls.py",
         "wire/security/tls_contexts.py",
+        "shardkv/admin/issuers.py",
         "shardkv/admin/revocations.py",
         "shardkv/backup/encryption.py",
         "shardkv/process/certificates.py",

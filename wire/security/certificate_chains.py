@@ -50,6 +50,16 @@ def chain_of(tls: Tls, context: ssl.SSLContext) -> list[x509.Certificate]:
     return build_chain(own, certificates_in(pem), authorities_of(context))
 
 
+def is_authority(certificate: x509.Certificate) -> bool:
+    """Whether the certificate is a CA's. A root of X.509 version 1 has no extensions, and counts as one."""
+    try:
+        return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    except x509.ExtensionNotFound:
+        return certificate.version is x509.Version.v1 and certificate.issuer == certificate.subject
+    except (ValueError, x509.DuplicateExtension):
+        return False
+
+
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)

@@ -60,8 +60,12 @@ def revoke(
     certificates, and accept no new ones. Repeating the command changes nothing.
 
     The command is rejected while a process is too old to check. Unless it is forced, it is also rejected if a
-    process does not reply, if a replica uses one of the certificates, or if no admin would have one left. After
-    the first revocation, a controller that was down and is too old stops with an error until it is upgraded.
+    process does not reply, if a replica uses one of the certificates, or if no admin is known to have one left.
+    That is known of yourself, and of those with a valid certificate in DIRECTORY. After the first revocation, a
+    controller that was down and is too old stops with an error until it is upgraded.
+
+    Certificates from a CA that the cluster does not trust are rejected. If an intermediate CA has signed one
+    and the command does not know that CA, append its certificate to the file, or use --force.
 
     \b
     Examples:
@@ -71,7 +75,8 @@ def revoke(
       shardkv admin revoke --list
     """
     try:
-        from shardkv.admin.revocations import read_directory, read_given, select, send_revocations
+        from shardkv.admin.issuers import fetch_issuers
+        from shardkv.admin.revocations import choose, read_directory, read_given, select, send_revocations
     except ImportError:
         raise Failed(f"revoke needs the package cryptography: {install_advice('certs')}") from None
     directories, tls = [path for path in paths if path.is_dir()], find_tls()
@@ -87,35 +92,39 @@ def revoke(
         raise click.UsageError(
             "only a cluster with TLS has certificates: give --tls-cert, --tls-key and --tls-ca"
         )
-    issued = [each for directory in directories for each in read_directory(directory)]
-    chosen = select(issued, nodes, users, keep_newest)
-    chosen += [each for path in paths if path not in directories for each in read_given(path)]
-    wanted = {each.revocation.id.hex(): each.revocation for each in chosen}
+    in_directories = {path: read_directory(path) for path in directories}
+    in_files = {path: read_given(path) for path in paths if path not in directories}
+    # A mistaken name is reported even if the cluster is unreachable.
+    select([each for found in in_directories.values() for each in found], nodes, users, keep_newest)
 
-    async def run(session: Session) -> list[dict[str, str]]:
+    async def run(session: Session) -> tuple[list[dict[str, str]], int]:
+        """Return the certificates to print, and the number of chosen ones that were revoked already."""
         accounts = await session.controller.users(timeout)
         if "revoked" not in accounts:
             raise Failed(f"the controllers run a version that does not check revocations: {UPGRADE_FIRST}")
         if is_listing:
-            return list(accounts["revoked"])
+            return list(accounts["revoked"]), 0
+        assert tls is not None
+        issuers = await fetch_issuers(session, tls, paths, timeout)
+        choice = choose(in_directories, in_files, nodes, users, keep_newest, issuers, force)
+        for warning in choice.warnings:
+            print_line(f"shardkv: {warning}", err=True)
+        wanted = {each.revocation.id.hex(): each.revocation for each in choice.chosen}
         known = {each["id"] for each in accounts["revoked"]}
         new = [revocation for id, revocation in wanted.items() if id not in known]
         known |= wanted.keys()
-        kept = {
-            each.revocation.user
-            for each in issued
-            if not (each.is_expired or each.revocation.id.hex() in known)
-        }
-        request = pb.Revoke(certificates=new, force=force, certified=sorted(kept - {""}))
+        kept = [each.revocation for each in choice.recorded if each.can_connect]
+        certified = {each.user for each in kept if each.user and each.id.hex() not in known}
+        request = pb.Revoke(certificates=new, force=force, certified=sorted(certified))
         if warning := await send_revocations(session.controller, request, tls, timeout):
             print_line(f"shardkv: {warning}", err=True)
-        return [describe_revocation(each) for each in new]
+        return [describe_revocation(each) for each in new], len(wanted) - len(new)
 
-    revoked = with_session(controllers, run)
+    revoked, earlier = with_session(controllers, run)
     for each in revoked if output != "json" else ():
         holder = f"user {each['user']}" if each["user"] else f"host {each['host']}"
         print_fields(holder, each["serial"], each["issuer"])
-    count, earlier = plural(len(revoked), "certificate"), len(wanted) - len(revoked)
+    count = plural(len(revoked), "certificate")
     summary = f"revoked {count}" + f", and found {earlier} revoked already" * (earlier > 0)
     print_result(
         output, {"ok": True, "revoked": revoked}, f"the cluster has revoked {count}" if is_listing else summary

@@ -1,0 +1,77 @@
+"""Finds out whether a certificate is from a CA that the cluster trusts. Revoking any other has no effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import Path
+
+from cryptography import x509
+
+from shardkv.admin.session import Session
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.security.certificate_chains import (
+    authorities_of,
+    build_chain,
+    certificates_in,
+    fingerprint,
+    is_authority,
+    is_issued_by,
+    names_by_fingerprint,
+)
+from shardkv.wire.security.tls import Tls
+
+
+class Origin(Enum):
+    TRUSTED = auto()
+    FOREIGN = auto()  # Its chain leads to a CA that the cluster does not trust.
+    UNKNOWN = (
+        auto()
+    )  # Its issuer is neither trusted nor at hand, but may be an intermediate CA of a trusted one.
+
+
+class Issuers:
+    """The CAs that the cluster trusts, and the CAs' certificates that this command has at hand."""
+
+    def __init__(self, tls: Tls, reported: Mapping[str, str], paths: Iterable[Path]) -> None:
+        """`reported` is a server's `Certificates.authorities`. The files and directories in `paths` may have
+        further CAs. Raises BadCertificate, OSError.
+        """
+        in_ca_file = authorities_of(tls.client())
+        own, *intermediates = certificates_in(tls.cert.read_bytes())
+        known = {*in_ca_file, *intermediates, *(each for path in paths for each in _certificates_at(path))}
+        self._known = [each for each in known if is_authority(each)]
+        # The caller's CA file may differ from the servers'. It counts only if they report none, as in 0.8.
+        self._trusted = dict(reported or names_by_fingerprint(in_ca_file))
+        # The servers have accepted the caller's certificate, so they trust its issuer.
+        own_chain = build_chain(own, intermediates, in_ca_file)
+        self._trusted |= names_by_fingerprint(own_chain[1:2])
+        self._trusted_names = {*self._trusted.values(), own.issuer.rfc4514_string()}
+
+    def origin_of(self, certificate: x509.Certificate) -> Origin:
+        trusted = [each for each in self._known if fingerprint(each) in self._trusted]
+        chain = build_chain(certificate, self._known, trusted)
+        if any(fingerprint(each) in self._trusted for each in chain):
+            return Origin.TRUSTED
+        last = chain[-1]
+        if is_issued_by(last, last):
+            return Origin.FOREIGN
+        if any(each.subject == last.issuer for each in trusted):
+            return Origin.UNKNOWN  # The issuer has the name of a trusted CA, but another key.
+        # Without the issuer's certificate, only its name can be compared.
+        return Origin.TRUSTED if last.issuer.rfc4514_string() in self._trusted_names else Origin.UNKNOWN
+
+
+async def fetch_issuers(session: Session, tls: Tls, paths: Iterable[Path], timeout: float) -> Issuers:
+    """Ask the controller that has replied last for its CAs. Raises BadCertificate, OSError."""
+    status = await fetch_status(session.dialer, session.controller.last_address, "ctl.status", timeout)
+    return Issuers(tls, status.certificates.authorities if status else {}, paths)
+
+
+def _certificates_at(path: Path) -> list[x509.Certificate]:
+    found = []
+    for file in (*path.glob("*.pem"), *path.glob("*/node.pem")) if path.is_dir() else [path]:
+        with suppress(OSError):
+            found += certificates_in(file.read_bytes())
+    return found
