@@ -97,7 +97,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the TLS files of {{ $labels.instance }} expire soon, or cannot be used"
-          do: "Renew them in place. The process reloads them without a restart."
+          do: >-
+            Run `shardkv status`, which names the cause. Renew with `shardkv certs` or at your own CA, and replace
+            the files, as `shardkv node --install` does. The process reloads them without a restart.
       - alert: ShardkvStateDamaged
         # A repair may take less time than one scrape interval, so the alert stays on for an hour.
         expr: >-

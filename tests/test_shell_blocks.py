@@ -28,6 +28,11 @@ NOT_RUN = [
     ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),
     ("docs/failures.md", "^A disk is lost|^A majority is lost", "tests/node/test_failures.py runs it."),
     ("docs/security.md", "^Renew", GUIDE),
+    (
+        "docs/security.md",
+        "^Your own CA",
+        "tests/cli/test_own_ca.py runs it, and starts a cluster with its files.",
+    ),
     ("docs/upgrading.md", "^How to upgrade", GUIDE),
     ("CONTRIBUTING.md|docs/install.md", "", "It installs packages or a Git hook."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),

@@ -193,6 +193,10 @@ async def send_revocations(
     ControllerUnavailable.
     """
     request.caller = _own_certificate(tls)
+    # If the caller logs in with the secret or a token, the controllers do not learn whom its certificate names.
+    own_user = common_name(tls.shown()) if tls is not None else ""
+    if own_user and all(each.id != request.caller for each in request.certificates):
+        request.certified.append(own_user)
     _, warning = await controller.change(pb.AdminRequest(revoke=request.SerializeToString()), timeout)
     return warning
 

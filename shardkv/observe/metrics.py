@@ -301,7 +301,9 @@ def acceptor_metrics(status: Connections) -> Iterator[Metric]:
 def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
     status = certificates.status()
     yield _gauge(
-        "certificate_expiry_time_seconds", "Expiry time of the TLS certificate or its CA", status.expires_at
+        "certificate_expiry_time_seconds",
+        "Earliest expiry time in the TLS certificate's chain",
+        status.expires_at,
     )
     if status.revocations_until is not None:
         yield _gauge(

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.observe.node_reports import fetch_node_report
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from shardkv.wire.calls import Unreachable
@@ -123,6 +125,16 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         assert_fails(f"admin revoke pki --node {FIRST} {admin}", "would be locked out")
         assert_fails(f"admin revoke pki --for-user root {admin}", "no admin would have a certificate")
         succeed(f"admin node resume {admin}")
+
+        # A node knows under which hosts it is dialled, and its own problems reach the status.
+        assert FIRST in dialled_hosts(first)
+        broken = Path(f"old/{RETIRED}/node.pem")
+        intact = broken.read_bytes()
+        shutil.copy(f"old/{FIRST}/node.pem", broken)
+        retired.send_signal(signal.SIGHUP)
+        until(lambda: "cannot use its new TLS files" in str([each["problems"] for each in nodes()]))
+        broken.write_bytes(intact)
+
         advice = succeed(f"admin node decommission {RETIRED} --wait {admin}").split("`")[1]
         assert "revoked 2 certificates" in succeed(f"{advice.removeprefix('shardkv ')} {admin}")
         assert "2 revoked already" in succeed(f"{advice.removeprefix('shardkv ')} {admin}")
@@ -161,6 +173,17 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         assert not connects(controller, f"old/{RETIRED}/node")
         until(lambda: run(f"admin rebuild-map --yes {as_node}").exit_code == 0)
         assert "has revoked 3 certificates" in succeed(f"admin revoke --list {admin}")
+
+
+def dialled_hosts(node):
+    async def call():
+        dialer = TcpDialer(tls=tls("pki/root"))
+        try:
+            return (await fetch_node_report(dialer, node, 10.0)).dialled_hosts
+        finally:
+            await dialer.close()
+
+    return asyncio.run(call())
 
 
 def replica_of_controllers(node):
