@@ -48,6 +48,10 @@ class Unreachable(Exception):
         self.was_sent = was_sent
 
 
+class ConnectionBroken(Unreachable):
+    """The peer or the network has ended an established connection. A new one may work at once."""
+
+
 class HandshakeFailed(Unreachable):
     """The peer is running, but one end rejected the other's secret, certificate or cluster id."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Collection, Sequence
+from functools import partial
 from math import inf
 from random import Random
 
@@ -14,7 +15,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
 from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, release_check, start_check
 from shardkv.shardctrler.client import AccessDenied
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.attempts import attempt, is_connected
 from shardkv.wire.rpc.dialer import rtt_lookup_of
@@ -86,9 +87,17 @@ async def call_replica(
     deadline: float = inf,
     replicas: Sequence[str] = (),
 ) -> bytes:
-    """Make one `attempt` at a replica, and return the body of its reply. Raises SourceLost, AccessDenied."""
+    """Make an `attempt` at a replica, and return the body of its reply. Raises SourceLost, AccessDenied.
+
+    The call must be safe to repeat: it is sent once more if its connection breaks, as after a revocation.
+    """
+    send = partial(attempt, dialer, address, method, payload, timeout, deadline, replicas)
     try:
-        code, body = parse_reply(await attempt(dialer, address, method, payload, timeout, deadline, replicas))
+        try:
+            reply = await send()
+        except ConnectionBroken:
+            reply = await send()
+        code, body = parse_reply(reply)
     except (Unreachable, ValueError) as error:
         raise CallLost(str(error)) from None
     if code is Code.DENIED:

@@ -24,6 +24,7 @@ from shardkv.wire.calls import (
     BACKGROUND_CALLS,
     CertificateRejected,
     Code,
+    ConnectionBroken,
     Dialer,
     HandshakeFailed,
     ReplyCallback,
@@ -194,7 +195,7 @@ class _ClientStream(Stream):
         self.keepalive.rtt_seconds = min(self.keepalive.rtt_seconds, handshake_seconds)
         self.keepalive.pong_seconds = max(self.keepalive.pong_seconds, handshake_seconds)
         self._connection.rtt_seconds = tcp_min_rtt(self._transport) or self.keepalive.rtt_seconds
-        self.failure_reason, self.failure_type = "the connection broke", Unreachable
+        self.failure_reason, self.failure_type = "the connection broke", ConnectionBroken
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
@@ -642,7 +643,7 @@ class Connection:
             return
         self._stream, self._denial = None, None
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
-        if isinstance(self._tls, DialContexts):
+        if stream.failure_type is ConnectionBroken and isinstance(self._tls, DialContexts):
             # After a revocation, all servers close a client's established streams together. Callers that try
             # each replica once would find none during the delay, although a renewed certificate would work.
             self._no_dial_until = min(self._no_dial_until, stream.welcomed_at + RETRY_SECONDS)
