@@ -10,8 +10,15 @@ from shardkv.admin.session import Session
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
+from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
 
 T = TypeVar("T")
+
+
+def load_tls() -> DialContexts | None:
+    """Load the command's TLS files, if it has any. Raises BadCertificate."""
+    tls = find_tls()
+    return None if tls is None else ClientContexts(tls)
 
 
 def with_session(
@@ -27,10 +34,11 @@ async def in_session(
     controllers: str | None,
     work: Callable[[Session], Awaitable[T]],
     login: Callable[[], Credentials] = find_login,
+    tls: Callable[[], DialContexts | None] = load_tls,
 ) -> T:
     """Like `with_session`, on the running event loop."""
     who = login()
-    session = Session(find_controllers(controllers), TcpDialer(tls=find_tls(), login=who))
+    session = Session(find_controllers(controllers), TcpDialer(tls=tls(), login=who))
     following = asyncio.create_task(session.follow_controllers())
     try:
         return await work(session)

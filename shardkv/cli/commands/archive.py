@@ -6,7 +6,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -40,7 +40,7 @@ from shardkv.cli.common import AmbiguousSeconds, Seconds, handle_errors, output_
 from shardkv.cli.options import controllers_option, find_controllers, run_async
 from shardkv.cli.output import print_json, print_line, print_result, warn
 from shardkv.cli.server_options import config_option
-from shardkv.cli.session import in_session, with_session
+from shardkv.cli.session import in_session, load_tls, with_session
 from shardkv.node.systemd import notify_ready
 from shardkv.observe.backup_times import announce_periods, announcing_periods, report_backup
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
@@ -121,6 +121,7 @@ def archive(
     --install creates the user shardkv, gives it the directory at URL, copies the login and the key to
     /etc/shardkv/archive/, and writes the options to /etc/shardkv/archive.toml. The S3 settings go to
     /etc/shardkv/archive-s3.env, which only root can read. Repeat it to change options or to renew credentials.
+    New TLS files alone do not restart the service.
 
     \b
     Example:
@@ -193,8 +194,11 @@ def archive(
     work = partial(run_scheduled, open_given_store(url, endpoint, region, key_file, create=True), backup_every)
     notify_ready()
 
+    # All sessions share the last good TLS files, because those on disk may be unusable when one begins.
+    tls = cache(load_tls)
+
     async def connect() -> None:
-        await in_session(controllers and ",".join(addresses), work)
+        await in_session(controllers and ",".join(addresses), work, tls=tls)
 
     run_async(partial(_retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS))
 
