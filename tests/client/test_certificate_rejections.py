@@ -1,0 +1,42 @@
+"""When the rejections of a clerk's certificate count as final."""
+
+import pytest
+
+from shardkv.client.coordination.certificate_rejections import CertificateRejections
+from shardkv.wire.calls import CertificateRejected, HandshakeFailed, Unreachable, ok_reply
+from shardkv.wire.rpc.retries import CallResult
+
+REPLICAS = ("a", "b", "c")
+REJECTED, DOWN, REPLY = CertificateRejected("closed"), Unreachable("refused"), ok_reply(b"")
+
+
+def is_final(rounds, seconds_per_round=1.0):
+    """Each round has one result for each replica."""
+    rejections = CertificateRejections()
+    denials = [
+        rejections.record(CallResult.of(replica, result), REPLICAS, number * seconds_per_round)
+        for number, results in enumerate(rounds)
+        for replica, result in zip(REPLICAS, results, strict=True)
+    ]
+    return any(denials)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [
+        ([[REJECTED] * 3] * 2, False),
+        ([[REJECTED] * 3] * 3, True),
+        ([[REJECTED, REJECTED, DOWN]] * 3, True),
+        ([[REJECTED, DOWN, DOWN]] * 9, False),
+        ([[HandshakeFailed("the server's certificate has expired")] * 3] * 9, False),
+        ([[REJECTED] * 3] * 2 + [[DOWN] * 3, [REJECTED] * 3], True),
+        ([[REJECTED] * 3] * 2 + [[REPLY] * 3, [REJECTED] * 3], False),
+    ],
+)
+def test_a_majority_must_reject_three_times_without_a_reply(rounds, expected):
+    assert is_final(rounds) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.9, False), (1, True), (15, True), (15.1, False)])
+def test_rejections_count_only_if_they_are_neither_too_close_nor_too_far_apart(seconds, expected):
+    assert is_final([[REJECTED] * 3] * 3, seconds) == expected
