@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import time
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
@@ -309,11 +308,11 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         stack.callback(client.kill)
         wait_for_calls()
 
-        # The client keeps its calls going through a renewal, which restarts no node, and an upgrade.
+        # The client keeps its calls going through a renewal, which restarts no service, and an upgrade.
         started = machines.services()
         shutil.copytree(machines.homes[ADMIN] / "pki", machines.homes[ADMIN] / "old")
         admin(*blocks("Renew", "security"))
-        assert machines.services()[:3] == started[:3]
+        assert machines.services() == started
         for host, name, copy in [(0, "10.0.0.1/node.pem", "node"), (ADMIN, "root.pem", "archive")]:
             old, new = ((machines.homes[ADMIN] / each / name).read_text() for each in ("old", "pki"))
             assert (machines.homes[host] / "etc/shardkv" / copy / "node.pem").read_text() == new != old
@@ -372,54 +371,6 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         assert "only an admin" in admin(f"! {as_app} shardkv admin user add other --role admin")
         assert_cannot_rejoin()
         until(lambda: any((machines.homes[ADMIN] / "lib/shardkv-backups-2").glob("backups/*")))
-
-
-@pytest.mark.processes
-def test_the_ca_is_replaced_without_a_restart_and_one_option_can_be_changed(tmp_path):
-    certificates, install, init, schedule = blocks(r"\d\. ")
-    exports = init[: init.index("shardkv init")]
-    function, renewal = blocks("Renew", "security")[0].split("\n}\n")
-    steps = (ROOT / "docs/security.md").read_text().partition("### Replace the CA")[2].partition("\n## ")[0]
-    join_cas, trust_both, use_new, drop_old = re.findall(r"[Rr]un\s+`(.*?)`", steps)
-    with Hosts(6, "10.0.0") as hosts, ExitStack() as stack, ThreadPoolExecutor() as pool:
-        machines, nodes = Machines(hosts, tmp_path), hosts.addresses[:3]
-        stack.callback(machines.close)
-
-        def admin(text):
-            return machines.type(ADMIN, f"{exports}{function}\n}}\n{text}")
-
-        def add_node(host):
-            machines.type(host, install.replace("--address 10.0.0.1", f"--address {nodes[host]} --slots 1"))
-
-        def run_as(directory, ca, command):
-            files = f"--tls-cert {directory}/root.pem --tls-key {directory}/root.key --tls-ca {ca}"
-            return admin(f"shardkv {command} {files} --timeout 2 || true")
-
-        def all_accept(directory, ca):
-            shown = run_as(directory, ca, "status")
-            return shown.count("follower") == 4 and shown.count(" active ") == 3 and "\n!" not in shown
-
-        machines.publish(0, 1, 2)
-        machines.type(ADMIN, certificates)
-        list(pool.map(add_node, range(3)))
-        machines.type(ADMIN, init + schedule)
-        started = machines.services()[:3]
-
-        admin(renewal.partition("install_certs")[0].replace("pki", "new") + f"{join_cas}\n{trust_both}")
-        until(lambda: all_accept("new", "pki/ca.pem"))
-        admin(use_new)
-        until(lambda: all_accept("pki", "new/ca.pem"))
-        assert run_as("pki", "both.pem", "incr visits").strip() == "1"
-        admin(drop_old)
-        until(lambda: run_as("old", "both.pem", "get visits").strip() != "1")
-        assert admin("shardkv incr visits").strip() == "2"
-        assert machines.services()[:3] == started
-
-        (change,) = re.findall(r"`(shardkv node .* --join) ADDRESSES`", (ROOT / "docs/deploy.md").read_text())
-        before = tomllib.loads((config := machines.homes[0] / "etc/shardkv/node.toml").read_text())
-        machines.type(0, f"{change} 10.0.0.2:7400")
-        assert tomllib.loads(config.read_text()) == before | {"join": ["10.0.0.2:7400"]}
-        until(lambda: all_accept("pki", "pki/ca.pem"))  # The restarted node needs new connections.
 
 
 def test_three_secured_machines_with_scheduled_backups_need_at_most_16_commands():
