@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.wire.calls import CertificateRejected
+from shardkv.wire.calls import CertificateRejected, Code
 from shardkv.wire.rpc.retries import CallResult
 
 
@@ -37,30 +37,39 @@ class _Streak:
 
 
 class CertificateRejections:
-    """Counts the rejections by the replicas of one group since their last reply."""
+    """Counts the rejections by each replica since its last reply."""
 
     def __init__(self) -> None:
         self._streaks: dict[str, _Streak] = {}
 
     def record(self, result: CallResult, replicas: Collection[str], now: float) -> str:
-        """Record the result of an attempt. Returns an error's message if the rejection is final, or else ""."""
+        """Record an attempt at one of `replicas`. Returns an error's text if the rejection is final, or ""."""
         if result.error is None:
-            self._streaks.pop(result.address, None)
+            # After a success, the other replicas are not tried again, so their counts would become stale.
+            for address in replicas if result.code is Code.OK else [result.address]:
+                self._streaks.pop(address, None)
         if not isinstance(result.error, CertificateRejected):
             return ""
+        self._forget_old(now)
+        streak = self._streaks.get(result.address, _Streak())
+        if now - streak.last_at >= OPTIONS.min_gap_seconds:
+            self._streaks[result.address] = _Streak(streak.count + 1, now)
+        if not self._has_majority(replicas, OPTIONS.min_count):
+            return ""
+        return f"the servers reject this client's certificate ({result.error}): renew it, and try again"
+
+    def is_suspected(self, replicas: Collection[str], now: float) -> bool:
+        """Whether most of the replicas have recently rejected the certificate, if only once."""
+        self._forget_old(now)
+        return self._has_majority(replicas, 1)
+
+    def _has_majority(self, replicas: Collection[str], min_count: int) -> bool:
+        counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
+        return 2 * sum(count >= min_count for count in counts) > len(replicas)
+
+    def _forget_old(self, now: float) -> None:
         self._streaks = {
             address: streak
             for address, streak in self._streaks.items()
             if now - streak.last_at <= OPTIONS.max_gap_seconds
         }
-        streak = self._streaks.get(result.address, _Streak())
-        if now - streak.last_at >= OPTIONS.min_gap_seconds:
-            self._streaks[result.address] = _Streak(streak.count + 1, now)
-        if not self.is_majority(replicas, OPTIONS.min_count):
-            return ""
-        return f"the servers reject this client's certificate ({result.error}): renew it, and try again"
-
-    def is_majority(self, replicas: Collection[str], min_count: int = 1) -> bool:
-        """Whether most of the replicas have rejected the certificate at least `min_count` times."""
-        counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
-        return 2 * sum(count >= min_count for count in counts) > len(replicas)

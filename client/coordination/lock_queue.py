@@ -76,6 +76,7 @@ class QueueClient:
         self.unsupported_until: dict[Gid, float] = {}
         self.pollers: dict[tuple[bytes, int], Pollers] = {}
         self.long_polls = 0
+        self.certificate_rejections = CertificateRejections()
         self.places: dict[Place, None] = {}
         self.is_closed = False
 
@@ -97,7 +98,6 @@ class Place:
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
         self._is_poller = False
-        self._certificate_rejections = CertificateRejections()
         self.has_queue = True  # False while the group's leader runs a version without queues.
         client.places[self] = None
 
@@ -124,7 +124,7 @@ class Place:
     def _is_certificate_rejected(self) -> bool:
         router = self._client.router
         gid = router.lookup(self._first_key)[1]
-        return self._certificate_rejections.is_majority(router.addresses(gid))
+        return self._client.certificate_rejections.is_suspected(router.addresses(gid), self._loop.time())
 
     async def wait(self, timeout: float) -> QueueReply:
         """Wait until the outcome is not WAITING. `timeout` bounds an outage. Raises ShardKVError."""
@@ -187,7 +187,7 @@ class Place:
             tried.add(address)
             untried = [other for other in untried if other != address]
             result = await self._call(address, action, wait, deadline)
-            if denial := self._certificate_rejections.record(result, addresses, self._loop.time()):
+            if denial := client.certificate_rejections.record(result, addresses, self._loop.time()):
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
             code = result.code
             if code is Code.OK:

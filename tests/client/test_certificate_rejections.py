@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.client.coordination.certificate_rejections import CertificateRejections
-from shardkv.wire.calls import CertificateRejected, HandshakeFailed, Unreachable, ok_reply
+from shardkv.wire.calls import CertificateRejected, Code, HandshakeFailed, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.retries import CallResult
 
 REPLICAS = ("a", "b", "c")
@@ -30,7 +30,8 @@ def is_final(rounds, seconds_per_round=1.0):
         ([[REJECTED, DOWN, DOWN]] * 9, False),
         ([[HandshakeFailed("the server's certificate has expired")] * 3] * 9, False),
         ([[REJECTED] * 3] * 2 + [[DOWN] * 3, [REJECTED] * 3], True),
-        ([[REJECTED] * 3] * 2 + [[REPLY] * 3, [REJECTED] * 3], False),
+        ([[REJECTED] * 3] * 2 + [[REPLY, DOWN, DOWN], [REJECTED] * 3], False),
+        ([[reject(Code.NOT_LEADER, ""), REJECTED, REJECTED]] * 3, True),
     ],
 )
 def test_a_majority_must_reject_three_times_without_a_reply(rounds, expected):
@@ -40,3 +41,12 @@ def test_a_majority_must_reject_three_times_without_a_reply(rounds, expected):
 @pytest.mark.parametrize(("seconds", "expected"), [(0.9, False), (1, True), (15, True), (15.1, False)])
 def test_rejections_count_only_if_they_are_neither_too_close_nor_too_far_apart(seconds, expected):
     assert is_final([[REJECTED] * 3] * 3, seconds) == expected
+
+
+def test_a_suspicion_ends_by_itself():
+    rejections = CertificateRejections()
+    for replica in ("a", "b"):
+        assert not rejections.is_suspected(REPLICAS, 0)
+        rejections.record(CallResult.of(replica, REJECTED), REPLICAS, 0)
+    assert rejections.is_suspected(REPLICAS, 15)
+    assert not rejections.is_suspected(REPLICAS, 15.1)
