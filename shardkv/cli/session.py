@@ -10,12 +10,12 @@ from shardkv.admin.session import Session
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
-from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
+from shardkv.wire.security.client_contexts import ClientContexts, RefreshingContexts
 
 T = TypeVar("T")
 
 
-def load_tls() -> DialContexts | None:
+def load_tls() -> RefreshingContexts | None:
     """Load the command's TLS files, if it has any. Raises BadCertificate."""
     tls = find_tls()
     return None if tls is None else ClientContexts(tls)
@@ -34,7 +34,7 @@ async def in_session(
     controllers: str | None,
     work: Callable[[Session], Awaitable[T]],
     login: Callable[[], Credentials] = find_login,
-    tls: Callable[[], DialContexts | None] = load_tls,
+    tls: Callable[[], RefreshingContexts | None] = load_tls,
 ) -> T:
     """Like `with_session`, on the running event loop."""
     who = login()

@@ -77,7 +77,7 @@ class RedisProxy:
 
     async def open(self, host: str, port: int) -> None:
         """Raises OSError if the address cannot be used."""
-        context = self._certificates.browsers if self._certificates is not None else None
+        context = self._certificates.browser_contexts() if self._certificates is not None else None
         await self._acceptor.open(host, port, context)
         self.statistics.port = self.port
         self._follow_task = self._loop.create_task(self._follow_controllers())

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from shardkv.wire.security import client_contexts
 from shardkv.wire.security.certificate_checks import Holder
-from shardkv.wire.security.client_contexts import DialContexts
+from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.tls import Tls, TlsFiles
 
 
@@ -18,7 +18,7 @@ def describe_user_certificate(tls: Tls) -> str:
 
 
 class ProxyTlsFiles(TlsFiles):
-    """Besides polling its files like a server, the proxy checks them before each dial like a clerk.
+    """Besides polling its files like a server, the proxy checks them for each new connection like a clerk.
 
     Otherwise its clients would get errors if the old certificate were revoked right after a renewal.
     """
@@ -29,4 +29,7 @@ class ProxyTlsFiles(TlsFiles):
         super().__init__(tls, holder=Holder.redis_proxy())
 
     def dial_contexts(self) -> Callable[[], ssl.SSLContext]:
-        return DialContexts(self.client, self._reloader)
+        return RefreshingContexts(self.client, self._reloader)
+
+    def browser_contexts(self) -> Callable[[], ssl.SSLContext]:
+        return RefreshingContexts(self.browsers, self._reloader)

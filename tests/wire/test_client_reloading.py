@@ -4,6 +4,7 @@ import asyncio
 import os
 import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 import threading
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from shardkv.resp.proxy import RedisProxy
 from shardkv.resp.tls_files import ProxyTlsFiles
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, HandshakeFailed
 from shardkv.wire.rpc.dialer import TcpDialer
@@ -341,11 +343,23 @@ async def test_a_redis_proxy_dials_with_a_renewed_certificate_but_never_with_a_u
     old, new = (new_leaf(ROOT, name="", uri=None) for _ in range(2))
     files = ProxyTlsFiles(write_files(tmp_path, [old], [ROOT]))
     async with serving(files) as scene:
-        listening = files.browsers()
         write_files(tmp_path, [new_leaf(ROOT, name="root", uri=None)], [ROOT])
         assert await scene.uses(old) and "the user 'root'" in files.problem
         write_files(tmp_path, [new], [ROOT])
-        assert await scene.uses(new) and files.browsers() is not listening
+        assert await scene.uses(new)
+
+
+@on_a_real_loop
+async def test_a_redis_proxy_presents_a_renewed_certificate_at_once(serving, tmp_path):
+    old, new = (new_leaf(ROOT, name="", uri=None) for _ in range(2))
+    tls = write_files(tmp_path, [old], [ROOT])
+    async with serving(tls) as scene:
+        proxy = RedisProxy([scene.server.address], 1.0, certificates=ProxyTlsFiles(tls))
+        await proxy.open("127.0.0.1", 0)
+        write_files(tmp_path, [new], [ROOT])
+        presented = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", proxy.port))
+        await proxy.close()
+    assert presented.encode() == new.pem
 
 
 @pytest.mark.parametrize("load", [TlsFiles, ClientContexts, Tls.browsers])

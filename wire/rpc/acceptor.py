@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, Protocol
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.tls_handshakes import HandshakeScheduler
 from shardkv.wire.security.auth import Audit, AuthState, NoAudit, certificate_id, common_name, serial_number
+from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.rejected_certificates import PresentedCertificate
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
@@ -670,6 +671,9 @@ class Acceptor:
         remaining = min(remaining, OPTIONS.login_timeout_seconds)
         timeouts = {} if context is None else {"ssl_handshake_timeout": remaining, "ssl_shutdown_timeout": 1.0}
         try:
+            if isinstance(self._context, RefreshingContexts):
+                await self._context.refresh()
+                context = self._context()
             transport, _ = await self._loop.connect_accepted_socket(
                 lambda: self._factory(inbound), accepted, ssl=context, **timeouts
             )

@@ -51,7 +51,7 @@ from shardkv.wire.rpc.stream import (
     tcp_min_rtt,
 )
 from shardkv.wire.security.auth import LOGIN, Credentials, Login
-from shardkv.wire.security.client_contexts import DialContexts
+from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import host_of, split_address
@@ -608,7 +608,7 @@ class Connection:
         self._rejections, self._denial, self._logged_rejection, self._no_messages_until = 0, None, "", 0.0
 
     def on_certificate_rejected(self) -> None:
-        if isinstance(self._tls, DialContexts):
+        if isinstance(self._tls, RefreshingContexts):
             self._tls.on_rejected()
 
     def on_rejected(self, stream: _ClientStream, reason: str, denied: bool) -> None:
@@ -643,7 +643,7 @@ class Connection:
             return
         self._stream, self._denial = None, None
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
-        if stream.failure_type is ConnectionBroken and isinstance(self._tls, DialContexts):
+        if stream.failure_type is ConnectionBroken and isinstance(self._tls, RefreshingContexts):
             # After a revocation, all servers close a client's established streams together. Callers that try
             # each replica once would find none during the delay, although a renewed certificate would work.
             self._no_dial_until = min(self._no_dial_until, stream.welcomed_at + RETRY_SECONDS)
@@ -675,7 +675,7 @@ class Connection:
 
 async def _refresh(tls: Callable[[], ssl.SSLContext] | None) -> None:
     """Load a client's TLS files if they have changed. A server polls its files instead."""
-    if isinstance(tls, DialContexts):
+    if isinstance(tls, RefreshingContexts):
         await tls.refresh()
 
 
@@ -685,7 +685,7 @@ class TcpDialer:
     def __init__(
         self,
         cluster: str = "",
-        tls: Tls | TlsFiles | DialContexts | None = None,
+        tls: Tls | TlsFiles | RefreshingContexts | None = None,
         login: Credentials = None,
         founding: FoundingId | None = None,
     ) -> None:

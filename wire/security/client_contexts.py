@@ -30,7 +30,7 @@ log = logger_with_aliases(__name__, "shardkv.wire.tls")
 class ClientTlsOptions:
     """The times that govern how a client reloads its TLS files."""
 
-    # A dial waits this long for the file system, and then uses the files that were loaded last.
+    # A new connection waits this long for the file system, and then uses the files that were loaded last.
     refresh_timeout_seconds: float = 0.25
     # A file that has only lost its last PEM blocks counts as half written until it is this old.
     truncation_seconds: float = 10.0
@@ -49,8 +49,8 @@ class Assurance(IntEnum):
     TRUSTED = 2  # The client's own CA file and revocation list accept it.
 
 
-class DialContexts:
-    """Provides the SSL context for each outgoing connection. A dialer awaits `refresh` before it calls this."""
+class RefreshingContexts:
+    """Provides the SSL context for each new connection. Await `refresh` before each call."""
 
     def __init__(self, current: Callable[[], ssl.SSLContext], reloader: Reloader[Any]) -> None:
         self._current, self._reloader = current, reloader
@@ -73,7 +73,7 @@ class _Loaded:
     assurance: Assurance
 
 
-class ClientContexts(DialContexts):
+class ClientContexts(RefreshingContexts):
     """The contexts of a clerk or a command. Relative paths keep their meaning after a `chdir`."""
 
     def __init__(self, tls: Tls) -> None:

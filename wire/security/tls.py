@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 from shardkv.wire.security.auth import Audit, NoAudit, certificate_id
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, Presented, server_defect, switch_defect
-from shardkv.wire.security.client_contexts import ClientContexts, DialContexts
+from shardkv.wire.security.client_contexts import ClientContexts, RefreshingContexts
 from shardkv.wire.security.rejected_certificates import ObservedConnection, PresentedCertificate
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.renewal_advice import LIST_ADVICE, WARNING_DAYS, certificate_advice
@@ -154,6 +154,10 @@ class TlsFiles:
         """The source of contexts for this process's dialers."""
         return self.client
 
+    def browser_contexts(self) -> Callable[[], ssl.SSLContext]:
+        """The source of contexts for a listener whose clients need no certificate."""
+        return self.browsers
+
     def revoke(self, ids: Iterable[bytes]) -> bool:
         """Reject these certificates from now on, and abort the outgoing streams to them. Returns whether any of
         them is new, in which case the caller must close their incoming connections.
@@ -271,7 +275,9 @@ class TlsFiles:
             log.warning("the %s %s on %s: %s", what, expiry, _day(expires_at), advice)
 
 
-def client_context_factory(tls: Tls | TlsFiles | DialContexts | None) -> Callable[[], ssl.SSLContext] | None:
+def client_context_factory(
+    tls: Tls | TlsFiles | RefreshingContexts | None,
+) -> Callable[[], ssl.SSLContext] | None:
     """Return a function that provides the SSL context for each outgoing connection. Raises BadCertificate."""
     if isinstance(tls, TlsFiles):
         return tls.dial_contexts()
