@@ -54,18 +54,11 @@ class CertificateRejections:
         streak = self._streaks.get(result.address, _Streak())
         if now - streak.last_at >= OPTIONS.min_gap_seconds:
             self._streaks[result.address] = _Streak(streak.count + 1, now)
-        if not self._has_majority(replicas, OPTIONS.min_count):
+        counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
+        persistent = sum(count >= OPTIONS.min_count for count in counts)
+        if 2 * persistent <= len(replicas):
             return ""
         return f"the servers reject this client's certificate ({result.error}): renew it, and try again"
-
-    def is_suspected(self, replicas: Collection[str], now: float) -> bool:
-        """Whether most of the replicas have recently rejected the certificate, if only once."""
-        self._forget_old(now)
-        return self._has_majority(replicas, 1)
-
-    def _has_majority(self, replicas: Collection[str], min_count: int) -> bool:
-        counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
-        return 2 * sum(count >= min_count for count in counts) > len(replicas)
 
     def _forget_old(self, now: float) -> None:
         self._streaks = {

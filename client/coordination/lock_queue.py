@@ -19,7 +19,15 @@ from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceede
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable
+from shardkv.wire.calls import (
+    CertificateRejected,
+    Code,
+    ConnectionBroken,
+    Reason,
+    Rejection,
+    StartCall,
+    Unreachable,
+)
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     WAITER_BYTES,
@@ -98,6 +106,8 @@ class Place:
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
         self._is_poller = False
+        # Whether the last round has had no reply, and a server has closed its connection instead.
+        self._may_be_revoked = False
         self.has_queue = True  # False while the group's leader runs a version without queues.
         client.places[self] = None
 
@@ -117,14 +127,11 @@ class Place:
             if not await retries.pause(result.retry_after):
                 text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
                 raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
-            # With a rejected certificate, the probe would only wait for the deadline.
-            if not self._is_certificate_rejected():
+            if self._may_be_revoked:
+                # A probe would wait until the deadline, and keep us from finding out.
+                client.router.refresh()
+            else:
                 await client.probe(self._first_key, deadline)
-
-    def _is_certificate_rejected(self) -> bool:
-        router = self._client.router
-        gid = router.lookup(self._first_key)[1]
-        return self._client.certificate_rejections.is_suspected(router.addresses(gid), self._loop.time())
 
     async def wait(self, timeout: float) -> QueueReply:
         """Wait until the outcome is not WAITING. `timeout` bounds an outage. Raises ShardKVError."""
@@ -180,6 +187,7 @@ class Place:
         untried, address = list(addresses), ""
         rejection, outdated, named_leader = Rejection("no group serves the lock"), set[str](), ""
         tried = set[str]()
+        has_reply = was_closed = self._may_be_revoked = False
         while untried and self._loop.time() < deadline:
             # A leader that a replica has named may be missing from the cached shard map.
             if not address or address in tried:
@@ -189,6 +197,9 @@ class Place:
             result = await self._call(address, action, wait, deadline)
             if denial := client.certificate_rejections.record(result, addresses, self._loop.time()):
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
+            has_reply |= result.error is None
+            was_closed |= isinstance(result.error, ConnectionBroken | CertificateRejected)
+            self._may_be_revoked = was_closed and not has_reply
             code = result.code
             if code is Code.OK:
                 if address in addresses:

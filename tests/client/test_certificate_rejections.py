@@ -41,12 +41,3 @@ def test_a_majority_must_reject_three_times_without_a_reply(rounds, expected):
 @pytest.mark.parametrize(("seconds", "expected"), [(0.9, False), (1, True), (15, True), (15.1, False)])
 def test_rejections_count_only_if_they_are_neither_too_close_nor_too_far_apart(seconds, expected):
     assert is_final([[REJECTED] * 3] * 3, seconds) == expected
-
-
-def test_a_suspicion_ends_by_itself():
-    rejections = CertificateRejections()
-    for replica in ("a", "b"):
-        assert not rejections.is_suspected(REPLICAS, 0)
-        rejections.record(CallResult.of(replica, REJECTED), REPLICAS, 0)
-    assert rejections.is_suspected(REPLICAS, 15)
-    assert not rejections.is_suspected(REPLICAS, 15.1)
