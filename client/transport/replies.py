@@ -36,7 +36,16 @@ from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.sections import Sections, check_reply_shape, kind_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, busy_text, is_over_quota, parse_reply
+from shardkv.wire.calls import (
+    CertificateRejected,
+    Code,
+    Reason,
+    Rejection,
+    Unreachable,
+    busy_text,
+    is_over_quota,
+    parse_reply,
+)
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     FIRST_BUSY,
@@ -138,6 +147,7 @@ class ReplyHandler:
         self._clock = asyncio.get_running_loop().time
         # These count what went unanswered since the last reply.
         self._unanswered_frames = self._unanswered_operations = 0
+        self._certificate_rejection = ""  # The last rejection of our certificate since the last reply.
         # Parsed replies wait here to be delivered.
         self._pending: deque[tuple[tuple[Operation, ...], Delivery]] = deque()
         self._is_delivering = False
@@ -164,8 +174,9 @@ class ReplyHandler:
             return
         if isinstance(reply, Unreachable) and not reply.was_sent:
             # Record this before the reply is queued, because the callers may time out meanwhile.
+            reason = self._explain(reply)
             for operation in operations:
-                operation.sent, operation.reason = operation.outcome_unknown, str(reply)
+                operation.sent, operation.reason = operation.outcome_unknown, reason
         try:
             if isinstance(reply, Unreachable):
                 raise reply
@@ -175,9 +186,12 @@ class ReplyHandler:
                 check_reply_shape(sections, replies)
         except (Unreachable, MalformedFrame, ValueError) as error:
             was_sent = error.was_sent if isinstance(error, Unreachable) else True
-            delivery = partial(self._on_unanswered, operations, str(error), addresses, address, was_sent)
+            delivery = partial(
+                self._on_unanswered, operations, self._explain(error), addresses, address, was_sent
+            )
         else:
             self._unanswered_frames = self._unanswered_operations = 0
+            self._certificate_rejection = ""
             if code is Code.OK:
                 self._flow.base_latency = frames.base_latency_of(replies)
                 self._flow.on_reply(sent_at, self._clock(), len(operations), size)
@@ -189,6 +203,14 @@ class ReplyHandler:
                 delivery = partial(self._on_frame_rejected, operations, code, text, addresses, address)
         self._pending.append((operations, delivery))
         self._deliver_next()
+
+    def _explain(self, error: Exception) -> str:
+        """Describe an attempt without a reply. A replica that is down must not hide a rejected certificate."""
+        if isinstance(error, CertificateRejected):
+            self._certificate_rejection = str(error)
+        elif self._certificate_rejection:
+            return f"{error}; {self._certificate_rejection}"
+        return str(error)
 
     def _deliver_next(self) -> None:
         """Deliver one reply at a time, so its callers' next requests leave before the next reply wakes others.
