@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.issuers import Issuers, Origin
@@ -65,7 +66,7 @@ def read_certificates(file: Path) -> list[Issued]:
 def _can_connect(certificate: x509.Certificate) -> bool:
     with suppress(x509.ExtensionNotFound):
         usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        if x509.ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
+        if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
             return False
     return certificate.not_valid_before_utc <= datetime.now(UTC) < certificate.not_valid_after_utc
 

@@ -13,6 +13,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from shardkv.testing import SHARDKV
+from shardkv.wire.security.certificate_checks import Holder, server_defect
 from shardkv.wire.security.renewal_advice import certificate_advice
 from shardkv.wire.security.tls import Tls, TlsFiles
 from tests.check.shell_blocks import shell_blocks
@@ -39,10 +40,10 @@ def succeed(line):
     return result.stdout
 
 
-def issue(directory, ca=None, usages="serverAuth,clientAuth"):
+def issue(directory, ca=None, replaced=("", "")):
     """Run the manual's example in a new directory, with the CA of the directory `ca` or a new one."""
     (block,) = (each for each in shell_blocks("docs/security.md") if each.heading == "Your own CA")
-    script = block.text.replace("10.0.0.1", "127.0.0.1").replace("serverAuth,clientAuth", usages)
+    script = block.text.replace("10.0.0.1", "127.0.0.1").replace(*replaced)
     first = f"cp ../{ca}/ca.* .\n" if ca else NEW_CA
     Path(directory).mkdir()
     subprocess.run(["bash", "-ec", first + script], cwd=directory, check=True, capture_output=True)
@@ -87,7 +88,7 @@ def test_a_cluster_runs_renews_and_revokes_with_the_certificates_of_the_manual(r
     assert_fails(f"admin revoke first --for-user root {ADMIN}", "a token alone does not connect")
     assert "has revoked 0 certificates" in succeed(f"admin revoke --list {ADMIN}")
 
-    issue("for-servers", ca="first", usages="serverAuth")
+    issue("for-servers", ca="first", replaced=("serverAuth,clientAuth", "serverAuth"))
     rotate("for-servers")
     until(lambda: run(f"status {ADMIN}").stdout.count("clientAuth") == len(processes))
 
@@ -97,6 +98,15 @@ def test_a_cluster_runs_renews_and_revokes_with_the_certificates_of_the_manual(r
     until(lambda: all(reloads()))
     assert "revoked 2 certificates" in succeed(f"admin revoke old/node.pem old/root.pem {ADMIN}")
     succeed("put key value")  # The command finds the new files by the cluster's plan.
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not shutil.which("openssl"), reason="it needs the command openssl")
+@pytest.mark.parametrize("key", ["rsa-pss", "ec -pkeyopt ec_paramgen_curve:brainpoolP256r1"])
+def test_a_key_that_grpc_lacks_is_a_defect(key):
+    issue("pki", replaced=("rsa:2048", key))
+    files = TlsFiles(Tls("pki/node.pem", "pki/node.key", "pki/ca.pem"))
+    assert server_defect(files.presented, Holder.node("production", "127.0.0.1"))
 
 
 def test_paths_keep_their_links_and_need_no_current_directory(tmp_path, monkeypatch):

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, summarize
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_PARSE_ERRORS = (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 FINGERPRINT_BYTES = 16
 MAX_CHAIN_LENGTH = 10  # This bounds the search if CAs have signed each other.
 
@@ -28,8 +29,10 @@ def certificates_in(pem: bytes) -> list[x509.Certificate]:
     """The certificates in a PEM file, without those that cannot be parsed."""
     found = []
     for block in _PEM.findall(pem):
-        with suppress(ValueError, x509.InvalidVersion):
-            found.append(x509.load_pem_x509_certificate(block))
+        with suppress(*_PARSE_ERRORS):
+            certificate = x509.load_pem_x509_certificate(block)
+            certificate.subject.rfc4514_string()  # Names are parsed only when they are first used.
+            found.append(certificate)
     return found
 
 
@@ -45,7 +48,7 @@ def chain_of(tls: Tls, context: ssl.SSLContext) -> list[x509.Certificate]:
         pem = tls.cert.read_bytes()
         own = x509.load_pem_x509_certificate(pem)
         summarize(own)  # Extensions are parsed only when they are first used.
-    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
+    except (OSError, *_PARSE_ERRORS) as error:
         raise BadCertificate(f"certificate {tls.cert}: {error}") from None
     return build_chain(own, certificates_in(pem), authorities_of(context))
 
@@ -56,7 +59,7 @@ def is_authority(certificate: x509.Certificate) -> bool:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except x509.ExtensionNotFound:
         return certificate.version is x509.Version.v1 and certificate.issuer == certificate.subject
-    except (ValueError, x509.DuplicateExtension):
+    except _PARSE_ERRORS:
         return False
 
 

@@ -73,6 +73,7 @@ _KINDS = {
 _NO_REVOCATION_LIST = 3  # UNABLE_TO_GET_CRL
 # With these defects, a process still serves some of its callers.
 _PARTLY_USABLE = (DefectKind.USAGE, DefectKind.GRPC)
+_RSA_PSS = "1.2.840.113549.1.1.10"  # The object identifier of a key that is limited to RSASSA-PSS.
 _GRPC_CURVES = ("secp256r1", "secp384r1")
 
 # Takes a certificate as `summarize` returns it. Returns why it is not the holder's, or "".
@@ -309,14 +310,27 @@ def hosts_of(certificate: Certificate) -> list[str]:
 
 def _grpc_problem(certificate: Certificate) -> str:
     """Why BoringSSL, which gRPC uses in Python and C++, rejects a server that OpenSSL accepts. Empty if not."""
-    from cryptography import x509  # The imports are local because only servers need this package.
-    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+    from cryptography import x509  # The import is local because only servers need this package.
 
     with suppress(x509.ExtensionNotFound):
         if not certificate.extensions.get_extension_for_class(x509.KeyUsage).value.digital_signature:
             return "it lacks the key usage digitalSignature: get one with it"
-    key = certificate.public_key()
-    is_on_known_curve = isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _GRPC_CURVES
-    if not (is_on_known_curve or isinstance(key, rsa.RSAPublicKey)):
-        return "of its type of key: get one with RSA, or with ECDSA on P-256 or P-384"
+    if not _has_key_for_grpc(certificate):
+        return "of its type of key: get one with plain RSA, or with ECDSA on P-256 or P-384"
     return ""
+
+
+def _has_key_for_grpc(certificate: Certificate) -> bool:
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+    try:
+        key = certificate.public_key()
+    except (ValueError, UnsupportedAlgorithm):
+        return False
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return key.curve.name in _GRPC_CURVES
+    # `cryptography` loads an RSA-PSS key as a plain one. Its oldest supported version cannot tell them apart.
+    algorithm = getattr(certificate, "public_key_algorithm_oid", None)
+    is_pss = algorithm is not None and algorithm.dotted_string == _RSA_PSS
+    return isinstance(key, rsa.RSAPublicKey) and not is_pss
