@@ -143,7 +143,7 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
         elif report is None or report.is_changing or state == State.DELETING:
             continue
         elif member is not None and member.is_voter:
-            edits.update(replica, state=State.MEMBER, replaces=0, reason="")
+            edits.update(replica, state=State.MEMBER, replaces=0, reason="", is_probe=False)
             edits.record(f"{describe_replica(replica)} is a voter", replica.reason)
         elif state == State.MEMBER:
             # Cancelled attempts name this replica too, so only a voter counts as its successor.
@@ -157,7 +157,7 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
             else:
                 edits.keep(replica, "the planner cannot confirm that it has replaced this replica")
         elif state == State.UNDECIDED and member is None:
-            edits.keep(replica, replica.reason, survey.needs_probe(replica))
+            edits.keep(replica, replica.reason, replica.is_probe or survey.needs_probe(replica))
         elif state == State.REMOVED and replica.abandoned != report.abandoned:
             edits.keep(replica, "`shardkv recover` has run on its group")
         elif state == State.REMOVED and member is None and replica.node in survey.seen.heartbeats:

@@ -197,8 +197,10 @@ class _Round:
         if pending is not None:
             group.is_busy = True
             if reason := cancel_reason(self._survey, group, pending, voters):
-                # The replica keeps running, because its promotion may be in flight.
-                self._edits.update(pending, state=State.UNDECIDED, reason=reason)
+                # The replica keeps running, because its promotion may be in flight. Whether it becomes a probe
+                # is committed now, because another leader would not know for how long it has been silent.
+                needs_probe = self._survey.needs_probe(pending)
+                self._edits.update(pending, state=State.UNDECIDED, reason=reason, is_probe=needs_probe)
                 self._edits.record(f"the addition of {describe_replica(pending)} is cancelled", reason)
                 return
             member = group.members.get(pending.replica)

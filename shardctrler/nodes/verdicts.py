@@ -106,7 +106,10 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
     elif not is_late and not survey.is_too_old(pending, group):
         return ""
     if (group.gid, pending.replaces) in survey.seen.down_seconds:
-        avoid += filter(None, [survey.site_of(pending.replaces)])
+        # A successor would probably fail there as the voter did, unless that only lost its directory.
+        replaced = survey.table.replicas.get(pending.replaces)
+        if replaced is not None and not survey.is_missing(replaced):
+            avoid.append(survey.sites[replaced.node])
     if survey.targets.best(group.others(number), group.wanted, group.size, avoid) is None:
         return ""
     return reason or f"its group has not reached it for {down:.0f} s"

@@ -233,6 +233,29 @@ def test_a_slow_repair_is_not_given_up_for_the_node_of_the_broken_voter(is_start
     assert bool(cancellation(scene)) == is_started_by_hand, "only then is node 3 above suspicion"
 
 
+def test_a_silent_repair_is_given_up_for_the_node_that_has_only_lost_the_directory():
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    scene.stop_replica(14, START)
+    scene.stop_replica(13, START)
+    assert cancellation(scene) is None
+    scene.local[13].is_missing = True
+    assert cancellation(scene)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_silent_replica_becomes_a_probe_although_the_controllers_change_their_leader(is_silent):
+    scene = moving()
+    scene.stop_replica(14, START)
+    if is_silent:
+        scene.ignore_calls(14, START)
+    scene.replicas[14] = scene.planned(14)
+    assert scene.replicas[14].state == State.UNDECIDED
+    scene.ignore_calls(14, 0.0)  # The new leader has only begun to call it.
+    abandoned = scene.planned(14)
+    assert (abandoned.state, abandoned.is_probe) == (State.KEPT, is_silent)
+
+
 @pytest.mark.parametrize(
     ("dead", "reason"), [((13,), "the repair of replica 13 comes first"), ((11,), None), ((11, 13), None)]
 )
