@@ -88,10 +88,13 @@ def unmet_goals(world, may_grow: bool) -> list[str]:
 
 
 def check_no_oscillation(moves, since):
-    """After the last fault, no replica may return to a node that the planner has just moved it away from."""
+    """After the last fault, voluntary moves may not return a replica to a node that they have taken it from."""
     left = set()
     for at, gid, source, target, reason in moves:
-        if at >= since and ("slot" in reason or "room" in reason):
+        is_voluntary = "slot" in reason or "room" in reason
+        if not is_voluntary:
+            left.clear()  # A repair may overcommit its target, and so changes which placement is even.
+        elif at >= since:
             assert (gid, target) not in left, f"group {gid} moves back and forth: {moves}"
             left.add((gid, source))
 

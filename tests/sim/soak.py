@@ -151,7 +151,7 @@ def _trickles(settings: Settings) -> bool:
 
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     await world.start_all()
-    await _join(world, 1, 2)
+    await join_if_empty(world, 1, 2)
     work, faults, pipelines = Workload(seed), Faults(world, rng), Pipelines(seed)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
     holding, snapshotting = Holding(seed), Snapshotting(seed, transacting, pause_seconds=4.0)
@@ -201,8 +201,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         await _retry(lambda: world.set_auto(OFF))
         changes = await world.controller.changes(0, 0.0, SETTLE_SECONDS)
         acts = sum(bool(change.reason) for change in changes)
-    if not (await world.config()).groups:
-        await _join(world, 1)  # All groups have left, and the data waits at its last owners.
+    await join_if_empty(world, 1)  # If all groups have left, the data waits at its last owners.
     if rng.random() < 0.4:
         versioning.lose_logs()
         await _serve_while_target_lacks_space(world, rng, work)
@@ -332,9 +331,9 @@ def _start_crashing_clerk(world: World, transacting: Transacting) -> AsyncShardC
     return clerk
 
 
-async def _join(world: World, *gids: int) -> None:
-    """Join the groups. With short-lived sessions, a retry after a lost reply may be too old, so check the map
-    then.
+async def join_if_empty(world: World, *gids: int) -> None:
+    """Join the groups if the map has none. With short-lived sessions, a retry after a lost reply may be too
+    old, so check the map then.
     """
     while not (await world.config()).groups:
         with contextlib.suppress(AdminRefused):
