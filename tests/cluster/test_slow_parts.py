@@ -253,6 +253,37 @@ def test_a_healthy_group_keeps_its_leader(fault, one_way_seconds):
     simulate(scenario, one_way_seconds=one_way_seconds)
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "heals"),
+    cases(
+        [
+            ("syncs of 0.5 s", "an uplink with 0.2 s more", True),
+            ("a narrow uplink of 0.1 Mbit/s", "an uplink with 0.2 s more", False),
+            ("hung syncs", "a narrow uplink of 0.1 Mbit/s", True),
+            ("a narrow uplink of 0.1 Mbit/s", "pauses of 0.2 s", True),
+            ("pauses of 0.2 s", "syncs of 0.1 s", True),
+        ],
+        fast=1,
+    ),
+)
+def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_remembered(first, second, heals):
+    async def scenario(group):
+        group.load()
+        [fault] = group.inject(first, group.first)
+        await group.check_recovery()
+        if heals:
+            fault.cancel()
+        successor = await group.world.leader(1)
+        group.inject(second, successor)
+        await group.check_recovery()
+        assert group.first.raft.pace_status().gave_way is not None
+        assert await group.world.leader(1) not in (group.first, successor)
+        await asyncio.sleep(20)
+        assert group.elections == 2
+
+    simulate(scenario)
+
+
 # ---- Hung disks
 
 
@@ -317,6 +348,22 @@ def test_a_slow_leader_gives_way_between_distant_sites():
         assert group.elections == 1
 
     simulate(scenario, one_way_seconds=0.04)
+
+
+def test_a_slow_link_of_the_nearer_follower_causes_no_election():
+    async def scenario(group):
+        far, near = group.followers
+        for process in group.first, near:
+            group.world.network.slow[process.address, far.address] = 0.05
+            group.world.network.slow[far.address, process.address] = 0.05
+        group.first.raft.core.role.progress[far.replica].rtt.min_seconds = 0.1  # It has always been that far.
+        group.load()
+        await asyncio.sleep(6)
+        group.spawn(parts.delayed_uplink(0.3, group.world, near))
+        assert 0.1 < await group.longest_call(20) < 0.5
+        assert group.elections == 0
+
+    simulate(scenario)
 
 
 def test_a_bad_uplink_is_noticed_without_any_writes():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -89,6 +90,34 @@ def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(pause
     leader = Judged()
     assert leader.run(2, is_unreplicated=True) == leader.run(pause) == inf
     assert leader.run(is_unreplicated=True) == pytest.approx(seconds, abs=0.3)
+
+
+@pytest.mark.parametrize("fault", [{"is_unreplicated": True}, {"late": 0.1}])
+@pytest.mark.parametrize(
+    ("fast_periods", "is_remembered", "gives_way"),
+    [([5.1], True, True), ([4.8], True, False), ([3, 3], True, False), ([5.1], False, False)],
+)
+def test_a_remembered_wait_keeps_only_a_leader_that_has_never_been_fast(
+    fault, fast_periods, is_remembered, gives_way
+):
+    leader = Judged().followers(2, delay=60.0, delay_is_remembered=is_remembered)
+    for seconds in fast_periods:
+        leader.run(0.2, sync=0.1)
+        leader.run(seconds)
+    leader.run(0.2, sync=0.1)
+    assert (leader.run(20, **fault) < 15) == gives_way
+    assert not gives_way or leader.pace.last_handover.successor == 3
+
+
+@pytest.mark.parametrize(("sync", "is_remembered"), [(0.0, True), (0.14, True), (0.16, False)])
+def test_a_replica_that_gave_way_reports_whether_it_is_still_slow(sync, is_remembered):
+    replica = Judged()
+    replica.run(sync=0.5)
+    replica.core.work()
+    replica.run(1, sync=sync)
+    replica.core.deliver(2, AppendEntries(0, 0, (), 0, 1), replica.core.term + 1)
+    [reply] = replica.core.work()
+    assert (reply.message.delay, reply.message.delay_is_remembered) == (pytest.approx(0.5), is_remembered)
 
 
 def test_one_long_pause_of_the_process_is_forgiven():
@@ -208,6 +237,16 @@ def test_a_delay_crosses_the_wire_beside_the_lease_promise(sent, received, lease
     reply = decode(*layout.unpack(layout.pack(*fields)))
     assert reply == AppendReply(True, 7, 9, lease_promised=lease_promised, delay=reply.delay)
     assert reply.delay == pytest.approx(received, rel=0.1)
+
+
+@pytest.mark.parametrize("lease_promised", [False, True])
+@pytest.mark.parametrize("delay", [0.05, 0.06, 0.5, 0.6, 60, 200])
+def test_a_remembered_delay_crosses_the_wire_with_its_flag(delay, lease_promised):
+    sent = AppendReply(True, 7, 9, lease_promised=lease_promised, delay=delay, delay_is_remembered=True)
+    layout, decode = transport.FIXED_SIZE_KINDS[transport.APPEND_REPLY]
+    reply = decode(*layout.unpack(layout.pack(*transport._reply_to_fields(sent))))
+    assert reply == replace(sent, delay=reply.delay)
+    assert 0.9 * delay < reply.delay < 1.3 * delay
 
 
 def test_a_wait_counts_while_it_lasts_and_for_two_seconds_afterwards():
