@@ -60,7 +60,7 @@ def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Proble
     links = _narrow_uplinks(replicas)
     if leader := leader_among(replicas.values()):
         # A saturated link may also have a long RTT, which would only repeat the problem.
-        links += _narrow_downlinks(leader, replicas) or _slow_links(leader, replicas)
+        links += _saturated_links(leader, replicas) or _slow_links(leader, replicas)
     return [
         *(Problem(ProblemKind.SLOW_DISK, f"{name}: {text}") for text in disks),
         *(Problem(ProblemKind.SLOW_LINK, f"{name}: {text}") for text in links),
@@ -138,10 +138,17 @@ def _narrow_uplinks(replicas: Statuses) -> list[str]:
     ]
 
 
-def _narrow_downlinks(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
+def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
     statuses, links = reachable(replicas), _links(replicas)
-    if all(link.saturated_seconds for link in links.values()):
-        return []  # That is a bulk transfer or the leader's uplink, which makes the leader give way.
+    shared_seconds = min((link.saturated_seconds for link in links.values()), default=0.0)
+    if shared_seconds > OPTIONS.max_saturated_seconds:
+        # The leader cannot always give way, as when a follower is down.
+        return [
+            f"the leader {leader.leader} has narrow links: those to all reachable followers have been "
+            f"saturated for {shared_seconds:,.0f} s. Check the bandwidth, beginning at the leader's uplink"
+        ]
+    if shared_seconds:
+        return []  # No follower stands out, because a transfer has begun to fill all links.
     return [
         f"{address} has a slow link from its leader: it has been saturated for {link.saturated_seconds:,.0f} "
         f"s, and the replica lacks {max(0, leader.last_index - statuses[address].last_index):,} entries. Check "

@@ -79,6 +79,15 @@ CASES = {
     ),
     "a short transfer": (group(saturated(0.0, 5.0), FAST, FAST),),
     "a transfer that fills all links": (group(saturated(2.0, 9.0), FAST, FAST),),
+    "all links for as long as is tolerated": (group(saturated(5.0, 9.0), FAST, FAST),),
+    "a leader that stays with a narrow uplink": (
+        group(saturated(6.0, 9.0), FAST, FAST),
+        "the leader a:1 has narrow links: those to all reachable followers have been saturated for 6 s",
+    ),
+    "a narrow uplink, one down": (
+        group(saturated(6.0, 0.0), FAST) | {"c:1": None},
+        "the leader a:1 has narrow",
+    ),
     "a follower's link": (
         group(links(NEAR, (0.083, 0.001)), FAST, None),
         "c:1 has a slow link to its leader: a round trip takes 83 ms (others: 1.0 ms)",
