@@ -237,6 +237,21 @@ def test_slow_disks_elect_a_leader_at_the_first_attempt(seconds):
     simulate(scenario)
 
 
+def test_slow_syncs_do_not_flood_the_log_and_a_later_hang_is_still_logged(caplog):
+    async def scenario(group):
+        slow = group.followers[0]
+        stall, end = (
+            f"replica {slow.replica}: the disk {text}" for text in ("has not replied", "replies again")
+        )
+        group.repeat(lambda key: group.clerk.put(key, "x"), 1.0)
+        await parts.for_seconds(20, partial(parts.slow_syncs, 1.0), group.world, slow)
+        assert caplog.text.count(stall) == caplog.text.count(end) == 3
+        await parts.for_seconds(45, parts.hung_syncs, group.world, slow)
+        assert (caplog.text.count(stall), caplog.text.count(end)) == (4, 3)
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize(
     ("fault", "one_way_seconds"),
     [(saturated_cpu, 0), (partial(parts.for_seconds, 1.0, parts.hung_syncs), 0), (None, 0.12)],
