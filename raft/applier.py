@@ -3,19 +3,55 @@
 Normally the entries of a `Ready` are applied at once. But a service may have them wait while it loads what they
 will read, and a slow run of entries is applied in slices of time. Meanwhile the core delivers no further
 entries, and everything else goes on: heartbeats, votes, replication and commitment.
+
+A slow sync commits seconds' worth of writes at once. Applying them in one run could outlast an election
+timeout, so the length of a run is also limited by the CPU time that the recent ones have taken.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 
 from shardkv.raft.node import Node
+from shardkv.raft.protocol.log import payload_bytes
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.wire.util.time_slice import SLICE_MS
 
 Prepare = Callable[[Sequence[Entry]], tuple[int, asyncio.Future[None] | None]]
 """Given the next entries, returns how many to apply together (at least one), and what to await first."""
+
+# A run of several entries should compute for at most this long, which is a small part of an election timeout.
+MAX_RUN_SECONDS = 0.1
+# With each run, the weight of the earlier ones in the estimate of the cost shrinks by this factor.
+COST_DECAY = 0.9
+
+
+class ApplyCost:
+    """Estimates the CPU time per byte of entries from the recent runs."""
+
+    def __init__(self) -> None:
+        self._bytes = 0.0
+        self._seconds = 0.0
+
+    def record(self, run: Sequence[Entry], cpu_seconds: float) -> None:
+        self._bytes = COST_DECAY * self._bytes + payload_bytes(run)
+        self._seconds = COST_DECAY * self._seconds + cpu_seconds
+
+    @property
+    def seconds_per_byte(self) -> float:
+        """The estimate, or 0 if nothing has been measured."""
+        return self._seconds / self._bytes if self._bytes else 0.0
+
+    def next_run(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Return as many of the first entries as probably take `MAX_RUN_SECONDS`, but at least one."""
+        seconds_per_byte, size = self.seconds_per_byte, 0
+        for count, entry in enumerate(entries):
+            size += len(entry.data)
+            if size * seconds_per_byte > MAX_RUN_SECONDS:
+                return entries[: max(count, 1)]
+        return entries
 
 
 class Applier:
@@ -34,6 +70,7 @@ class Applier:
         self._waiting: Sequence[Entry] = ()  # The core has delivered these entries, and they are not applied.
         self._prepared = 0  # This many of them need no further preparation.
         self._is_busy = False  # Whether `_continue_later` is running.
+        self.cost = ApplyCost()
 
     def add(self, entries: Sequence[Entry]) -> None:  # Hot path: runs per `Ready`.
         """Apply the next entries, now or later."""
@@ -57,20 +94,29 @@ class Applier:
         while entries := self._waiting:
             count, self._prepared = self._prepared, 0
             if not count:
-                count, loading = self.prepare(entries)
+                run = entries if len(entries) == 1 else self.cost.next_run(entries)
+                count, loading = self.prepare(run)
                 if loading is not None:
                     self._prepared = count
                     return loading
             if count == len(entries):
                 self._waiting = ()
-                self._apply(entries)
+                self._apply_run(entries)
                 break
             began_ms = began_ms or self._now_ms()
             self._waiting = entries[count:]
-            self._apply(entries[:count])
+            self._apply_run(entries[:count])
             if not 0 <= self._now_ms() - began_ms < SLICE_MS:
                 break
         return None
+
+    def _apply_run(self, run: Sequence[Entry]) -> None:
+        if len(run) == 1 and not self._waiting:
+            self._apply(run)  # This is the case of a lone caller, for which the measurement would be a burden.
+            return
+        began = time.thread_time()
+        self._apply(run)
+        self.cost.record(run, time.thread_time() - began)
 
     async def _continue_later(self, loading: asyncio.Future[None] | None) -> None:
         while self._waiting:

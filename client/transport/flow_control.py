@@ -117,6 +117,8 @@ class FlowControl:
 
     def on_busy(self) -> None:
         """Halve the window, because the group rejected a frame as busy. One operation is always allowed."""
+        if self._was_busy and self.base_latency >= self._options.slow_group_seconds:
+            return  # The many frames that are in flight to a slow group are rejected together.
         self._was_busy = True
         self._window = max(min(self._window, 1.0) / 2, 1 / self._options.max_frame_operations)
 
@@ -140,6 +142,11 @@ class FlowControl:
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window
+        if self.base_latency >= options.slow_group_seconds:
+            # The window may hold seconds of the leader's work, which cannot send heartbeats within a frame.
+            # So it is divided among half of the slots, and the other half is left for smaller frames.
+            window *= self.max_frames / (options.slow_group_frames / 2)
+            window = max(window, 1 / options.max_frame_operations)
         if window >= 1.0:
             return limit, options.max_frame_bytes
         return min(limit, int(options.max_frame_operations * window)), int(options.max_frame_bytes * window)
@@ -203,7 +210,8 @@ class FlowControl:
     def needed_seconds(self) -> float:
         """The time that an operation must have left to be sent: the expected latency, with a margin."""
         options = self._options
-        base = min(self.base_latency, self.expected_latency)
+        # With a backlog, every operation is sent at the last moment, so all would fail by the smaller margin.
+        base = 0.0 if self.throughput else min(self.base_latency, self.expected_latency)
         return options.base_latency_margin * base + options.latency_margin * (self.expected_latency - base)
 
     def excessive_wait(self, queued: int, remaining: float, now: float) -> float:

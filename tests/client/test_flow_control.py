@@ -101,6 +101,31 @@ def test_a_slow_groups_window_starts_afresh_only_long_after_congestion() -> None
         assert allowed_in_flight(flow) == allowed
 
 
+def test_busy_replies_halve_a_slow_groups_window_once_until_a_frame_succeeds() -> None:
+    flow = with_slow_group()
+    for sent_at, allowed in ((10.0, 512), (20.0, 256)):
+        for _ in range(5):
+            flow.on_busy()
+        assert allowed_in_flight(flow) == allowed
+        reply(flow, sent_at, 1)
+
+
+def test_a_slow_groups_window_is_divided_among_sixteen_frames() -> None:
+    flow = with_slow_group()
+    assert allowed_operations(flow) == allowed_in_flight(flow) // 16
+    for sent_at in range(10, 200, 10):
+        reply(flow, sent_at, 1024, BASE_SECONDS)
+    assert allowed_operations(flow) == 1
+
+
+def test_a_backlog_at_a_slow_group_gets_the_full_margin_of_time() -> None:
+    flow = with_slow_group()
+    flow.expected_latency = BASE_SECONDS
+    assert flow.needed_seconds() == OPTIONS.base_latency_margin * BASE_SECONDS
+    flow.throughput = 100.0
+    assert flow.needed_seconds() == OPTIONS.latency_margin * BASE_SECONDS
+
+
 def test_a_slow_group_gets_a_limited_number_of_frames() -> None:
     flow = with_slow_group()
     flow.frames_in_flight, flow.operations_in_flight = OPTIONS.slow_group_frames - 1, 80

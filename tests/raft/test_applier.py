@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from shardkv.raft.applier import Applier
+from shardkv.raft.applier import Applier, ApplyCost
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import Replica
 from shardkv.wire.util.time_slice import SLICE_MS
@@ -158,6 +158,32 @@ def test_slow_entries_yield_to_the_event_loop_after_one_slice_of_time(cost_ms: i
         assert driver.batches == [[index] for index in range(1, 21)] and not driver.is_blocked
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("cost_ms", "lengths"), [(0, [6]), (16, [6]), (17, [5, 1]), (45, [2] * 3), (500, [1] * 6)]
+)
+def test_a_run_is_limited_by_the_cpu_time_of_the_earlier_ones(cost_ms, lengths, monkeypatch) -> None:
+    async def scenario() -> None:
+        driver = Driver(cost_ms)
+        monkeypatch.setattr("time.thread_time", lambda: driver._now_ms / 1000)
+        entries = [Entry(index, 1, EntryKind.COMMAND, b"data") for index in range(1, 9)]
+        driver.applier.add(entries[:2])
+        driver.applier.add(entries[2:])
+        await asyncio.sleep(0.01)
+        assert [len(batch) for batch in driver.batches] == [2, *lengths]
+
+    asyncio.run(scenario())
+
+
+def test_the_cost_of_applying_follows_the_recent_runs() -> None:
+    cost, run = ApplyCost(), [Entry(1, 1, EntryKind.COMMAND, bytes(1000))]
+    assert cost.seconds_per_byte == 0
+    cost.record(run, 1.0)
+    assert cost.seconds_per_byte == 0.001
+    for _ in range(100):
+        cost.record(run, 0.01)
+    assert cost.seconds_per_byte == pytest.approx(0.00001, rel=0.01)
 
 
 @pytest.mark.parametrize(

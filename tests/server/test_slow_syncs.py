@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from random import Random
+from statistics import mean
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.operations import WRITE_TRAFFIC
+from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.wire.kv import frames
 from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, service_at
@@ -149,6 +151,36 @@ def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
         assert max(seen) < 0.15
 
     scenario()
+
+
+@pytest.mark.more_cases
+@in_one_group
+async def test_a_sudden_overload_of_a_slow_group_costs_no_election_and_keeps_its_goodput(world: World) -> None:
+    world.network.on_messages = lambda *_: None
+    clerks = [world.clerk(timeout=3.0) for _ in range(10)]
+    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+    leader, capacity = await world.leader(1), 2000
+    term = leader.raft.term
+    set_syncs(world.of(1), 0.5)
+    for process in world.of(1):
+        work_slowly(process, capacity)
+
+    async def put(number: int) -> None:
+        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+
+    await offer(put, capacity / 5, 3, Random(1))
+    answered, _ = await offer(put, 3 * capacity, 14, Random(1))
+    assert mean(answered[10:]) > capacity / 3
+    assert max(process.raft.term for process in world.of(1)) == term
+    await asyncio.sleep(10)
+
+
+@pytest.mark.parametrize(("base_latency", "size", "latency"), [(1.0, 600, 1.6), (1.0, 400, 0), (0.0, 600, 0)])
+def test_a_slow_group_predicts_a_long_queue_from_the_cost_of_applying(base_latency, size, latency) -> None:
+    backlog = WriteBacklog()
+    backlog.base_latency, backlog.apply_seconds_per_byte = base_latency, 0.001
+    backlog.enter(10.0, size)
+    assert backlog.predicted_latency(10.0, 1) == pytest.approx(latency)
 
 
 def test_the_base_latency_changes_no_result_and_no_redirect_in_a_reply() -> None:

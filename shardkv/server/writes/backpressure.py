@@ -36,7 +36,9 @@ class WriteBacklog:
         self._last_queue_bytes = 1  # The bytes of the last completed write plus those that were ahead of it.
         self._last_delay = 0.0  # That write's queueing delay: its latency above the minimum.
         self._done_at = 0.0
-        self.base_latency = 0.0  # `BaseLatencyMonitor` sets this, in seconds.
+        # `BaseLatencyMonitor` sets these, in seconds.
+        self.base_latency = 0.0
+        self.apply_seconds_per_byte = 0.0
 
     @property
     def waiting_bytes(self) -> int:
@@ -66,6 +68,11 @@ class WriteBacklog:
     def predicted_latency(self, now: float, size: int) -> float:  # Hot path: runs per frame.
         """Predict a new write's latency from the last completed one. Returns 0 if it is unknown or short."""
         ahead = self._bytes + self.batched_bytes
+        if self.base_latency:
+            # Slow syncs let seconds of work arrive before any completed write shows the overload.
+            work_seconds = ahead * self.apply_seconds_per_byte
+            if work_seconds > LATE_SECONDS:
+                return self.base_latency + work_seconds
         if not ahead or now - self._done_at > self._last_delay:
             return 0.0
         delay = DELAY_MARGIN * self._last_delay * min(MAX_DELAY_GROWTH, (ahead + size) / self._last_queue_bytes)

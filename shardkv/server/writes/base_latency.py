@@ -77,6 +77,7 @@ class BaseLatencyMonitor:
 
     def __init__(self, replica: Replica, backlog: WriteBacklog) -> None:
         self._log, self._backlog = LogProgress(replica), backlog
+        self._apply_cost = replica.applier.cost
         self._loop = asyncio.get_running_loop()
         self._sync = _StageTimer(self._log.durable_index, OPTIONS.slow_disk_bytes_per_second)
         self._commit = _StageTimer(self._log.commit_index, OPTIONS.narrow_link_bytes_per_second)
@@ -100,6 +101,7 @@ class BaseLatencyMonitor:
         seconds = max(self._sync.seconds, commit_seconds)
         is_slow = seconds > OPTIONS.negligible_seconds
         self._backlog.base_latency = min(SYNCS_PER_WRITE * seconds, OPTIONS.max_seconds) if is_slow else 0.0
+        self._backlog.apply_seconds_per_byte = self._apply_cost.seconds_per_byte
         self.is_running = False
         if waiting_bytes or is_slow:
             self.start()
