@@ -9,7 +9,7 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv import ShardKVError
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL, Feature
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 from tests.compat.upgrading import upgrade
@@ -49,9 +49,10 @@ import sys
 from shardkv import Change, ShardClerk
 
 low, high = b"\\1ttl/" + sys.argv[2].encode(), b"\\xfettl/" + sys.argv[2].encode()
+late = int(sys.argv[3])
 with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
     clerk.put(low, b"1", ttl=1000)
-    assert clerk.incr(low) == 2 and 900 < clerk.ttl(low) <= 1000
+    assert clerk.incr(low) == 2 and 900 < clerk.ttl(low) <= 1000 + late
     fences = []
     for _ in range(2):
         with clerk.lock("job") as lock, clerk.transaction() as transaction:
@@ -59,7 +60,9 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
             transaction.put(low, transaction.get(low) + b"0", ttl=2000)
             transaction.put(high, b"2", ttl=3000)
             fences.append(lock.fence)
-    assert fences[0] < fences[1] and 1900 < clerk.ttl(low) <= 2000 and 2900 < clerk.ttl(high) <= 3000
+    assert fences[0] < fences[1], fences
+    ttls = clerk.ttl(low), clerk.ttl(high)
+    assert 1900 < ttls[0] <= 2000 + late and 2900 < ttls[1] <= 3000 + late, ttls
     changes = clerk.watch(high)
     assert next(each for each in changes if isinstance(each, Change)).value == b"2"
     clerk.expire(high, 1)
@@ -68,12 +71,13 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
 """
 
 
-def work(cluster: LiveCluster, name: str, code: Path = ROOT, program: str = PROGRAM) -> None:
-    """Run the program with that code."""
+def work(cluster: LiveCluster, name: str, code: Path = ROOT, program: str = PROGRAM, late: int = 0) -> None:
+    """Run the program with that code. A key may have `late` seconds more than its TTL."""
     if code != ROOT:
         # The client of 0.3 can crash while the interpreter shuts down. `tests/client/test_exit.py` covers ours.
         program += "import os; os._exit(0)"
-    done = run_with(code, [sys.executable, "-P", "-c", program, ",".join(cluster.controllers), name])
+    arguments = ",".join(cluster.controllers), name, str(late)
+    done = run_with(code, [sys.executable, "-P", "-c", program, *arguments])
     assert done.returncode == 0, done.stderr
 
 
@@ -90,10 +94,10 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
     old = code_of(release, tmp_path_factory)
     programs = [PROGRAM] if release == "0.2" else [PROGRAM, PROGRAM_OF_0_3]
 
-    def work_with_both_clients(name: str) -> None:
+    def work_with_both_clients(name: str, late: int = 0) -> None:
         for program in programs:
-            work(cluster, f"old {name}", old, program)
-            work(cluster, f"new {name}", ROOT, program)
+            work(cluster, f"old {name}", old, program, late)
+            work(cluster, f"new {name}", ROOT, program, late)
 
     monkeypatch.setenv("PYTHONPATH", str(old))
     with LiveCluster(shards=4) as cluster:
@@ -119,8 +123,11 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
         assert levels(cluster) == before
 
         upgrade(cluster, {1, 2})
-        work_with_both_clients("after")
-        work(cluster, "last", ROOT, PROGRAM_OF_0_3)
+        # A key that is written just before its group gets exact deadlines lives a second longer, and `ttl`
+        # then reports that (`docs/upgrading.md`).
+        late = 1 if min(before) < Feature.EXACT_DEADLINES.level else 0
+        work_with_both_clients("after", late)
+        work(cluster, "last", ROOT, PROGRAM_OF_0_3, late)
         with cluster.clerk() as clerk:
             while min(levels(cluster)) < 3:  # A group's feature level is upgraded once it is sent a TTL.
                 for first in range(0, 256, 16):
