@@ -102,11 +102,16 @@ def test_a_remembered_wait_keeps_only_a_leader_that_has_never_been_fast(
 ):
     leader = Judged().followers(2, delay=60.0, delay_is_remembered=is_remembered)
     for seconds in fast_periods:
-        leader.run(0.2, sync=0.1)
+        leader.run(0.2, late=0.06)
         leader.run(seconds)
-    leader.run(0.2, sync=0.1)
+    leader.run(0.2, late=0.06)
     assert (leader.run(20, **fault) < 15) == gives_way
     assert not gives_way or leader.pace.last_handover.successor == 3
+
+
+def test_leadership_does_not_return_to_a_replica_whose_wait_is_remembered():
+    leader = Judged().followers(delay=0.5, delay_is_remembered=True)
+    assert leader.run(10) == leader.run(late=0.2) == inf
 
 
 @pytest.mark.parametrize(("sync", "is_remembered"), [(0.0, True), (0.14, True), (0.16, False)])
