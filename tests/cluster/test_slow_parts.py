@@ -365,6 +365,26 @@ def test_a_slow_leader_gives_way_between_distant_sites():
     simulate(scenario, one_way_seconds=0.04)
 
 
+@pytest.mark.parametrize("consistency", ["leader", "any"])
+def test_reads_avoid_a_near_follower_with_slow_syncs_unless_only_it_is_reachable(consistency):
+    async def scenario(group):
+        world, slow = group.world, group.followers[0]
+        readers = {world.host_of(clerk).name: clerk for clerk in (world.clerk(60.0) for _ in range(3))}
+        name = min(readers, key=lambda name: world.network.distance(name, slow.address))
+        get = partial(readers[name].get, consistency=consistency)
+        group.repeat(lambda key: group.clerk.put(key, "x"))
+        group.repeat(get)
+        await asyncio.sleep(3)
+        group.inject("syncs of 0.5 s", slow)
+        await asyncio.sleep(4)
+        assert await group.longest_call(12) < 0.3
+        world.network.isolate(name, [group.first.address, group.followers[1].address])
+        await asyncio.sleep(5)
+        assert await get("cold0") == b"x" and group.elections == 0
+
+    simulate(scenario, one_way_seconds=0.04)
+
+
 def test_a_slow_link_of_the_nearer_follower_causes_no_election():
     async def scenario(group):
         far, near = group.followers

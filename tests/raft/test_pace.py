@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from shardkv.cli.commands import serve
 from shardkv.raft import transport
 from shardkv.raft.protocol.handover import Reason
-from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVoteReply, TimeoutNow
+from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.pace import Pace, PaceOptions
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
@@ -214,6 +214,15 @@ def test_a_link_that_has_become_slow_passes_for_distance_only_after_an_hour(late
     assert leader.peers[2].rtt.min_seconds == min_rtt
 
 
+@pytest.mark.parametrize(
+    ("sync", "late", "is_slow"), [(0.045, 0, False), (0.055, 0, True), (0.34, 0.1, False), (0.36, 0.1, True)]
+)
+def test_syncs_count_as_slow_unless_a_busy_event_loop_explains_them(sync, late, is_slow):
+    replica = Judged()
+    replica.run(0.2, sync=sync, late=late)
+    assert replica.pace.has_slow_syncs == is_slow
+
+
 def test_a_follower_reports_the_sum_of_its_waits():
     replica = Judged()
     replica.core.become_follower(replica.core.term + 1)
@@ -321,6 +330,26 @@ def test_failed_elections_double_the_timeout_until_there_is_a_leader(is_candidat
     else:
         core.deliver(2, AppendEntries(0, 0, (), 0, 1))
     assert ticks_until_new_role(core) < 28
+
+
+@pytest.mark.parametrize(("rounds", "factor"), [(1, 1), (2, 2), (3, 4), (9, 4)])
+def test_an_election_gets_longer_if_its_pre_votes_have_timed_out(rounds, factor):
+    core = Core()
+    for _ in range(5):
+        ticks_until_new_role(core)
+    core.deliver(2, AppendEntries(0, 0, (), 0, 1))  # The rounds before the last leader do not count.
+    for _ in range(rounds):
+        ticks_until_new_role(core)
+    start_election(core)
+    assert 14 * factor <= ticks_until_new_role(core) < 28 * factor
+
+
+def test_a_pre_candidate_that_yields_campaigns_last():
+    core = Core()
+    ticks_until_new_role(core)
+    core.deliver(2, RequestVote(True, core.log.last_index, core.log.last_term), core.term + 1)
+    assert not isinstance(core.role, Candidate)
+    assert 42 <= ticks_until_new_role(core) < 56
 
 
 @pytest.mark.parametrize("wins", [False, True])
