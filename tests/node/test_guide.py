@@ -48,6 +48,7 @@ PROGRAMS = {
             restart) ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done ;;
             *) exit 0 ;;
         esac
+        unset "${!SHARDKV_TLS_@}"  # A service does not inherit them, and they would override its own files.
         setsid $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2.service") >> node.log 2>&1 < /dev/null &
         echo $! > node.pid
     """,
