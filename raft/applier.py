@@ -24,6 +24,7 @@ Prepare = Callable[[Sequence[Entry]], tuple[int, asyncio.Future[None] | None]]
 
 # A run of several entries should compute for at most this long, which is a small part of an election timeout.
 MAX_RUN_SECONDS = 0.1
+NEGLIGIBLE_SECONDS = 0.001  # A single entry that probably takes less time is not measured.
 # With each run, the weight of the earlier ones in the estimate of the cost shrinks by this factor.
 COST_DECAY = 0.9
 
@@ -111,8 +112,10 @@ class Applier:
         return None
 
     def _apply_run(self, run: Sequence[Entry]) -> None:
-        if len(run) == 1 and not self._waiting:
-            self._apply(run)  # This is the case of a lone caller, for which the measurement would be a burden.
+        # Measuring each small write of a lone caller would cost more than it is worth. But an entry for which
+        # the estimate predicts a long time is measured, or a wrong estimate might never be corrected.
+        if len(run) == 1 and len(run[0].data) * self.cost.seconds_per_byte < NEGLIGIBLE_SECONDS:
+            self._apply(run)
             return
         began = time.thread_time()
         self._apply(run)

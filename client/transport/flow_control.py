@@ -142,11 +142,6 @@ class FlowControl:
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window
-        if self.base_latency >= options.slow_group_seconds:
-            # The window may hold seconds of the leader's work, which cannot send heartbeats within a frame.
-            # So it is divided among half of the slots, and the other half is left for smaller frames.
-            window *= self.max_frames / (options.slow_group_frames / 2)
-            window = max(window, 1 / options.max_frame_operations)
         if window >= 1.0:
             return limit, options.max_frame_bytes
         return min(limit, int(options.max_frame_operations * window)), int(options.max_frame_bytes * window)
@@ -210,7 +205,8 @@ class FlowControl:
     def needed_seconds(self) -> float:
         """The time that an operation must have left to be sent: the expected latency, with a margin."""
         options = self._options
-        # With a backlog, every operation is sent at the last moment, so all would fail by the smaller margin.
+        # With a backlog, every operation is sent at the last moment. If the base latency then had its smaller
+        # margin, a slight rise of the latency would make all of them time out.
         base = 0.0 if self.throughput else min(self.base_latency, self.expected_latency)
         return options.base_latency_margin * base + options.latency_margin * (self.expected_latency - base)
 

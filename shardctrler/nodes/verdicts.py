@@ -106,7 +106,7 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
     elif not is_late and not survey.is_too_old(pending, group):
         return ""
     if (group.gid, pending.replaces) in survey.seen.down_seconds:
-        # A successor would probably fail there as the voter did, unless that only lost its directory.
+        # The broken voter's node is a poor target, unless the voter has merely lost its directory.
         replaced = survey.table.replicas.get(pending.replaces)
         if replaced is not None and not survey.is_missing(replaced):
             avoid.append(survey.sites[replaced.node])

@@ -23,6 +23,7 @@ from shardkv.wire.calls import (
     ok_reply,
     reject,
 )
+from shardkv.wire.kv.frames import as_retry
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_poll
 from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, recheck_permissions
 
@@ -93,6 +94,8 @@ class LocalDialer:
             )
         if method == "kv.read":
             method = "kv.any"  # This replica need not be the leader.
+        if method == "kv.any":
+            payload = as_retry(payload)  # Even a slow follower must serve it, because no other replica can.
         try:
             async with asyncio.timeout(timeout):
                 return await self._serve(method, payload)

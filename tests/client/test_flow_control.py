@@ -110,14 +110,6 @@ def test_busy_replies_halve_a_slow_groups_window_once_until_a_frame_succeeds() -
         reply(flow, sent_at, 1)
 
 
-def test_a_slow_groups_window_is_divided_among_sixteen_frames() -> None:
-    flow = with_slow_group()
-    assert allowed_operations(flow) == allowed_in_flight(flow) // 16
-    for sent_at in range(10, 200, 10):
-        reply(flow, sent_at, 1024, BASE_SECONDS)
-    assert allowed_operations(flow) == 1
-
-
 def test_a_backlog_at_a_slow_group_gets_the_full_margin_of_time() -> None:
     flow = with_slow_group()
     flow.expected_latency = BASE_SECONDS

@@ -10,12 +10,16 @@ from itertools import count
 
 import pytest
 
+from shardkv.gateway.local_dialer import LocalDialer
 from shardkv.raft import transport
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.reconfigure import transfer_leadership
 from shardkv.shardctrler.nodes.reports import report_members
+from shardkv.wire.calls import Code
+from shardkv.wire.kv import frames
+from shardkv.wire.security.auth import AllowAll
 from tests.cases import cases
 from tests.sim import loop
 from tests.sim import slow_parts as parts
@@ -383,6 +387,21 @@ def test_reads_avoid_a_near_follower_with_slow_syncs_unless_only_it_is_reachable
         assert await get("cold0") == b"x" and group.elections == 0
 
     simulate(scenario, one_way_seconds=0.04)
+
+
+def test_a_slow_follower_serves_the_reads_of_a_grpc_caller_that_it_cannot_forward():
+    async def scenario(group):
+        slow = group.followers[0]
+        group.repeat(lambda key: group.clerk.put(key, "x"), 0.02)
+        group.inject("syncs of 0.5 s", slow)
+        await asyncio.sleep(3)
+        section = frames.pack_section(1, bytes(16), 0, bytes([frames.GET]), [], [b"cold0"], [b""])
+        read = frames.pack_frame(frames.READ, 1, 1, [section], 0, frames.BASE_VERSION, 5000)
+        assert (await slow.server.handle("kv.any", read))[0] == Code.NOT_LEADER
+        local = LocalDialer("user", None, lambda: [slow.address], slow.server.handle, AllowAll())
+        assert (await local.call(slow.address, "kv.read", read, 5.0))[0] == Code.OK
+
+    simulate(scenario)
 
 
 def test_a_slow_link_of_the_nearer_follower_causes_no_election():

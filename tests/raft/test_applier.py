@@ -176,6 +176,15 @@ def test_a_run_is_limited_by_the_cpu_time_of_the_earlier_ones(cost_ms, lengths, 
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize(("size", "is_measured"), [(9, False), (11, True)])
+def test_a_single_entry_is_measured_only_if_it_is_predicted_to_be_costly(size, is_measured) -> None:
+    applier = Driver().applier
+    applier.cost.record([Entry(1, 1, EntryKind.COMMAND, bytes(10))], 0.001)
+    before = applier.cost.seconds_per_byte
+    applier.add([Entry(2, 1, EntryKind.COMMAND, bytes(size))])
+    assert (applier.cost.seconds_per_byte != before) == is_measured
+
+
 def test_the_cost_of_applying_follows_the_recent_runs() -> None:
     cost, run = ApplyCost(), [Entry(1, 1, EntryKind.COMMAND, bytes(1000))]
     assert cost.seconds_per_byte == 0

@@ -332,24 +332,29 @@ def test_failed_elections_double_the_timeout_until_there_is_a_leader(is_candidat
     assert ticks_until_new_role(core) < 28
 
 
-@pytest.mark.parametrize(("rounds", "factor"), [(1, 1), (2, 2), (3, 4), (9, 4)])
-def test_an_election_gets_longer_if_its_pre_votes_have_timed_out(rounds, factor):
+@pytest.mark.parametrize(
+    ("rounds", "reply_ticks", "factor"), [(1, 5, 1), (2, 2, 2), (3, 2, 4), (9, 2, 4), (9, 1, 1)]
+)
+def test_an_election_gets_longer_if_its_pre_votes_may_have_been_late(rounds, reply_ticks, factor):
     core = Core()
     for _ in range(5):
         ticks_until_new_role(core)
     core.deliver(2, AppendEntries(0, 0, (), 0, 1))  # The rounds before the last leader do not count.
     for _ in range(rounds):
         ticks_until_new_role(core)
+    core.pass_time(reply_ticks)
     start_election(core)
     assert 14 * factor <= ticks_until_new_role(core) < 28 * factor
 
 
-def test_a_pre_candidate_that_yields_campaigns_last():
+@pytest.mark.parametrize("waited_ticks", [0, 13])
+def test_a_pre_candidate_that_yields_allows_for_the_delay_of_its_own_replies(waited_ticks):
     core = Core()
     ticks_until_new_role(core)
+    core.pass_time(waited_ticks)
     core.deliver(2, RequestVote(True, core.log.last_index, core.log.last_term), core.term + 1)
     assert not isinstance(core.role, Candidate)
-    assert 42 <= ticks_until_new_role(core) < 56
+    assert 14 <= ticks_until_new_role(core) - 2 * waited_ticks < 28
 
 
 @pytest.mark.parametrize("wins", [False, True])

@@ -183,6 +183,29 @@ def test_a_slow_group_predicts_a_long_queue_from_the_cost_of_applying(base_laten
     assert backlog.predicted_latency(10.0, 1) == pytest.approx(latency)
 
 
+def test_large_values_do_not_count_as_much_work() -> None:
+    backlog = WriteBacklog()
+    backlog.base_latency, backlog.apply_seconds_per_byte = 1.0, 1e-6
+    for _ in range(15):
+        backlog.enter(10.0, 1 << 20)
+    assert backlog.predicted_latency(10.0, 1) == 0
+    backlog.enter(10.0, 1 << 20)
+    assert backlog.predicted_latency(10.0, 1) == pytest.approx(1.52, abs=0.01)
+
+
+@in_one_group
+async def test_many_writes_to_one_key_share_the_syncs_of_a_slow_group(world: World) -> None:
+    world.network.on_messages = lambda *_: None
+    clerk = world.clerk()
+    await clerk.put("k", "v")
+    set_syncs(world.of(1), 0.5)
+    for _ in range(4):
+        await clerk.put("k", "v")
+    began = world_time()
+    await asyncio.gather(*(clerk.append("k", "x") for _ in range(2000)))
+    assert world_time() - began < 4
+
+
 def test_the_base_latency_changes_no_result_and_no_redirect_in_a_reply() -> None:
     redirect = frames.pack_section_rejection(frames.SectionStatus(1), 7, ["host:1"])
     reply = frames.pack_reply(1, [redirect, frames.pack_results(b"\0", [b"value"])])

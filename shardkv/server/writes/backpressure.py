@@ -19,6 +19,8 @@ NEGLIGIBLE_DELAY_SECONDS = 0.05  # A delay below this says nothing about the loa
 MAX_DELAY_GROWTH = 2.0
 # The predicted delay is doubled: while this process applies writes, the next ones wait unread for just as long.
 DELAY_MARGIN = 2.0
+# This is about the size of a frame with the most operations. Further bytes are values, which cost little CPU.
+MAX_COSTLY_BYTES = 32 << 10
 
 
 class WriteBacklog:
@@ -70,7 +72,8 @@ class WriteBacklog:
         ahead = self._bytes + self.batched_bytes
         if self.base_latency:
             # Slow syncs let seconds of work arrive before any completed write shows the overload.
-            work_seconds = ahead * self.apply_seconds_per_byte
+            costly_bytes = min(ahead, len(self._waiting) * MAX_COSTLY_BYTES)
+            work_seconds = costly_bytes * self.apply_seconds_per_byte
             if work_seconds > LATE_SECONDS:
                 return self.base_latency + work_seconds
         if not ahead or now - self._done_at > self._last_delay:
