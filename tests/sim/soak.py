@@ -194,10 +194,12 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         world.check_failures()
     amid_faults = len(work.history)
     # Everything has to end with few calls as well as with many; few are cheaper.
-    if rng.random() < 0.7 or _trickles(world.settings):
+    # But between distant sites, many calls fill a journal faster than the small limits let it be copied.
+    is_distant = seed % 3 == 1
+    if rng.random() < 0.7 or is_distant or _trickles(world.settings):
         # Between distant sites, a trickle is 45 entries a second, and one eighth of the load is still more than
         # that.
-        rest = 32.0 if _trickles(world.settings) and seed % 3 == 1 else 8.0
+        rest = 32.0 if _trickles(world.settings) and is_distant else 8.0
         work.pause_factor = pipelines.pause_factor = transacting.pause_factor = expiring.pause_factor = (
             watching.pause_factor
         ) = holding.pause_factor = versioning.pause_factor = rest
@@ -243,14 +245,14 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         if checks_versions:
             faults.counts += await versioning.verify(world.clerk())
     # A distant follower that only gets a trickle falls ever further behind a loop of transactions.
-    lags = _trickles(world.settings) and seed % 3 == 1
+    lags = _trickles(world.settings) and is_distant
     contended = await check_no_starvation(world.clerk(), world.clerk(), Random(seed), followers_lag=lags)
     if not _trickles(world.settings):  # Otherwise a waiter may be too slow to use its turn.
         faults.counts += await Round(world, Random(seed), b"queued lock", arrival_seconds=0.25).run()
     await world.decide_all(SETTLE_SECONDS)
     # The cluster is healthy again, so keys must expire on time. Between distant sites, the tick's commit adds
     # to it.
-    await Lateness(world, rng, allowance=0.03 if seed % 3 == 1 else 0.0).measure(callers=4, keys=1)
+    await Lateness(world, rng, allowance=0.03 if is_distant else 0.0).measure(callers=4, keys=1)
     await world.converge(SETTLE_SECONDS)
     world.compare_replicas()
     await world.check_groups()
