@@ -8,6 +8,8 @@ from shardkv.wire.security.certificate_checks import DefectKind, client_defect
 from shardkv.wire.security.tls import BadCertificate
 from tests.wire.own_ca import SERVER, new_ca, new_user, revocation_list, write_files
 
+pytestmark = pytest.mark.versions
+
 ROOT, OTHER = new_ca("root"), new_ca("other")
 
 

@@ -14,6 +14,8 @@ from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.tls import MAX_DIALLED_HOSTS, TlsFiles, summarize
 from tests.wire.own_ca import CLIENT, SERVER, new_ca, new_leaf, revocation_list, write_files
 
+pytestmark = pytest.mark.versions
+
 ROOT, OTHER = new_ca("root"), new_ca("other")
 ISSUING = new_ca("issuing", ROOT)
 REPLICA = Holder.replica(Member("c", 1, 2), "127.0.0.1")

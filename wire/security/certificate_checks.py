@@ -249,13 +249,50 @@ def _is_valid_for_host(files: Presented, host: str) -> bool:
 def _handshake_defect(
     tls: Tls, client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None
 ) -> Defect | None:
-    """Do a handshake in memory, and describe its failure as a defect of the files `tls`."""
+    """Do a handshake in memory, and describe its failure as a defect of the files `tls`.
+
+    Without a `host`, the client checks everything but the server's name.
+    """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    try:
-        client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
-    except (ValueError, ssl.SSLError):
-        return Defect(DefectKind.HOST, f"no certificate can be valid for the host {host!r}: use another name")
+    if host is None:
+        # Recent Python versions demand a host name from a context that checks names.
+        client_end = _borrowing_end(client, to_client, to_server, client.verify_mode, is_server=False)
+    else:
+        try:
+            client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
+        except (ValueError, ssl.SSLError):
+            text = f"no certificate can be valid for the host {host!r}: use another name"
+            return Defect(DefectKind.HOST, text)
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    return _shake_hands(tls, client_end, server_end, host)
+
+
+def _borrowing_end(
+    context: ssl.SSLContext,
+    incoming: ssl.MemoryBIO,
+    outgoing: ssl.MemoryBIO,
+    verify_mode: ssl.VerifyMode,
+    *,
+    is_server: bool,
+) -> ssl.SSLObject:
+    """One end of a connection that has the certificate and the CAs of `context`, but checks no host name.
+
+    `context` must not be changed, because real connections use it. So the connection takes its settings from an
+    empty context, and then switches to `context` as a server does for SNI, which keeps those settings.
+    """
+    settings = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    settings.check_hostname = False
+    settings.verify_mode = verify_mode
+    settings.verify_flags = context.verify_flags
+    settings.minimum_version = context.minimum_version
+    end = settings.wrap_bio(incoming, outgoing, server_side=is_server)
+    end.context = context
+    return end
+
+
+def _shake_hands(
+    tls: Tls, client_end: ssl.SSLObject, server_end: ssl.SSLObject, host: str | None = None
+) -> Defect | None:
     # TLS 1.3 has three flights, or five if the server asks for another key share.
     for end in (client_end, server_end) * 3:
         try:
