@@ -384,3 +384,9 @@ def test_the_advised_command_decrypts_a_key(tmp_path):
     command = shlex.split(str(raised.value).split("`")[1])
     subprocess.run([*command, "-passin", "pass:password"], cwd=tmp_path, check=True)
     Tls(tls.cert, tmp_path / "decrypted.key", tls.ca).client()
+
+
+def test_a_new_client_does_no_handshake_in_memory(tmp_path, monkeypatch):
+    """It would take several times as long as loading the files."""
+    monkeypatch.delattr(ssl.SSLObject, "do_handshake")
+    ClientContexts(write_files(tmp_path, [OLD], [ROOT]))

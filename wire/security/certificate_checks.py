@@ -139,16 +139,30 @@ def client_defect(tls: Tls) -> Defect | None:
     another one. So that kind is returned only if nothing else is wrong.
     """
     client = tls.client()
-    # The server in memory presents the client's certificate, which need not be valid for a server.
-    client.check_hostname = False
-    client.verify_mode = ssl.CERT_NONE
-    defect = _handshake_defect(tls, client, tls.server())
+    defect = loaded_client_defect(tls, client)
     if defect is None or defect.kind is not DefectKind.UNTRUSTED:
         return defect
     # A server that trusts the certificate itself still checks its dates and usages.
     trusting = Tls(tls.cert, tls.key, ca=tls.cert).server()
     trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    return _handshake_defect(tls, client, trusting) or defect
+    return _client_auth_defect(tls, client, trusting) or defect
+
+
+def loaded_client_defect(tls: Tls, client: ssl.SSLContext) -> Defect | None:
+    """Why a server with the same CAs and revocation list would reject this context, or None.
+
+    This reads no file, so it also works after the files `tls` have been replaced.
+    """
+    return _client_auth_defect(tls, client, server=client)
+
+
+def _client_auth_defect(tls: Tls, client: ssl.SSLContext, server: ssl.SSLContext) -> Defect | None:
+    """Like `_handshake_defect`, but only the client's certificate is verified."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    # The server presents the client's certificate too, which need not be valid for a server.
+    client_end = _borrowing_end(client, to_client, to_server, ssl.CERT_NONE, is_server=False)
+    server_end = _borrowing_end(server, to_server, to_client, ssl.CERT_REQUIRED, is_server=True)
+    return _shake_hands(tls, client_end, server_end)
 
 
 def server_defect(files: Presented, holder: Holder, revoked: Collection[bytes] = ()) -> Defect | None:
@@ -256,7 +270,7 @@ def _handshake_defect(
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     if host is None:
         # Recent Python versions demand a host name from a context that checks names.
-        client_end = _borrowing_end(client, to_client, to_server, client.verify_mode, is_server=False)
+        client_end = _borrowing_end(client, to_client, to_server, ssl.CERT_REQUIRED, is_server=False)
     else:
         try:
             client_end = client.wrap_bio(to_client, to_server, server_hostname=host)

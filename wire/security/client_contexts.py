@@ -18,9 +18,9 @@ from enum import IntEnum
 from math import inf
 from typing import Any
 
-from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect
+from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect, loaded_client_defect
 from shardkv.wire.security.reloading import Reloader, Snapshot
-from shardkv.wire.security.tls_contexts import BadCertificate, Tls, paths_of, with_absolute_paths
+from shardkv.wire.security.tls_contexts import BadCertificate, Tls, with_absolute_paths
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(__name__, "shardkv.wire.tls")
@@ -70,7 +70,8 @@ class RefreshingContexts:
 @dataclass(frozen=True, slots=True)
 class _Loaded:
     context: ssl.SSLContext
-    assurance: Assurance
+    # None for the first files. Their check takes a handshake, and most clients never need its result.
+    assurance: Assurance | None
 
 
 class ClientContexts(RefreshingContexts):
@@ -81,10 +82,7 @@ class ClientContexts(RefreshingContexts):
         self._tls = with_absolute_paths(tls)
 
         def load() -> _Loaded:
-            context = tls.client()
-            if not all(path.is_file() for path in paths_of(tls).values()):  # A pipe can be read only once.
-                return _Loaded(context, Assurance.NONE)
-            return _Loaded(context, _assurance_of(client_defect(tls)))
+            return _Loaded(tls.client(), assurance=None)
 
         reloader = Reloader(tls, load, self._reload, _log_reload, _log_problem, OPTIONS.truncation_seconds)
         super().__init__(lambda: reloader.loaded.context, reloader)
@@ -95,15 +93,23 @@ class ClientContexts(RefreshingContexts):
         defect = client_defect(self._tls)
         is_same_certificate = found.contents["cert"] == in_use.contents.get("cert")
         if defect is not None and defect.kind is DefectKind.REVOKED and is_same_certificate:
-            defect = None  # The old list would not save our certificate, and would hide revoked servers.
+            # Keeping the old list would not undo that revocation, and we would still trust revoked servers.
+            defect = None
         assurance = _assurance_of(defect)
-        required = self._reloader.loaded.assurance
-        if time.monotonic() - self._rejected_at < OPTIONS.rejection_seconds:
-            # The files in use are worthless, and the servers may trust a CA that our CA file lacks.
-            required = min(required, Assurance.VALID)
-        if assurance < required:
-            raise BadCertificate(str(defect))
+        if defect is not None and assurance < self._required_assurance():
+            raise BadCertificate(defect.text)
         return _Loaded(context, assurance)
+
+    def _required_assurance(self) -> Assurance:
+        """The check that new files must pass in order to replace those in use."""
+        in_use = self._reloader.loaded
+        required = in_use.assurance
+        if required is None:
+            required = _assurance_of(loaded_client_defect(self._tls, in_use.context))
+        if time.monotonic() - self._rejected_at < OPTIONS.rejection_seconds:
+            # The servers reject the files in use, and may trust a CA that our CA file lacks.
+            return min(required, Assurance.VALID)
+        return required
 
 
 def _log_reload(replaced: _Loaded) -> None:
