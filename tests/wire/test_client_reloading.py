@@ -390,3 +390,31 @@ def test_a_new_client_does_no_handshake_in_memory(tmp_path, monkeypatch):
     """It would take several times as long as loading the files."""
     monkeypatch.delattr(ssl.SSLObject, "do_handshake")
     ClientContexts(write_files(tmp_path, [OLD], [ROOT]))
+
+
+@on_a_real_loop
+async def test_an_unexpected_error_in_a_check_is_reported_once_and_retried(
+    serving, tmp_path, monkeypatch, caplog
+):
+    def fail(tls):
+        raise TypeError("a surprise")
+
+    set_options(monkeypatch, reloading, retry_seconds=0)
+    async with serving(write_files(tmp_path, [OLD], [ROOT])) as scene:
+        write_files(tmp_path, [NEW], [ROOT])
+        with monkeypatch.context() as patch:
+            patch.setattr(client_contexts, "client_defect", fail)
+            assert await scene.uses(OLD) and await scene.uses(OLD)
+        (warning,) = caplog.messages
+        assert WARNING in warning and "a surprise" in warning
+        assert await scene.uses(NEW)
+
+
+@on_a_real_loop
+async def test_a_check_continues_after_its_dial_is_cancelled(serving, tmp_path):
+    async with serving(write_files(tmp_path, [OLD], [ROOT])) as scene:
+        write_files(tmp_path, [NEW], [ROOT])
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await scene.contexts.refresh()
+        assert await scene.uses(NEW)

@@ -167,9 +167,13 @@ class Reloader(Generic[T]):
                 # OpenSSL has read the files itself, so it may have loaded other contents than were checked.
                 return state
         except BadCertificate as error:
-            failure = _Failure(str(error), stamps, time.monotonic() + OPTIONS.retry_seconds)
-            return replace(state, failure=failure)
-        return _State(loaded, found)
+            problem = str(error)
+        except Exception as error:  # Whatever has failed, the operator must learn that the renewal has.
+            problem = f"checking them has failed unexpectedly: {error}"
+        else:
+            return _State(loaded, found)
+        failure = _Failure(problem, stamps, time.monotonic() + OPTIONS.retry_seconds)
+        return replace(state, failure=failure)
 
     def _stamps(self) -> dict[str, _Stamp]:
         return {name: _stamp_of(path) for name, path in self._paths.items()}
