@@ -418,3 +418,10 @@ async def test_a_check_continues_after_its_dial_is_cancelled(serving, tmp_path):
             async with asyncio.timeout(0):
                 await scene.contexts.refresh()
         assert await scene.uses(NEW)
+
+
+def test_relative_paths_in_a_deleted_directory_are_bad_certificates(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tmp_path.rmdir()
+    with pytest.raises(BadCertificate, match="No such file"):
+        ClientContexts(Tls("node.pem", "node.key", "../missing.pem"))

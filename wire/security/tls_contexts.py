@@ -158,10 +158,13 @@ def with_absolute_paths(tls: Tls) -> Tls:
 
 def _absolute(path: Path) -> Path:
     """Unlike `Path.absolute`, the result for `../file` does not need the current directory to exist later."""
-    if path.parts[:1] != ("..",):
-        return path.absolute()
-    # The current directory has no links in its path, so its parents are found by name.
-    directory, parts = Path.cwd(), path.parts
+    try:
+        if path.parts[:1] != ("..",):
+            return path.absolute()
+        directory, parts = Path.cwd(), path.parts
+    except OSError:  # The current directory has been deleted. Loading the file reports the consequence.
+        return path
+    # The path of the current directory contains no links, so each ".." just removes its last name.
     while parts[:1] == ("..",):
         directory, parts = directory.parent, parts[1:]
     return directory.joinpath(*parts)
