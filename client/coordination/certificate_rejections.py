@@ -2,8 +2,8 @@
 
 Watches and lock waiters outlast any outage. A revoked or expired certificate looks much like one, because a
 server just closes the connection during the handshake, as it does when it crashes or sheds connections. So a
-rejection is final only once a majority of the replicas have repeated it over some seconds. Each of those
-attempts has used the TLS files as they were then.
+rejection is final only once a majority of the replicas have repeated it over some seconds. Every attempt
+reloads the TLS files, so a renewal during that time prevents the error.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.wire.calls import CertificateRejected, Code
+from shardkv.wire.calls import CertificateRejected, Code, ConnectionBroken, HandshakeFailed
 from shardkv.wire.rpc.retries import CallResult
 
 
@@ -37,7 +37,7 @@ class _Streak:
 
 
 class CertificateRejections:
-    """Counts the rejections by each replica since its last reply."""
+    """Counts the rejections by each replica since it has last behaved otherwise."""
 
     def __init__(self) -> None:
         self._streaks: dict[str, _Streak] = {}
@@ -49,6 +49,10 @@ class CertificateRejections:
             for address in replicas if result.code is Code.OK else [result.address]:
                 self._streaks.pop(address, None)
         if not isinstance(result.error, CertificateRejected):
+            if isinstance(result.error, ConnectionBroken | HandshakeFailed):
+                # A server rejects a certificate at the same step every time. One that also closes connections
+                # earlier or later is shedding them.
+                self._streaks.pop(result.address, None)
             return ""
         self._forget_old(now)
         streak = self._streaks.get(result.address, _Streak())

@@ -3,7 +3,15 @@
 import pytest
 
 from shardkv.client.coordination.certificate_rejections import CertificateRejections
-from shardkv.wire.calls import CertificateRejected, Code, HandshakeFailed, Unreachable, ok_reply, reject
+from shardkv.wire.calls import (
+    CertificateRejected,
+    Code,
+    ConnectionBroken,
+    HandshakeFailed,
+    Unreachable,
+    ok_reply,
+    reject,
+)
 from shardkv.wire.rpc.retries import CallResult
 
 REPLICAS = ("a", "b", "c")
@@ -41,3 +49,11 @@ def test_a_majority_must_reject_three_times_without_a_reply(rounds, expected):
 @pytest.mark.parametrize(("seconds", "expected"), [(0.9, False), (1, True), (15, True), (15.1, False)])
 def test_rejections_count_only_if_they_are_neither_too_close_nor_too_far_apart(seconds, expected):
     assert is_final([[REJECTED] * 3] * 3, seconds) == expected
+
+
+@pytest.mark.parametrize(
+    "shed", [HandshakeFailed("closed during the TLS handshake"), ConnectionBroken("broke")]
+)
+def test_servers_that_close_connections_at_other_steps_too_are_only_overloaded(shed):
+    assert not is_final([[REJECTED] * 3, [REJECTED] * 3, [shed] * 3] * 3)
+    assert is_final([[shed] * 3] + [[REJECTED] * 3] * 3)
