@@ -23,16 +23,17 @@ from shardkv.wire.security.certificate_chains import (
 from shardkv.wire.security.tls import Tls
 
 
-class Origin(Enum):
+class Trust(Enum):
+    """Whether the cluster trusts the CA that has issued a certificate."""
+
     TRUSTED = auto()
     FOREIGN = auto()  # Its chain leads to a CA that the cluster does not trust.
-    UNKNOWN = (
-        auto()
-    )  # Its issuer is neither trusted nor at hand, but may be an intermediate CA of a trusted one.
+    # The command lacks the issuer's certificate. The issuer may be an intermediate CA under a trusted one.
+    UNKNOWN = auto()
 
 
 class Issuers:
-    """The CAs that the cluster trusts, and the CAs' certificates that this command has at hand."""
+    """The CAs that the cluster trusts, and the CA certificates in the files of this command."""
 
     def __init__(self, tls: Tls, reported: Mapping[str, str], paths: Iterable[Path]) -> None:
         """`reported` is a server's `Certificates.authorities`. The files and directories in `paths` may have
@@ -49,18 +50,18 @@ class Issuers:
         self._trusted |= names_by_fingerprint(own_chain[1:2])
         self._trusted_names = {*self._trusted.values(), own.issuer.rfc4514_string()}
 
-    def origin_of(self, certificate: x509.Certificate) -> Origin:
+    def trust_in(self, certificate: x509.Certificate) -> Trust:
         trusted = [each for each in self._known if fingerprint(each) in self._trusted]
         chain = build_chain(certificate, self._known, trusted)
         if any(fingerprint(each) in self._trusted for each in chain):
-            return Origin.TRUSTED
+            return Trust.TRUSTED
         last = chain[-1]
         if is_issued_by(last, last):
-            return Origin.FOREIGN
+            return Trust.FOREIGN
         if any(each.subject == last.issuer for each in trusted):
-            return Origin.UNKNOWN  # The issuer has the name of a trusted CA, but another key.
+            return Trust.UNKNOWN  # The issuer has the name of a trusted CA, but another key.
         # Without the issuer's certificate, only its name can be compared.
-        return Origin.TRUSTED if last.issuer.rfc4514_string() in self._trusted_names else Origin.UNKNOWN
+        return Trust.TRUSTED if last.issuer.rfc4514_string() in self._trusted_names else Trust.UNKNOWN
 
 
 async def fetch_issuers(session: Session, tls: Tls, paths: Iterable[Path], timeout: float) -> Issuers:

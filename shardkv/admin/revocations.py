@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.issuers import Issuers, Origin
+from shardkv.admin.issuers import Issuers, Trust
 from shardkv.process.certificates import RECORDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role
@@ -97,10 +97,10 @@ def keep_trusted(
 
     Raises Failed if none is left. With `force`, those whose issuer cannot be judged are kept.
     """
-    origins = [(each, issuers.origin_of(each.certificate)) for each in issued]
-    accepted = (Origin.TRUSTED, Origin.UNKNOWN) if force else (Origin.TRUSTED,)
-    kept = [each for each, origin in origins if origin in accepted]
-    doubtful = [(each, origin) for each, origin in origins if origin is not Origin.TRUSTED]
+    judged = [(each, issuers.trust_in(each.certificate)) for each in issued]
+    accepted = (Trust.TRUSTED, Trust.UNKNOWN) if force else (Trust.TRUSTED,)
+    kept = [each for each, trust in judged if trust in accepted]
+    doubtful = [(each, trust) for each, trust in judged if trust is not Trust.TRUSTED]
     if not doubtful:
         return kept, ""
     names = ", ".join(repr(name) for name in sorted({each.revocation.issuer for each, _ in doubtful}))
@@ -108,7 +108,7 @@ def keep_trusted(
         f"{path} has {plural(len(doubtful), 'certificate')} from a CA that the cluster does not trust ({names})"
     )
     advice = "Give the files of this cluster's CA"
-    if any(origin is Origin.UNKNOWN for _, origin in doubtful):
+    if any(trust is Trust.UNKNOWN for _, trust in doubtful):
         advice += ". If that is an intermediate CA of it, append its certificate to the file, or add --force"
     if not kept:
         raise Failed(f"{cause}, so nothing is revoked. {advice}")
@@ -172,7 +172,7 @@ def choose(
         warnings.append(warning)
     # The newest certificate is chosen among the trusted ones. Otherwise its holder could lose all that work.
     chosen = select(candidates, nodes, users, keep_newest) + given
-    recorded = [each for each in issued if issuers.origin_of(each.certificate) is Origin.TRUSTED]
+    recorded = [each for each in issued if issuers.trust_in(each.certificate) is Trust.TRUSTED]
     return Choice(chosen, recorded, [warning for warning in warnings if warning])
 
 
