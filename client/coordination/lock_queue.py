@@ -128,7 +128,8 @@ class Place:
                 text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
                 raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
             if self._may_be_revoked:
-                # A probe would wait until the deadline, and keep us from finding out.
+                # With a revoked certificate, a probe would block until the deadline. Retry instead, so that
+                # `certificate_rejections` sees further attempts.
                 client.router.refresh()
             else:
                 await client.probe(self._first_key, deadline)

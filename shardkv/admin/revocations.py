@@ -170,7 +170,7 @@ def choose(
         kept, warning = keep_trusted(path, found, issuers, force)
         given += kept
         warnings.append(warning)
-    # The newest certificate is chosen among the trusted ones. Otherwise its holder could lose all that work.
+    # `keep_newest` must spare a trusted certificate. Otherwise its holder could be left without a valid one.
     chosen = select(candidates, nodes, users, keep_newest) + given
     recorded = [each for each in issued if issuers.trust_in(each.certificate) is Trust.TRUSTED]
     return Choice(chosen, recorded, [warning for warning in warnings if warning])

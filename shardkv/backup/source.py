@@ -90,6 +90,7 @@ async def call_replica(
     """Make an `attempt` at a replica, and return the body of its reply. Raises SourceLost, AccessDenied.
 
     The call must be safe to repeat: it is sent once more if its connection breaks, as after a revocation.
+    Repeating the opening of a view may leave an unused one, which the replica closes after its idle timeout.
     """
     send = partial(attempt, dialer, address, method, payload, timeout, deadline, replicas)
     try:

@@ -311,7 +311,7 @@ class _DenialAsFailure:
 
 
 def _tls_problems_for_heartbeat(certificates: TlsFiles) -> list[str]:
-    """The replicas report their own copies, but a node may have none, and knows other names of itself."""
+    """A node reports these itself, because it may host no replica, and clients may dial it by other names."""
     texts = tls_problems(certificates.status(), time.time())
     # A path may have bytes that are not UTF-8, which protobuf rejects.
     return [text[:MAX_PROBLEM_LENGTH].encode(errors="replace").decode() for text in texts]

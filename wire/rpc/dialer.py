@@ -644,8 +644,9 @@ class Connection:
         self._stream, self._denial = None, None
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
         if stream.failure_type is ConnectionBroken and isinstance(self._tls, RefreshingContexts):
-            # After a revocation, all servers close a client's established streams together. Callers that try
-            # each replica once would find none during the delay, although a renewed certificate would work.
+            # Count the delay from the last handshake, so that an old stream is replaced at once. A revocation
+            # breaks all streams together, and callers that try each replica only once would otherwise fail
+            # without having tried the renewed certificate.
             self._no_dial_until = min(self._no_dial_until, stream.welcomed_at + RETRY_SECONDS)
         # Calls fail with this error until the next attempt.
         self._failure_reason, self._failure_type = (

@@ -198,9 +198,9 @@ def switch_defect(
     """
     new_defect = server_defect(new, holder, revoked)
     if new_defect is not None:
-        # Keeping the old files would cure nothing, and would hold back a new CA or revocation list.
+        # If the old files have the same defect, keeping them would only delay a new CA or revocation list.
         is_no_worse = new_defect == server_defect(old, holder, revoked)
-        # A list takes effect even if it revokes the certificate in use, which may have been stolen.
+        # A new revocation list applies even if it revokes the certificate in use, which may have been stolen.
         revokes_own = new_defect.kind is DefectKind.REVOKED and new.certificate == old.certificate
         if not (is_no_worse or revokes_own):
             return new_defect
@@ -235,10 +235,11 @@ def continuity_defect(
             return Defect(DefectKind.HOST, text)
         return None  # The servers' CA file may differ from a proxy's, so its old one proves nothing.
     if _is_for_all_processes(old) and not _is_for_all_processes(new):
-        # The process has decided at its start to assert the names of its gRPC callers (`may_assert_users`).
+        # Forwarding gRPC calls without a token needs such a certificate, and the process checks that only when
+        # it starts (`may_assert_users`).
         text = f"certificate {path} is no longer valid for every process of the cluster: {restart}"
         return Defect(DefectKind.IDENTITY, text)
-    # The peers have no way to tell us their CA file. The one that we have shared with them is the best guess.
+    # We cannot see the peers' CA files, so assume that they equal our old one.
     defect = _handshake_defect(new.tls, old.client, new.server)
     if defect is None or defect.kind is not DefectKind.UNTRUSTED:
         return None

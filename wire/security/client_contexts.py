@@ -4,8 +4,8 @@ A client has no background task that polls. It checks its files before each dial
 the standard library for that, because client installations lack `cryptography`.
 
 A client cannot know what the servers trust, so it verifies new files against its own CA file and revocation
-list. Those need not cover its own certificate. So new files only have to pass the checks that the files in use
-have passed (`Assurance`).
+list. But the client's own issuer may be missing from those. So new files only have to pass the checks that the
+files in use pass (`Assurance`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ class ClientTlsOptions:
     refresh_timeout_seconds: float = 0.25
     # A file that has only lost its last PEM blocks counts as half written until it is this old.
     truncation_seconds: float = 10.0
-    # A server's rejection counts for this long. That exceeds the interval at which unusable files are retried.
+    # For this long after a server has rejected our certificate, a new one may be from any CA. It must exceed
+    # `ReloadOptions.retry_seconds`, so that the files are checked again within that time.
     rejection_seconds: float = 2.0
 
 

@@ -3,8 +3,8 @@
 A check of unchanged files costs one `stat` for each. It follows symbolic links anew, so it also notices that
 Kubernetes has swapped a directory. Checks run on a daemon thread, because the file system may hang.
 
-Several event loops may share a `Reloader`, and so may a forked child. So it has no lock: its state is one
-immutable value. If a slow check replaces the result of a later one, the next check corrects that.
+Several event loops may share a `Reloader`, and a forked child inherits it. It has no lock, because its state is
+one immutable value. If a slow check replaces the result of a later one, the next check corrects that.
 """
 
 from __future__ import annotations

@@ -100,7 +100,8 @@ class TlsFiles:
     after SIGHUP. They do so on a thread, because the file system may hang.
     """
 
-    _truncation_seconds = 0.0  # See `Reloader`. A CA that is removed from a server must not stay trusted.
+    # A server loads a shortened file at once (see `Reloader`), because a removed CA must not stay trusted.
+    _truncation_seconds = 0.0
 
     def __init__(self, tls: Tls, audit: Audit | None = None, holder: Holder | None = None) -> None:
         """Load the files. Raises BadCertificate."""
@@ -108,7 +109,8 @@ class TlsFiles:
         self.holder = holder or Holder()
         self.dialled_hosts: set[str] = set()  # The names and addresses under which clients have reached us.
         self.defect = ""  # The reason why peers reject the files that are in use, or "".
-        self._checked: tuple[_Loaded, int] | None = None  # The files and the number of revocations then.
+        # The files and the number of revoked certificates from which `defect` was last computed.
+        self._checked: tuple[_Loaded, int] | None = None
         self.audit: Audit = audit or NoAudit()
         self.revoked: set[bytes] = set()  # The ids of the certificates that the cluster has revoked.
         self.outgoing: WeakKeyDictionary[Any, bytes] = WeakKeyDictionary()  # Each stream's peer certificate.

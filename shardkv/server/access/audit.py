@@ -73,8 +73,8 @@ MAX_LIMITS = 1000  # The number of separate rate limits. Beyond it, new users sh
 UNAUTHENTICATED_KINDS = ("connection", "tls", "login refused")
 # After this long, the count of dropped lines is written even if no other line follows.
 DROP_REPORT_SECONDS = 10.0
-# A use counts as a first one again if it has had no line for this long. So even `MAX_KNOWN_USES` busy hosts
-# need fewer than `LINES_PER_SECOND` of the second limit.
+# A use counts as a first use again after this long without a line. `MAX_KNOWN_USES` divided by this time is
+# below `LINES_PER_SECOND`, so known hosts cannot exhaust the second limit.
 KNOWN_USE_SECONDS = 600.0
 MAX_KNOWN_USES = 10_000  # Beyond this number, the use with the oldest line is forgotten.
 
