@@ -389,6 +389,18 @@ def test_reads_avoid_a_near_follower_with_slow_syncs_unless_only_it_is_reachable
     simulate(scenario, one_way_seconds=0.04)
 
 
+def test_a_follower_that_is_as_slow_as_the_others_redirects_no_read_once_it_has_all_entries():
+    async def scenario(group):
+        group.inject("syncs of 0.5 s", *group.replicas)
+        for _ in range(3):
+            await group.clerk.put("key", "x")
+        await asyncio.sleep(0.5)
+        follower = group.followers[0].raft
+        assert follower.node.pace.has_slow_syncs and not follower.is_slow_follower
+
+    simulate(scenario)
+
+
 def test_a_slow_follower_serves_the_reads_of_a_grpc_caller_that_it_cannot_forward():
     async def scenario(group):
         slow = group.followers[0]

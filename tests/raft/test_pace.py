@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from shardkv.cli.commands import serve
 from shardkv.raft import transport
+from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.pace import Pace, PaceOptions
@@ -223,6 +224,24 @@ def test_syncs_count_as_slow_unless_a_busy_event_loop_explains_them(sync, late, 
     assert replica.pace.has_slow_syncs == is_slow
 
 
+@pytest.mark.parametrize(("is_blocked", "seconds"), [(True, 0.5), (False, 0.0)])
+def test_committed_entries_count_as_waiting_only_while_applying_is_blocked(is_blocked, seconds):
+    replica = Judged()
+    core = replica.core
+    core.work()
+    core.commit_index, core.apply_is_blocked = core.log.durable_index, is_blocked
+    replica.pace.measure(core.commit_index - 1, 10.0)
+    assert replica.pace.apply.low(10.5) == seconds
+
+
+def test_a_rejection_reports_no_delay():
+    core = Core()
+    core.delay, core.delay_is_remembered = 0.5, True
+    core.deliver(2, AppendEntries(7, 1, (), 0, 1), core.term + 1)
+    [reply] = core.work()
+    assert (reply.message.success, reply.message.delay, reply.message.delay_is_remembered) == (False, 0, False)
+
+
 def test_a_follower_reports_the_sum_of_its_waits():
     replica = Judged()
     replica.core.become_follower(replica.core.term + 1)
@@ -382,6 +401,14 @@ def test_a_candidate_allows_its_voters_two_syncs_like_its_own(sync_ticks, allowe
         core.tick(core.now)
     core.on_write_durable(write)
     assert 13 <= ticks_until_new_role(core) - allowed < 27
+
+
+@pytest.mark.parametrize(("stalled_ticks", "extension"), [(1, 0), (2, 1)])
+def test_a_write_that_is_in_flight_at_only_one_tick_does_not_stop_the_election_timer(stalled_ticks, extension):
+    core = Core()
+    core.disk.stalled_ticks, before = stalled_ticks, core.timer.elapsed_ticks
+    elections.allow_for_sync(core, 1)
+    assert before - core.timer.elapsed_ticks == extension
 
 
 @pytest.mark.parametrize(("sync_ticks", "ticks"), [(0, 14), (100, 314), (101, 14)])
