@@ -14,7 +14,10 @@ from shardkv.wire.status import ReplicaStatus
 # These two are shown in place of a replica's role.
 WAITING_FOR_USERS = "waiting for users"
 LOGIN_REJECTED = "login rejected"
-LOGIN_ADVICE = "Give every process and command the cluster's --secret-file, or TLS files from the cluster's CA"
+LOGIN_ADVICE = (
+    "Give every process and command the cluster's --secret-file, or TLS files from the cluster's CA that are "
+    "neither expired nor revoked"
+)
 
 
 def role_if_rejected(rejection: Rejection) -> str:

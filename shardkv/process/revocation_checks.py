@@ -41,7 +41,7 @@ def check_admin_remains(accounts: Accounts, request: Revoke, caller: str) -> Non
         reason = (
             f"no admin would have a certificate left, as far as is known ({', '.join(sorted(admins))}), and a "
             "token alone does not connect: run this command as an admin whose certificate stays valid, or "
-            "create one with `shardkv certs` first"
+            "create one with `shardkv certs` or your own CA first"
         )
         raise AdminRejection(RejectionCode.NO_ADMIN, f"{reason}{FORCE_ADVICE}")
 

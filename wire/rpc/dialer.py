@@ -73,6 +73,7 @@ LOOKUP_SECONDS = 1.0  # The minimum time between two lookups for `Connection.can
 DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the replies to its calls.
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 SUSPECT_CERTIFICATE = "our certificate may have expired or be revoked"
+OTHER_CERTIFICATE_FAULTS = "or may lack clientAuth or a trusted CA; the server's audit log has the cause"
 
 # How far a stream has come if it ends with this type of error.
 _STAGES: dict[type[Unreachable], Stage] = {
@@ -138,7 +139,7 @@ class _ClientStream(Stream):
         self.failure_type = HandshakeFailed
         if transport.get_extra_info("ssl_object") is not None:
             # With TLS 1.3, the handshake ends for us before the server verifies our certificate.
-            self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: {SUSPECT_CERTIFICATE}"
+            self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: {SUSPECT_CERTIFICATE}, {OTHER_CERTIFICATE_FAULTS}"
             self.failure_type = CertificateRejected
         self._hello_sent_at = self._loop.time()
         self._transport.write(self._handshake.begin(self._channel))

@@ -17,7 +17,7 @@ def certificate_advice(expiring_ca: str) -> str:
     if not expiring_ca:
         return f"renew it by repeating its `shardkv certs` command, or at your own CA. {_REPLACE}"
     return (
-        f"renew the CA {expiring_ca!r} by repeating a `shardkv certs` command with "
-        f"`--ca-days {AUTHORITY_DAYS}`, or at its issuer if it is your own. {_REPLACE}, "
-        "and every client's copy of that CA"
+        f"renew the CA {expiring_ca!r}. If `shardkv certs` has created it, repeat a `shardkv certs` command "
+        f"with `--ca-days {AUTHORITY_DAYS}`, and otherwise renew it at its issuer. {_REPLACE}, "
+        "and any client's file that contains that CA"
     )

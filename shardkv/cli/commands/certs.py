@@ -56,7 +56,8 @@ def _renew_authority(authority: Authority, ca_days: int | None) -> None:
     else:
         warn(
             f"shardkv: {authority.certificate} exists, and keeps its lifetime: --ca-days extends a CA only in "
-            f"its last {WARNING_DAYS} days, and to more than that. Otherwise it needs a new directory"
+            f"its last {WARNING_DAYS} days, and to more than that. Otherwise it needs a new directory. An "
+            "intermediate CA can be renewed only by its issuer"
         )
 
 

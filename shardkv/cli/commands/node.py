@@ -133,9 +133,8 @@ def node(install: bool, output: str, **given: Any) -> None:
     it has expired. It changes nothing if peers or clients would reject the TLS files.
 
     A running node and its replicas load changed TLS files only if the certificate is valid now, is not revoked,
-    allows serverAuth and clientAuth, suits gRPC, and names the cluster and --address. Unless they are
-    restarted, it must also keep the hosts that clerks and commands have dialled, and come from a CA that they
-    have trusted before.
+    allows serverAuth and clientAuth, suits gRPC, and names the cluster and --address. A restart is needed for
+    a certificate that drops a host name which clients have used, or whose CA the node has not trusted so far.
 
     \b
     Example:

@@ -55,13 +55,13 @@ def revoke(
 ) -> None:
     """Revoke certificates for ever.
 
-    Give the DIRECTORY of `shardkv certs` with --node or --for-user, or give PEM files. The cluster stores up to
+    Give PEM files, or a DIRECTORY of certificates with --node or --for-user. The cluster stores up to
     10,000 revocations, by issuer and serial number. Its servers then end the connections with these
     certificates, and accept no new ones. Repeating the command changes nothing.
 
     The command is rejected while a process is too old to check. Unless it is forced, it is also rejected if a
     process does not reply, if a replica uses one of the certificates, or if no admin is known to have one left.
-    That is known of yourself, and of those with a valid certificate in DIRECTORY. After the first revocation, a
+    Only your current certificate and the valid ones in DIRECTORY count. After the first revocation, a
     controller that was down and is too old stops with an error until it is upgraded.
 
     Certificates from a CA that the cluster does not trust are rejected. If an intermediate CA has signed one
