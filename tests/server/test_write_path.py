@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.raft.applier import ApplyCost
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.writes import large_writes
@@ -120,6 +121,7 @@ class Server(OneReplica):
     def __init__(self, level=6):
         super().__init__(level=level)
         self.core = Core()  # The write path times the entries of this log.
+        self.applier = SimpleNamespace(cost=ApplyCost())
         self.upgrade_requests = 0
         full_quorum, queues = (
             SimpleNamespace(blocks_commits=False),

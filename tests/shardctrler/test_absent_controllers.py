@@ -26,6 +26,7 @@ from shardkv.shardctrler.machine import (
 )
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.kv.features import new_incarnation
+from shardkv.wire.security.tls import Tls
 from tests.server.test_absent_members import SILENT, reporting
 from tests.shardctrler.test_history import fresh
 from tests.shardctrler.test_levels import once_old
@@ -219,7 +220,10 @@ def test_the_command_shows_what_happens_to_a_skipped_controller(tmp_path, monkey
     Authority(tmp_path).for_user("app", tmp_path / "app")
     controller = mock.AsyncMock(**{"users.return_value": {"revoked": []}})
     session = mock.Mock(controller=controller)
-    monkeypatch.setattr(revoke_command, "find_tls", lambda: mock.Mock(shown=lambda: None))
+    Authority(tmp_path).for_user("root", tmp_path / "root")
+    tls = Tls(tmp_path / "root.pem", tmp_path / "root.key", tmp_path / "ca.pem")
+    monkeypatch.setattr(revoke_command, "find_tls", lambda: tls)
+    monkeypatch.setattr("shardkv.admin.issuers.fetch_status", mock.AsyncMock(return_value=None))
     monkeypatch.setattr(revoke_command, "with_session", lambda _, run: asyncio.run(run(session)))
     for warning, shown in (("it stops", "shardkv: it stops\n"), ("", "")):
         controller.change.return_value = 1, warning

@@ -18,6 +18,6 @@ def certificate_advice(expiring_ca: str) -> str:
         return f"renew it by repeating its `shardkv certs` command, or at your own CA. {_REPLACE}"
     return (
         f"renew the CA {expiring_ca!r}. If `shardkv certs` has created it, repeat a `shardkv certs` command "
-        f"with `--ca-days {AUTHORITY_DAYS}`, and otherwise renew it at its issuer. {_REPLACE}, "
+        f"with `--ca-days {AUTHORITY_DAYS}`, and if it is your own, renew it at its issuer. {_REPLACE}, "
         "and any client's file that contains that CA"
     )
