@@ -231,7 +231,7 @@ def test_half_open_handshakes_block_no_other_and_each_rejection_logs_one_line(
         plain = scene.connect("127.0.0.5")
         plain.send(anonymous_hello("c"))
         assert await scene.is_closed(plain)
-        lines = [line for line in scene.notes.lines if line["kind"] == "tls"]
+        lines = [line for line in scene.notes.lines if line["kind"] == "tls" and not line["allowed"]]
         by_source = {line["address"].partition(":")[0]: line["why"] for line in lines}
         assert (
             "certificate" in by_source["127.0.0.4"] and by_source["127.0.0.5"] == "the client did not use TLS"
