@@ -124,6 +124,17 @@ def test_a_use_counts_as_a_first_one_again_once_it_is_forgotten(
     assert sum(line.get("address") == "thief:1" for line in lines(tmp_path / "audit.log")) == count
 
 
+def test_the_use_with_the_oldest_line_is_forgotten_first(tmp_path, monkeypatch, clock):
+    monkeypatch.setattr("shardkv.server.access.audit.MAX_KNOWN_USES", 2)
+    audit = AuditLog(tmp_path / "audit.log")
+    # The last two come after the ordinary limit is used up, so only a first use gets a line.
+    for host in ["recent", "old", "recent", *["busy"] * BURST, "recent", "old"]:
+        audit.record("login", who="app", address=f"{host}:1", allowed=True)
+    audit.close()
+    addresses = [line.get("address") for line in lines(tmp_path / "audit.log")]
+    assert (addresses.count("recent:1"), addresses.count("old:1")) == (2, 2)
+
+
 def test_many_names_have_a_bounded_number_of_limits(tmp_path, monkeypatch):
     monkeypatch.setattr("shardkv.server.access.audit.MAX_LIMITS", 3)
     audit = AuditLog(tmp_path / "audit.log")

@@ -202,6 +202,23 @@ def test_a_redis_proxy_needs_a_host_of_its_old_certificate_and_no_user(tmp_path)
     assert not process.renew(chain(OTHER, hosts=["b.example.com"]), [ROOT, OTHER])
 
 
+def test_a_redis_proxy_may_keep_only_a_wildcard_host(tmp_path):
+    def chain(*hosts):
+        return [new_leaf(ROOT, "", hosts, uri=None)]
+
+    process = Process(tmp_path, chain("*.example.com", "a.example.org"), holder=Holder.redis_proxy())
+    assert not process.renew(chain("*.example.com"))
+
+
+def test_a_signal_reloads_unchanged_files_which_a_poll_does_not(tmp_path):
+    files = Process(tmp_path).files
+    asyncio.run(files.reload_if_changed())
+    assert files.reloads == 0
+    files._reloader.force_next_check()
+    asyncio.run(files.reload_if_changed())
+    assert files.reloads == 1
+
+
 def test_a_process_starts_with_a_defect_reports_it_and_still_loads_new_cas(tmp_path, caplog):
     chain = [new_leaf(ROOT, usages=[SERVER])]
     process = Process(tmp_path, chain)
