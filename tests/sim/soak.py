@@ -123,12 +123,12 @@ async def scenario(
     rng = Random(seed * 7919 + 1)
     settings = replace(settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4)
     is_distant = seed % 3 == 1
-    if is_distant:
-        # Each chunk takes a round trip. With the smallest ones, a snapshot would outlast the log that is kept
-        # for it, and a migration would take minutes.
+    # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
+    # is kept for it, and a migration takes minutes.
+    if is_distant or settings.narrow_links:
         settings.chunk_bytes = max(settings.chunk_bytes, 4096)
-        if settings.migration.chunk_items < 10:
-            settings.migration = MigrationOptions(300, 10, 5)
+    if is_distant and settings.migration.chunk_items < 10:
+        settings.migration = MigrationOptions(300, 10, 5)
     if seed % 4 != 3:  # Then every shard with more than two chunks of data moves as tables.
         settings.migration = replace(settings.migration, min_bytes_for_tables=0, table_pages=2 + seed % 4)
     world = World(seed, settings)
