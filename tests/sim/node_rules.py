@@ -199,6 +199,9 @@ class NodeRules:
         limit = 1 if replica.gid else table.settings.controllers // 2
         check(2, len(zones) < 3 or not node.zone or in_zone <= limit, f"zone {node.zone} gets a majority")
         check(2, now - self._had_space_at[node.address] < SLACK_SECONDS, f"{node.address} has no disk space")
+        machine = self._world.node_by_address.get(node.address)
+        if machine is not None and machine.ports[0] not in machine.closed_ports:
+            self._were_callable.add(node.address)  # Its port may have opened since its last heartbeat.
         check(2, node.address in self._were_callable, f"{node.address} is used, but nobody could ever call it")
         check(2, node.state == pb.Node.ACTIVE, f"{node.address} is not active")
         for other in table.nodes.values():
