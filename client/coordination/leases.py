@@ -171,6 +171,7 @@ class Lease:
         "is_renewing",
         "key",
         "on_lost",
+        "pending_updates",
         "renew_at",
         "request",
         "streak_start",
@@ -185,6 +186,7 @@ class Lease:
         self.is_owned = False
         self.valid_until = self.renew_at = 0.0  # Both are times of `boot_time`.
         self.is_renewing = False
+        self.pending_updates = 0  # The updates of a registration that await their reply.
 
     @property
     def ttl(self) -> float:
@@ -205,7 +207,7 @@ class Lease:
 
     @property
     def is_lost(self) -> bool:
-        """Whether a lock is lost. A registration never counts as lost, because others may replace it."""
+        """Whether a lock is lost for good. A registration never is, because the clerk restores it."""
         return not self.is_registration and not self.is_valid
 
     def extend(self, sent_at: float, fence: bytes) -> None:
@@ -402,6 +404,7 @@ class LeaseKeepAlive:
         """
         lease.request, sent_at = request, boot_time()
         _, reply = self._submit_acquire(lease, request.flags)
+        lease.pending_updates += 1
         reply.add_done_callback(partial(self._on_update_reply, lease, sent_at))
         await asyncio.wait([reply], timeout=request.timeout)
         if not reply.done():
@@ -409,6 +412,7 @@ class LeaseKeepAlive:
         reply.result()
 
     def _on_update_reply(self, lease: Lease, sent_at: float, reply: ReplyFuture) -> None:
+        lease.pending_updates -= 1
         if lease not in self._leases:
             self._on_late_reply(lease, reply)
         elif reply.exception() is None and reply.result()[0] == Status.OK:
@@ -544,11 +548,19 @@ class LeaseKeepAlive:
             if lease.is_valid or lease.is_registration:
                 lease.extend(sent_at, reply.result()[1])
         elif lease.is_owned:
-            lease.is_owned = False
-            if not lease.is_registration:
-                self._lose(lease)
-            elif reply.result()[0] == Status.NOT_FOUND:
-                self._renew(lease)
+            self._on_renewal_rejected(lease, is_absent=reply.result()[0] == Status.NOT_FOUND)
+
+    def _on_renewal_rejected(self, lease: Lease, is_absent: bool) -> None:
+        """Report that the key no longer has the lease's token. A registration returns once the key is free."""
+        if lease.pending_updates and not is_absent:
+            return  # The clerk's own update may have replaced the token. If not, the next renewal fails too.
+        lease.is_owned = False
+        if not lease.is_registration:
+            self._lose(lease)
+            return
+        lease.on_lost(False)
+        if is_absent:
+            self._renew(lease)
 
     def _lose(self, lease: Lease, is_closing: bool = False) -> None:
         self.release_in_background(lease)  # The servers may still count this clerk as the holder.

@@ -215,7 +215,7 @@ class AsyncLock(LockBase):
 
     def _on_lost(self, is_closing: bool) -> None:
         self.lost.set()
-        if self._task is not None and not is_closing:
+        if self._task is not None and not is_closing and not self._request.is_registration:
             self._has_cancelled = True
             self._task.cancel()
 
