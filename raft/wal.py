@@ -324,11 +324,50 @@ async def open_wal(
 
     Raises CorruptLog, WrongDirectory for another format version, and OSError if the disk fails.
     """
-    recovered = RecoveredLog()
+    scan = _scan(directory)
+    if scan.is_torn:
+        log.warning(
+            "%s: cut off %d bytes of an unfinished write (a corrupt last batch would look the same)",
+            scan.segments[-1].name,
+            scan.recovered.torn_bytes,
+        )
+    if scan.segments:
+        # A killed process may have written the last batch without syncing it, so that it is only in the page
+        # cache. If a vote or an acknowledgement depended on it, a power loss would undo that. A sync alone is
+        # not enough: after a *failed* sync, the kernel may treat a page as clean that is not on the disk
+        # (fsyncgate). So rewrite the batch in place, which needs no space and is harmless in a crash. Only the
+        # last batch needs this: each append is durable before the next begins, none follows a failed one, and a
+        # new segment is synced before it gets its name.
+        await directory.rewrite_tail(scan.segments[-1].name, scan.last_offset, scan.last_batch)
+    wal = Wal(directory, rng, segment_bytes, scan.recovered)
+    wal._segments = scan.segments
+    wal._sequence = 0 if scan.sequence is None else scan.sequence + 1
+    return wal, scan.recovered
+
+
+def read_log(directory: Directory) -> RecoveredLog:
+    """Read the log, and change nothing. Raises what `open_wal` does."""
+    return _scan(directory).recovered
+
+
+@dataclass(slots=True)
+class _Scan:
+    """The result of reading all segments."""
+
+    recovered: RecoveredLog = field(default_factory=RecoveredLog)
+    segments: list[_Segment] = field(default_factory=list)
+    # These are the last valid batch's sequence number, its offset in the last segment, and its bytes.
+    sequence: int | None = None
+    last_offset: int = 0
+    last_batch: bytes = b""
+    is_torn: bool = False  # An unfinished write follows that batch.
+
+
+def _scan(directory: Directory) -> _Scan:
+    scan = _Scan()
+    recovered, segments = scan.recovered, scan.segments
     names = [name for name in directory.names() if name.startswith("wal-")]
     _check_newest(directory, names)
-    segments: list[_Segment] = []
-    sequence: int | None = None
     for name in names:
         if segments and _segment_number(name) != _segment_number(segments[-1].name) + 1:
             raise CorruptLog(name, 0, f"the segment between {segments[-1].name} and this one is missing")
@@ -336,37 +375,24 @@ async def open_wal(
         segment = _Segment(name, 0)
         batches = reader.batches()
         for offset, number, records in batches:
-            if sequence is not None and number != sequence + 1:
-                raise CorruptLog(name, offset, f"batch {number} follows batch {sequence}")
-            sequence = number
+            if scan.sequence is not None and number != scan.sequence + 1:
+                raise CorruptLog(name, offset, f"batch {number} follows batch {scan.sequence}")
+            scan.sequence = number
             try:
                 segment.last_index = max(segment.last_index, _replay(records, recovered))
             except (ValueError, struct.error) as error:
                 raise CorruptLog(name, offset, str(error)) from None
         if reader.torn_at is not None:
+            scan.is_torn = True
             recovered.torn_bytes = len(reader.data.rstrip(b"\0")) - reader.torn_at
-            log.warning(
-                "%s: cut off %d bytes of an unfinished write (a corrupt last batch would look the same)",
-                name,
-                recovered.torn_bytes,
-            )
         if reader.is_last:
-            # A killed process may have written this batch without syncing it, so that it is only in the page
-            # cache. If a vote or an acknowledgement depended on it, a power loss would undo that. A sync alone
-            # is not enough: after a *failed* sync, the kernel may treat a page as clean that is not on the disk
-            # (fsyncgate). So rewrite the batch in place, which needs no space and is harmless in a crash. Only
-            # the last batch needs this: each append is durable before the next begins, none follows a failed
-            # one, and a new segment is synced before it gets its name.
             offset, _, records = batches[-1]
             end = offset + BATCH_HEADER.size + len(records)
-            await directory.rewrite_tail(name, offset, reader.data[offset:end])
+            scan.last_offset, scan.last_batch = offset, reader.data[offset:end]
         segments.append(segment)
     if recovered.gap:
         raise CorruptLog(names[-1], 0, f"entries before {recovered.base_index + 1} are missing")
-    wal = Wal(directory, rng, segment_bytes, recovered)
-    wal._segments = segments
-    wal._sequence = 0 if sequence is None else sequence + 1
-    return wal, recovered
+    return scan
 
 
 def _read(directory: Directory, name: str) -> bytes:

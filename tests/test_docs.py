@@ -119,6 +119,8 @@ def test_the_examples_in_the_help_are_command_lines(tmp_path: Path, monkeypatch:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()
     (tmp_path / "data/secret").touch()  # `shardkv up` would have created this file.
+    (tmp_path / "data/controller-1").mkdir()  # `recover` needs these two.
+    (tmp_path / "data/group-1-4").mkdir()
     (tmp_path / "pki").mkdir()  # `admin revoke` reads these two.
     (tmp_path / "stolen.pem").touch()
 

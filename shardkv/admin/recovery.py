@@ -1,26 +1,37 @@
 """Disaster recovery after a group has permanently lost its quorum, like etcd's `--force-new-cluster`.
 
-It works offline, on the data directory of one stopped replica, and makes that replica the only voter of its
-group. Writes that only the lost replicas had are lost. The change of the log itself is in `raft/recover.py`.
+It works on the data directory of a stopped replica, and makes that replica the only voter of its group. Writes
+that only the lost replicas had are lost. The change of the log itself is in `raft/recover.py`.
+
+A running node stops its replicas for this (`process/pauses.py`). All directories are checked before any replica
+stops, and again before any is changed. Each change is one atomic append, and repeating it does no harm. So an
+interrupted recovery can be repeated.
 """
 
 from __future__ import annotations
 
-import os
+import asyncio
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from random import Random
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.ownership import as_owner_of
+from shardkv.admin.stored_members import UnlockedDirectory, read_membership
+from shardkv.process.child import STOP_SECONDS
 from shardkv.process.file_names import IDENTITY, NODE_FILE
-from shardkv.process.identity import read_identity
+from shardkv.process.identity import Identity, read_identity
+from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv.process.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import DirectoryInUse
+from shardkv.raft.errors import DirectoryInUse, StorageError
 from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.protocol.messages import Entry
+from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.shardctrler.machine import ControllerMachine
@@ -31,10 +42,67 @@ from shardkv.wire.util.address import split_address
 
 # The timeout of the connection attempt that tests whether another member is running.
 CONNECT_SECONDS = 1.0
+PAUSE_SECONDS = 3 * STOP_SECONDS  # A node that has not stopped a replica in this time is frozen.
+POLL_SECONDS = 0.05  # A lock that another process holds is tried at this interval.
 
 
-def _is_of_node(data: Path) -> bool:
-    return (data.resolve().parent / NODE_FILE).is_file()
+@dataclass(frozen=True, slots=True)
+class _Survivor:
+    """A replica that is to become the only voter of its group."""
+
+    data: Path
+    identity: Identity
+    is_of_node: bool
+    has_running_node: bool  # Its node runs, and stops it on request.
+
+
+async def recover_replica(data: Path, address: str, force: bool) -> str:
+    """`recover_replicas` for one directory."""
+    return await recover_replicas([data], address, force)
+
+
+async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> str:
+    """Make the replica in each directory the only voter of its group. Returns instructions for the operator.
+
+    `address` is the replica's own; it may be empty if the log records it. `force` skips the check that the
+    other members are stopped. Raises Failed, StorageError, OSError.
+    """
+    distinct = {path.resolve(): path for path in paths}
+    # All calls lock in the same order, so they cannot deadlock.
+    survivors = [_find_survivor(distinct[resolved]) for resolved in sorted(distinct)]
+    _check_distinct_groups(survivors)
+    # A dead machine costs a timeout, so each address is tried only once.
+    is_listening = (lambda _: False) if force else cache(_accepts_connections)
+    with ExitStack() as locks:
+        directories = {each.data: _lock_stopped(each, locks) for each in survivors if not each.has_running_node}
+        for survivor in survivors:
+            _check(survivor, address, is_listening)
+        running = [each for each in survivors if each.has_running_node]
+        directories |= await _pause(running, locks)
+        for survivor in running:  # They may have changed until they stopped.
+            _check(survivor, address, is_listening)
+        lines = []
+        for survivor in survivors:
+            with as_owner_of(survivor.data):
+                index, before = await _make_only_voter(directories[survivor.data], survivor.identity, address)
+            lines.append(_describe(survivor, index, before))
+    return "\n".join([*lines, *_next_steps_on_nodes(survivors)])
+
+
+# ---- Checks
+
+
+def _find_survivor(data: Path) -> _Survivor:
+    identity = read_identity(UnlockedDirectory(data), str(data))
+    if identity is None:
+        raise Failed(
+            f"{data} is not the data directory of a replica: it has no {IDENTITY}{_subdirectory_hint(data)}"
+        )
+    parent = data.resolve().parent
+    is_of_node = (parent / NODE_FILE).is_file()
+    if is_of_node and is_pause_requested(data):
+        raise Failed(f"{data} is in use by another command, such as `recover`: wait until that has ended")
+    return _Survivor(data, identity, is_of_node, has_running_node=is_of_node and has_pausing_node(parent))
 
 
 def _subdirectory_hint(data: Path) -> str:
@@ -45,101 +113,164 @@ def _subdirectory_hint(data: Path) -> str:
     return f". Choose one below it, such as {below.parent}" if below is not None else ""
 
 
-def _check_others_stopped(membership: Membership, own_id: int) -> None:
-    """Raise Failed if another member accepts connections.
-
-    That member may have newer writes, and a group whose majority is running needs no recovery.
-    """
-    for node in membership.members():
-        if node == own_id or not (address := membership.addresses.get(node, "")):
-            continue
-        try:
-            socket.create_connection(split_address(address), CONNECT_SECONDS).close()
-        except OSError:
-            continue
-        raise Failed(
-            f"replica {node} accepts connections at {address}: if it has its old data, the group may need no "
-            "recovery. Stop it first, or use --force if it is another program"
-        )
-
-
-def _restore_ownership(data: Path) -> None:
-    """Give files that were created as root to the directory's owner, because the service runs as that user."""
-    owner = data.stat()
-    if os.geteuid() or not owner.st_uid:
-        return
-    for directory, names, files in os.walk(data):
-        for path in (Path(directory, name) for name in (*names, *files)):
-            if path.lstat().st_uid == 0:
-                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-
-
-async def recover_replica(data: Path, address: str, force: bool) -> str:
-    """Make the stopped replica in `data` the only voter of its group. Returns instructions for the operator.
-
-    `address` is the replica's own; it may be empty if the log records it. `force` skips the check that the
-    other members are stopped. Raises Failed, StorageError, OSError.
-    """
-    is_of_node = _is_of_node(data)
-    try:
-        directory = RealDirectory(data)
-    except DirectoryInUse as error:
-        if is_of_node:
-            raise Failed(f"{data} is in use: stop its node, which would restart the replica") from error
-        raise
-    try:
-        identity = read_identity(directory, str(data))
-        if identity is None:
+def _check_distinct_groups(survivors: Sequence[_Survivor]) -> None:
+    """Two only voters of one group would each accept writes."""
+    first_of: dict[tuple[str, int], _Survivor] = {}
+    for survivor in survivors:
+        first = first_of.setdefault((survivor.identity.cluster, survivor.identity.gid), survivor)
+        if first is not survivor:
             raise Failed(
-                f"{data} is not the data directory of a replica: it has no {IDENTITY}{_subdirectory_hint(data)}"
+                f"{first.data} and {survivor.data} are both replicas of {name_of(survivor.identity.gid)}, but "
+                "only one can continue: give the one that `shardkv status` names"
             )
-        if CorruptionHistory.load(directory).unrepaired is not None:
-            raise Failed(f"{data}: the state of this replica is corrupt: choose a replica without corruption")
-        machine = store_of(directory, identity.gid, identity.engine == "memory").open()
-        try:
-            membership = membership_of(machine, Membership.of(identity.first))
-            rng = Random()
 
-            def command(entries: Sequence[Entry]) -> bytes:
-                """Return the command that records the recovery in the state machine."""
-                if isinstance(machine, ControllerMachine):
-                    return map_in_doubt(machine)
-                return (
-                    recovery_command(machine, entries, wall_ms()) if isinstance(machine, ShardMachine) else b""
+
+def _check(survivor: _Survivor, address: str, is_listening: Callable[[str], bool]) -> None:
+    """Raise Failed unless the replica may be recovered. It may be running."""
+    data, own_id = survivor.data, survivor.identity.replica
+    membership = _read_intact_membership(survivor)
+    # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
+    for node in membership.members():
+        other = membership.addresses.get(node, "")
+        if node != own_id and other and is_listening(other):
+            raise Failed(
+                f"{data}: replica {node} accepts connections at {other}: if it has its old data, the group may "
+                "need no recovery. Stop it first, or use --force if it is another program"
+            )
+    if not address and not membership.addresses.get(own_id):
+        raise Failed(f"{data}: the log does not have this replica's address: give --address")
+
+
+def _read_intact_membership(survivor: _Survivor) -> Membership:
+    data, directory = survivor.data, UnlockedDirectory(survivor.data)
+    try:
+        with as_owner_of(data):
+            if CorruptionHistory.load(directory).unrepaired is not None:
+                raise Failed(
+                    f"{data}: the state of this replica is corrupt: choose a replica without corruption"
                 )
-
-            index, before = await force_single_voter(
-                directory,
-                rng,
-                identity.replica,
-                identity.incarnation,
-                address,
-                machine.applied,
-                membership,
-                command,
-                lambda before: None if force else _check_others_stopped(before, identity.replica),
-            )
-        except ValueError as error:
-            raise Failed(f"{error}: give --address") from None
-        finally:
-            machine.close()
-    finally:
-        directory.close()
-        _restore_ownership(data)
-    lost = [str(node) for node in before.members() if node != identity.replica]
-    others = f"replicas {', '.join(lost)}" if lost else "the others"
-    if is_of_node:
-        return (
-            f"replica {identity.replica} of {name_of(identity.gid)} is the only voter from entry {index} on. "
-            "Never start the other replicas' old disks again. Run any remaining `recover` commands for this "
-            "node, and start the node. Then `shardkv status` names the next step"
+            return read_membership(directory, survivor.identity)
+    except (StorageError, OSError) as error:
+        advice = (
+            ". If its replica was writing meanwhile, repeat the command" if survivor.has_running_node else ""
         )
+        raise Failed(f"{data}: {error}{advice}") from error
+
+
+def _accepts_connections(address: str) -> bool:
+    try:
+        socket.create_connection(split_address(address), CONNECT_SECONDS).close()
+    except OSError:
+        return False
+    return True
+
+
+# ---- Locks
+
+
+def _lock(data: Path, locks: ExitStack) -> RealDirectory:
+    """Lock a replica's files until `locks` is closed. Raises DirectoryInUse."""
+    with as_owner_of(data):
+        return locks.enter_context(closing(RealDirectory(data)))
+
+
+def _lock_stopped(survivor: _Survivor, locks: ExitStack) -> RealDirectory:
+    """Lock a replica that no node would stop."""
+    if not survivor.is_of_node:
+        return _lock(survivor.data, locks)
+    # The request keeps a node that starts meanwhile from running the replica. The files are safe without it.
+    locks.enter_context(closing(DirectoryLock(survivor.data))).try_acquire()
+    try:
+        return _lock(survivor.data, locks)
+    except DirectoryInUse as error:
+        raise Failed(
+            f"{survivor.data} is in use: stop its node, and repeat the command. Only a running node of release "
+            "0.9 or later stops a replica for this command"
+        ) from error
+
+
+async def _pause(survivors: Sequence[_Survivor], locks: ExitStack) -> dict[Path, RealDirectory]:
+    """Have the nodes stop these replicas until `locks` is closed, and lock their files."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + PAUSE_SECONDS
+
+    async def wait_for(data: Path) -> None:
+        if clock() >= deadline:
+            raise Failed(
+                f"{data} is still in use after {PAUSE_SECONDS:g} s, so nothing is changed. Its node may be "
+                "frozen: restart the node, and repeat the command"
+            )
+        await asyncio.sleep(POLL_SECONDS)
+
+    # All requests come first, so that the replicas stop at the same time. They are also released last, so the
+    # node finds the files unlocked.
+    for survivor in survivors:
+        request = locks.enter_context(closing(DirectoryLock(survivor.data)))
+        while not request.try_acquire():
+            await wait_for(survivor.data)
+    directories: dict[Path, RealDirectory] = {}
+    for survivor in survivors:
+        while survivor.data not in directories:
+            try:
+                directories[survivor.data] = _lock(survivor.data, locks)
+            except DirectoryInUse:
+                await wait_for(survivor.data)
+    return directories
+
+
+# ---- The change
+
+
+async def _make_only_voter(
+    directory: RealDirectory, identity: Identity, address: str
+) -> tuple[Index, Membership]:
+    """Returns the index of the new membership's entry, and the previous membership."""
+    machine = store_of(directory, identity.gid, identity.engine == "memory").open()
+
+    def command(entries: Sequence[Entry]) -> bytes:
+        """Return the command that records the recovery in the state machine."""
+        if isinstance(machine, ControllerMachine):
+            return map_in_doubt(machine)
+        return recovery_command(machine, entries, wall_ms()) if isinstance(machine, ShardMachine) else b""
+
+    try:
+        known = membership_of(machine, Membership.of(identity.first))
+        return await force_single_voter(
+            directory,
+            Random(),
+            identity.replica,
+            identity.incarnation,
+            address,
+            machine.applied,
+            known,
+            command,
+        )
+    finally:
+        machine.close()
+
+
+def _describe(survivor: _Survivor, index: Index, before: Membership) -> str:
+    replica, gid = survivor.identity.replica, survivor.identity.gid
+    if survivor.is_of_node:
+        return f"replica {replica} of {name_of(gid)} is the only voter from entry {index} on"
+    lost = [str(node) for node in before.members() if node != replica]
+    others = f"replicas {', '.join(lost)}" if lost else "the others"
     never = f"replica {lost[0]} again on its" if len(lost) == 1 else f"{others} again on their"
-    return (
-        f"replica {identity.replica} of group {identity.gid} is the group's only voter from entry {index} "
-        f"on. Never start {never} old data. Start this replica as before"
-    ) + (
-        ""
-        if identity.gid
-        else ", then run `shardkv admin rebuild-map`: the groups may know newer changes of the map"
+    rebuild = (
+        "" if gid else ", then run `shardkv admin rebuild-map`: the groups may know newer changes of the map"
     )
+    return (
+        f"replica {replica} of group {gid} is the group's only voter from entry {index} on. Never start "
+        f"{never} old data. Start this replica as before{rebuild}"
+    )
+
+
+def _next_steps_on_nodes(survivors: Sequence[_Survivor]) -> list[str]:
+    of_nodes = [each for each in survivors if each.is_of_node]
+    if not of_nodes:
+        return []
+    is_running = all(each.has_running_node for each in of_nodes)
+    start = "The node starts what it has stopped" if is_running else "Start the node"
+    return [
+        f"Never start the other replicas' old disks again. {start}. Then `shardkv status` names the next step"
+    ]

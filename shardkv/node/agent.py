@@ -75,9 +75,11 @@ class Machine(Protocol):
     async def delete(self, replica: pb.Assignment) -> None:
         """Delete the directory of a stopped replica, or what is left of it. Raises OSError."""
 
-    async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str:
+    async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str | None:
         """Run the replica's process until it exits, and return the reason. When this is cancelled, it stops the
         process gracefully, and waits for it.
+
+        It also stops the process for a pause (`process/pauses.py`), and returns None once that has ended.
         """
 
     def used_bytes(self, replica: pb.Assignment) -> int:
@@ -448,6 +450,8 @@ class NodeAgent:
                 )
             finally:
                 timer.cancel()
+            if reason is None:
+                continue  # A pause is no failure, so it neither counts nor needs a backoff.
             log.warning("%s has exited: %s", describe_replica(replica), reason)
             exits += 1
             if exits >= options.failing_exits:

@@ -26,6 +26,7 @@ from shardkv.process.child import (
 )
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.process.identity import Identity
+from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.file_permissions import DIRECTORY_MODE
 from shardkv.raft.interfaces import Directory
@@ -37,6 +38,7 @@ from shardkv.wire.util.platform import die_with_parent
 log = logging.getLogger(__name__)
 
 SURVEY_SECONDS = 10.0  # The interval at which the directories are measured, and their logs rotated.
+PAUSE_POLL_SECONDS = 0.5  # The interval at which each replica's directory is checked for a pause.
 MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 
 
@@ -119,7 +121,29 @@ class RealMachine:
             *(options.group_arguments if replica.gid else options.controller_arguments),
         ]
 
-    async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str:
+    async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str | None:
+        path = self._path(replica)
+        if not is_pause_requested(path):
+            reason = await self._run_process(replica, cluster, controllers)
+            # A process that was still starting may have exited because the requester had locked its files.
+            if reason is not None and not is_pause_requested(path):
+                return reason
+        log.warning("%s stays stopped while a command such as `recover` locks it", describe_replica(replica))
+        while is_pause_requested(path):
+            await asyncio.sleep(PAUSE_POLL_SECONDS)
+        return None
+
+    async def offer_pauses(self, lock: DirectoryLock) -> None:
+        """Lock the node's directory, to show that it obeys requests for a pause. Runs until cancelled."""
+        with suppress(OSError):  # If the file system has no such locks, `recover` needs a stopped node.
+            while not lock.try_acquire(is_shared=True):
+                await asyncio.sleep(PAUSE_POLL_SECONDS)
+        await asyncio.Event().wait()
+
+    async def _run_process(
+        self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]
+    ) -> str | None:
+        """Returns why the process has exited, or None if it was stopped for a pause."""
         path, loop = self._path(replica), asyncio.get_running_loop()
         command = self.command(replica, cluster, controllers)
         variables = self._variables | {FOUNDING_VARIABLE: str(self.founding())}
@@ -137,7 +161,10 @@ class RealMachine:
         with ThreadPoolExecutor(1) as waiter:
             exited = loop.run_in_executor(waiter, child.wait)
             try:
-                await asyncio.wait([exited])
+                while not exited.done():
+                    if is_pause_requested(path):
+                        return None
+                    await asyncio.wait([exited], timeout=PAUSE_POLL_SECONDS)
             finally:
                 handoff.close()
                 child.send_signal(signal.SIGTERM)  # The replica hands over its leadership, and then exits.

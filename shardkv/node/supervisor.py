@@ -31,6 +31,7 @@ from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_ad
 from shardkv.observe.http import http_response, serve_http
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.process.identity import CannotStart
+from shardkv.process.pauses import DirectoryLock
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
@@ -139,7 +140,10 @@ class Supervisor:
         machine, dialer = RealMachine(options, node, directory), _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
         self._agent.is_exposed = self._is_exposed
-        self._jobs += [self._agent.run, machine.survey]
+        own_lock = stack.enter_context(
+            closing(DirectoryLock(HERE))
+        )  # It is held until all replicas have stopped.
+        self._jobs += [partial(machine.offer_pauses, own_lock), self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
         if certificates is None:

@@ -27,7 +27,13 @@ from rocksdict import DbClosedError, Rdict, ReadOptions, WriteOptions
 from shardkv.raft.disk import UNREADABLE_ERRNOS
 from shardkv.raft.errors import CorruptState, NewerFormat, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage.database import TABLE_FORMAT_VERSION, RocksOptions, open_database, rocks_options
+from shardkv.storage.database import (
+    TABLE_FORMAT_VERSION,
+    RocksOptions,
+    open_database,
+    read_current,
+    rocks_options,
+)
 from shardkv.storage.engine import ViewGone
 from shardkv.wire.util.loggers import logger_with_aliases
 
@@ -96,6 +102,25 @@ def verify_blocks(path: Path, options: RocksOptions, throttle: Throttle = no_thr
         try:
             verify_range(database, b"", None, throttle)
             return read_applied(database)
+        finally:
+            database.close()
+    except Exception as error:
+        raise classify_error(error, path) from None
+
+
+def read_durable_value(directory: Path, key: bytes) -> tuple[SnapshotMeta, bytes]:
+    """The applied entry of the engine in `directory`, and a key's value or b"", as of the last flush.
+
+    Another process may have the engine open. Raises CorruptState, OSError.
+    """
+    name = read_current(directory)
+    if not name:
+        return SnapshotMeta(0, 0), b""
+    path = directory / name
+    try:
+        database = open_database(path, rocks_options(RocksOptions(), None), is_read_only=True)
+        try:
+            return read_applied(database), database.get(key) or b""
         finally:
             database.close()
     except Exception as error:

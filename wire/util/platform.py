@@ -95,9 +95,9 @@ def rename_over(source: Path, target: Path) -> None:
     (os.rename if IS_POSIX else os.replace)(source, target)
 
 
-def lock_file(descriptor: int) -> None:
+def lock_file(descriptor: int, is_shared: bool = False) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if it is locked. Windows lacks this call."""
-    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
 def drop_cached_pages(descriptor: int, offset: int, length: int) -> None:

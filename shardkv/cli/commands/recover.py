@@ -8,15 +8,17 @@ from pathlib import Path
 import click
 
 from shardkv.admin.errors import Failed, convert_errors
-from shardkv.admin.recovery import recover_replica
+from shardkv.admin.recovery import recover_replicas
 from shardkv.cli.common import NonEmptyPath, handle_errors, output_option_with
-from shardkv.cli.output import print_result
+from shardkv.cli.output import print_json, print_line
 from shardkv.raft.errors import StorageError
 from shardkv.wire.util.address import single_address
 
 
 @click.command()
-@click.argument("data", type=NonEmptyPath(path_type=Path, file_okay=False, exists=True))
+@click.argument(
+    "data", nargs=-1, required=True, type=NonEmptyPath(path_type=Path, file_okay=False, exists=True)
+)
 @click.option(
     "--address",
     default="",
@@ -34,26 +36,38 @@ from shardkv.wire.util.address import single_address
 )
 @output_option_with("done, ok")
 @handle_errors
-def recover(data: Path, address: str, writes_may_be_lost: bool, force: bool, output: str) -> None:
-    """Make the replica in DATA the only voter of its group.
+def recover(data: tuple[Path, ...], address: str, writes_may_be_lost: bool, force: bool, output: str) -> None:
+    """Make the replica in each DATA the only voter of its group.
 
     This is the last resort if a majority of a group's disks is lost. `shardkv status` names the surviving
-    replica with the newest log. Stop it or its node, run this command, and start it again. With nodes, the
-    planner then adds new replicas. Otherwise add them with `admin member add`. Former members that start again
-    are ignored until you add them too.
+    replicas with the newest logs. Run this command on their machine, or in their pod. It checks all directories
+    before it stops or changes any. If it is interrupted, repeat it.
+
+    A running node stops these replicas, and starts them again when the command ends, even if it is killed. The
+    planner then adds new replicas. A node older than 0.9 must be stopped first.
+
+    Without nodes, stop the replica first, start it again afterwards, and add others with `admin member add`.
+    Former members that start again are ignored until you add them too.
 
     The files keep the owner of DATA, even if you are root.
 
     \b
-    Example:
+    Examples:
+      shardkv recover data/controller-1 data/group-1-4 --writes-may-be-lost
       shardkv recover data --writes-may-be-lost --address 10.0.0.1:7401
     """
     if not writes_may_be_lost:
         raise click.UsageError("confirm with --writes-may-be-lost")
+    if address and len(data) > 1:
+        raise click.UsageError("--address belongs to one replica: give only one directory with it")
     with convert_errors(ValueError, click.UsageError, "--address: "):
         own_address = single_address(address) if address else ""
     try:
-        summary = asyncio.run(recover_replica(data, own_address, force))
+        summary = asyncio.run(recover_replicas(data, own_address, force))
     except (StorageError, OSError) as error:
         raise Failed(str(error)) from None
-    print_result(output, {"ok": True, "done": summary}, summary)
+    if output == "json":
+        print_json({"ok": True, "done": summary})
+        return
+    for line in summary.splitlines():
+        print_line(line)

@@ -1,0 +1,136 @@
+"""What `recover` rejects, on directories without processes. tests/node/test_recover.py has a real node."""
+
+import asyncio
+import os
+import socket
+from contextlib import ExitStack, closing
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv.admin import recovery
+from shardkv.admin.ownership import as_owner_of
+from shardkv.admin.stored_members import UnlockedDirectory, read_membership
+from shardkv.cli.main import main
+from shardkv.process.file_names import NODE_FILE
+from shardkv.process.identity import Identity, claim_directory, read_identity
+from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
+from shardkv.raft.corruption import CORRUPTION_FILE
+from shardkv.raft.disk import RealDirectory
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def peer(stack):
+    """The port of the other member. It rejects connections until it listens."""
+    bound = stack.enter_context(socket.socket())
+    bound.bind(("127.0.0.1", 0))
+    return bound
+
+
+@pytest.fixture
+def replica(tmp_path, peer):
+    """Creates the directories of a node's replicas."""
+    (tmp_path / NODE_FILE).touch()
+
+    def create(gid, number=1, other=None, own="127.0.0.1:1"):
+        members = {number: own, 9: f"127.0.0.1:{(other or peer).getsockname()[1]}"}
+        data = tmp_path / f"group-{gid}-{number}"
+        with closing(RealDirectory(data)) as directory:
+            asyncio.run(claim_directory(directory, Identity("c", gid, number, "rocksdb", 7, members), ""))
+        return data
+
+    return create
+
+
+def recover(*arguments):
+    return CliRunner().invoke(main, ["recover", *map(str, arguments), "--writes-may-be-lost"])
+
+
+def is_recovered(data):
+    directory = UnlockedDirectory(data)
+    return len(read_membership(directory, read_identity(directory, "")).members()) == 1
+
+
+def run_node(stack, directory):
+    assert stack.enter_context(closing(DirectoryLock(directory))).try_acquire(is_shared=True)
+
+
+def test_one_call_recovers_each_given_directory_once_and_no_other(replica, tmp_path):
+    controller, group, other = replica(0), replica(1), replica(2)
+    (tmp_path / "link").symlink_to(group)
+    for _ in range(2):
+        done = recover(group, controller, tmp_path / "link")
+        assert done.exit_code == 0 and done.stdout.count("is the only voter") == 2, done.output
+    assert "Start the node" in done.stdout
+    assert [is_recovered(each) for each in (controller, group, other)] == [True, True, False]
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+@pytest.mark.parametrize(
+    "cause",
+    ["accepts connections", CORRUPTION_FILE, "both replicas", "names the directories", "give --address"],
+)
+def test_one_bad_directory_stops_and_changes_none(replica, tmp_path, stack, monkeypatch, cause, has_node):
+    good = replica(0)
+    if cause == "accepts connections":
+        bad = replica(1, other=stack.enter_context(socket.create_server(("127.0.0.1", 0))))
+    elif cause == CORRUPTION_FILE:
+        bad = replica(1)
+        (bad / CORRUPTION_FILE).write_text("garbage")
+    elif cause == "both replicas":
+        bad = replica(0, number=2)
+    elif cause == "give --address":
+        bad = replica(1, own="")
+    else:
+        bad = tmp_path
+    if has_node:
+        run_node(stack, tmp_path)
+    monkeypatch.setattr(recovery, "_pause", lambda *_: pytest.fail("a pause was requested"))
+    done = recover(good, bad)
+    assert done.exit_code == 1 and cause in done.stderr, done.output
+    assert not is_recovered(good) and not is_pause_requested(good)
+
+
+def test_force_ignores_a_member_that_accepts_connections(replica, peer):
+    peer.listen()
+    assert recover(replica(1), "--force").exit_code == 0
+
+
+def test_an_address_belongs_to_one_directory(replica):
+    assert recover(replica(0), replica(1), "--address", "127.0.0.1:1").exit_code == 2
+
+
+def test_a_node_that_knows_no_pauses_must_be_stopped(replica, tmp_path, stack):
+    stopped, running = replica(0), replica(1)
+    for directory in (tmp_path, running):
+        stack.enter_context(closing(RealDirectory(directory)))
+    assert not has_pausing_node(tmp_path)
+    done = recover(stopped, running)
+    assert done.exit_code == 1 and "stop its node" in done.stderr and not is_recovered(stopped)
+
+
+def test_the_wait_for_a_frozen_node_ends_and_changes_nothing(replica, tmp_path, stack, monkeypatch):
+    stopped, running = replica(0), replica(1)
+    run_node(stack, tmp_path)
+    stack.enter_context(closing(RealDirectory(running)))
+    monkeypatch.setattr(recovery, "PAUSE_SECONDS", 0.1)
+    done = recover(stopped, running)
+    assert done.exit_code == 1 and "still in use" in done.stderr
+    assert not is_recovered(stopped) and not is_pause_requested(running)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_works_on_a_directory_that_its_owner_cannot_reach(tmp_path):
+    data = tmp_path / "private/data"
+    data.mkdir(parents=True)
+    data.parent.chmod(0o700)
+    os.chown(data, 12345, 12345)
+    with as_owner_of(data):
+        (data / "new").touch()
+    assert (data / "new").stat().st_uid == 12345 and (os.geteuid(), os.getegid()) == (0, 0)
