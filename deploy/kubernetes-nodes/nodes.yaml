@@ -103,7 +103,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 60
           readinessProbe:
-            exec: {command: [shardkv, health, "localhost:7400"]}
+            exec: {command: [shardkv, health, "localhost:7400", --ready]}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe:

@@ -4,6 +4,8 @@ Every container runs a probe every few seconds, each time in a new interpreter. 
 frames itself, uses no third-party package, and imports TLS only if it is needed. A probe then costs 50 ms of
 CPU, instead of 150 ms without this module.
 
+`--ready` uses a simpler protocol instead (`wire/util/ready_probe.py`).
+
 `run` parses only the command lines that probes use. All others fall back to the click command `health`.
 """
 
@@ -15,9 +17,10 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from shardkv.wire.util import ready_probe
 from shardkv.wire.util.address import check_user_address, split_address
 
 if TYPE_CHECKING:
@@ -28,6 +31,10 @@ SERVING = "SERVING"
 NO_REPLICAS, NOT_SERVING = "NO_REPLICAS", "NOT_SERVING"
 STATUS_BY_TLS_ALERT = {"alert no application protocol": NO_REPLICAS, "alert internal error": NOT_SERVING}
 HEALTHY = (SERVING, NO_REPLICAS)
+READY, NOT_READY = "READY", "NOT_READY"  # These are the statuses of `--ready`.
+NO_READINESS = (
+    "it runs, but does not report its readiness, which needs release 0.9: use `shardkv admin node can-stop`"
+)
 STATUS_NAMES = ("UNKNOWN", SERVING, NOT_SERVING, "SERVICE_UNKNOWN")
 PATH = b"/grpc.health.v1.Health/Check"
 # The default timeout of a check, in seconds.
@@ -49,7 +56,19 @@ class NoReply(Exception):
 
 
 def check(address: str, timeout: float, tls: SSLContext | None = None) -> str:
-    """Return the replica's serving status. Raises NoReply, or ValueError for an invalid address.
+    """Return the replica's serving status. Raises NoReply, or ValueError for an invalid address."""
+    return _with_timeout(_request_status, address, timeout, tls)
+
+
+def check_ready(address: str, timeout: float, tls: SSLContext | None = None) -> str:
+    """Return why the node or replica is not ready, or an empty string if it is. Raises as `check` does."""
+    return _with_timeout(_request_readiness, address, timeout, tls)
+
+
+def _with_timeout(
+    send: Callable[[str, float, SSLContext | None], str], address: str, timeout: float, tls: SSLContext | None
+) -> str:
+    """Return the result of `send`, or raise NoReply after the timeout.
 
     The request runs in its own thread, because a socket timeout bounds neither a DNS lookup nor a TLS handshake
     that arrives in small pieces.
@@ -61,7 +80,7 @@ def check(address: str, timeout: float, tls: SSLContext | None = None) -> str:
 
     def request() -> None:
         try:
-            results.append(_request_status(address, timeout, tls))
+            results.append(send(address, timeout, tls))
         except BaseException as error:
             results.append(error)
         finally:
@@ -78,16 +97,11 @@ def check(address: str, timeout: float, tls: SSLContext | None = None) -> str:
 
 def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str:
     """Send one health check over a new connection, and return the status. Raises NoReply."""
-    host, port = split_address(address)
     deadline = time.monotonic() + timeout
-    if tls is not None:
-        tls.set_alpn_protocols(["h2"])  # A node's port recognizes gRPC by this.
     try:
-        with socket.create_connection((host, port), timeout) as plain:
-            connection = plain if tls is None else tls.wrap_socket(plain, server_hostname=host)
-            with connection:
-                connection.sendall(_encode_request(address, tls is not None))
-                return _read_status(_read_frames(connection, deadline))
+        with _connect(address, timeout, tls, ["h2"]) as connection:  # A node's port recognizes gRPC by "h2".
+            connection.sendall(_encode_request(address, tls is not None))
+            return _read_status(_read_frames(connection, deadline))
     except TimeoutError:
         raise NoReply(f"{address} does not answer within {timeout:g} s") from None
     except (OSError, ValueError) as error:
@@ -96,6 +110,37 @@ def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str
                 return status
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
         raise NoReply(f"{address} does not answer: {reason}") from None
+
+
+def _request_readiness(address: str, timeout: float, tls: SSLContext | None) -> str:
+    """Send one readiness probe over a new connection, and return the reason in the reply. Raises NoReply."""
+    try:
+        with _connect(address, timeout, tls, []) as connection, connection.makefile("rb") as stream:
+            connection.sendall(ready_probe.REQUEST)
+            reply = stream.read(ready_probe.MAX_REPLY_BYTES)
+    except TimeoutError:
+        raise NoReply(f"{address} does not answer within {timeout:g} s") from None
+    except (OSError, ValueError):
+        reply = b""
+    if reply == ready_probe.READY:
+        return ""
+    if reply.startswith(ready_probe.NOT_READY):
+        text = reply.removeprefix(ready_probe.NOT_READY).decode(errors="replace")
+        return "".join(filter(str.isprintable, text)) or "it gives no reason"
+    # An older release just closes the connection. If the cause is another, the health check raises it.
+    _request_status(address, timeout, tls)
+    return NO_READINESS
+
+
+def _connect(address: str, timeout: float, tls: SSLContext | None, protocols: list[str]) -> socket.socket:
+    """Open a connection. With TLS, it offers `protocols` by ALPN. Raises OSError, ValueError."""
+    host, port = split_address(address)
+    plain = socket.create_connection((host, port), timeout)
+    if tls is None:
+        return plain
+    with plain:  # The TLS socket takes over the descriptor, so this closes it only after a failure.
+        tls.set_alpn_protocols(protocols)
+        return tls.wrap_socket(plain, server_hostname=host)
 
 
 # ---- The subset of HTTP/2 (RFC 9113) that one unary call needs
@@ -195,11 +240,13 @@ def _decode_status(message: bytes) -> str:
 def run(arguments: Sequence[str]) -> int | None:
     """Run `shardkv health ARGUMENTS`. Returns the exit status, or None if click must handle these arguments."""
     files = {name: os.environ.get(f"SHARDKV_TLS_{name.upper()}", "") for name in ("cert", "key", "ca", "crl")}
-    address, alive, timeout = "", False, TIMEOUT
+    address, alive, ready, timeout = "", False, False, TIMEOUT
     remaining = iter(arguments)
     for argument in remaining:
         if argument == "--alive":
             alive = True
+        elif argument == "--ready":
+            ready = True
         elif argument == "--timeout":
             value = next(remaining, "")
             if not value.isdecimal() or not 0 < int(value) < 1 << 31:
@@ -214,23 +261,34 @@ def run(arguments: Sequence[str]) -> int | None:
             return None
         else:
             address = argument
+    if alive and ready:
+        return None
     given = [path for path in files.values() if path]
     if given and not all((files["cert"], files["key"], files["ca"], *map(os.path.isfile, given))):
         return None
     if not given and _local_cluster_needs_tls():
         return None
     try:
-        status = check(address, timeout, _tls_context(given) if given else None)
+        status, failure = judge(address, timeout, _tls_context(given) if given else None, alive, ready)
     except ValueError:
         return None
     except NoReply as error:
         print(f"shardkv: {error}", file=sys.stderr)
         return 3
-    if status not in HEALTHY and not alive:
-        print(f"shardkv: {address} says {status}", file=sys.stderr)
+    if failure:
+        print(f"shardkv: {failure}", file=sys.stderr)
         return 1
     print(status)
     return 0
+
+
+def judge(address: str, timeout: float, tls: SSLContext | None, alive: bool, ready: bool) -> tuple[str, str]:
+    """Return the command's status, and its error, which is empty on success. Raises as `check` does."""
+    if ready:
+        reason = check_ready(address, timeout, tls)
+        return (NOT_READY, f"{address} is not ready: {reason}") if reason else (READY, "")
+    status = check(address, timeout, tls)
+    return status, "" if alive or status in HEALTHY else f"{address} says {status}"
 
 
 def _local_cluster_needs_tls() -> bool:

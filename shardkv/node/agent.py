@@ -163,10 +163,15 @@ class NodeAgent:
         return self._stored.replicas
 
     @property
+    def is_removed(self) -> bool:
+        """Whether the node has been decommissioned."""
+        return self._stored.state == pb.Node.REMOVED
+
+    @property
     def is_spare(self) -> bool:
         """Whether the node belongs to a cluster that has assigned it no replica of a group."""
         has_replicas = any(each.gid != CONTROLLERS and each.state in RUNNING for each in self.replicas)
-        return self._stored.is_started and self._stored.state != pb.Node.REMOVED and not has_replicas
+        return self._stored.is_started and not self.is_removed and not has_replicas
 
     @property
     def nodes(self) -> Sequence[str]:
@@ -335,7 +340,7 @@ class NodeAgent:
             self._disk_failure = str(error)[:MAX_FAILURE_LENGTH]
             return f"the node cannot carry out its orders: {error}"
         self._disk_failure = ""
-        return IS_REMOVED if self._stored.state == pb.Node.REMOVED else ""
+        return IS_REMOVED if self.is_removed else ""
 
     async def _obey(self, orders: pb.Orders) -> None:
         """Carry out orders, except for starting processes. Repeating them after a crash does no harm."""

@@ -28,6 +28,7 @@ from shardkv.node.checks import check_directory, check_join, check_options, clai
 from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_address, ports_of
+from shardkv.node.readiness import NodeReadiness
 from shardkv.observe.http import http_response, serve_http
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.process.identity import CannotStart
@@ -148,6 +149,8 @@ class Supervisor:
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
         if certificates is None:
             self._controller.unseal = partial(unseal, secrets, ACCOUNTS)
+        self._readiness = NodeReadiness(self._agent, self._controller, self.dialer)
+        stack.push_async_callback(self._readiness.stop)
 
         audit = AuditLog(HERE / AUDIT_FILE)
         stack.callback(audit.close)
@@ -247,6 +250,8 @@ class Supervisor:
             own.dialled_hosts = sorted(self._certificates.dialled_hosts) if self._certificates else []
             report = self._agent.report(str(self._options.data)) | own
             return ok_reply(ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked)).encode())
+        if method == "node.ready":
+            return await self._readiness.handle()
         if method == "node.secret":
             return await self._secret_step(payload)
         if method == "node.found":

@@ -14,15 +14,16 @@ from unittest import mock
 
 from shardkv.node.agent import NodeAgent
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
+from shardkv.node.readiness import NodeReadiness
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable
-from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
 from tests.sim import loop
@@ -192,8 +193,11 @@ class NodeWorld(World):
             rng = Random(self.rng.random())
             directory = DataDirectory(self, node)
             agent = await NodeAgent.open(description, node.join, directory, machine, dialer, rng, OPTIONS)
+            readiness = NodeReadiness(agent, ControllerClient(agent.controllers, dialer, Random(0)), dialer)
 
             async def handle(method, payload):
+                if method == "node.ready":
+                    return await readiness.handle()
                 if method == "node.status":
                     return ok_reply(ReplicaStatus(node=agent.report("/data")).encode())
                 return await agent.handle_found(payload) if method == "node.found" else agent.redirect()
@@ -358,6 +362,14 @@ class NodeWorld(World):
         if is_safe := await self.try_admin(timeout=timeout, can_stop=name):
             self.rules.on_can_stop(self.nodes_on(name) or [self.node_at(name)], asked_at)
         return is_safe
+
+    async def why_unready(self, node) -> str:
+        """Run `shardkv health --ready`. Returns the reason for a failure, or an empty string."""
+        try:
+            code, body = parse_reply(await self._dialer.call(node.address, "node.ready", b"", 5.0))
+        except Unreachable:
+            return "no reply"
+        return "" if code is Code.OK else body.decode()
 
     async def listing(self) -> pb.NodeList:
         return await list_nodes(self.controller, 60.0)

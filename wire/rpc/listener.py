@@ -3,6 +3,8 @@
 The first bytes of a connection identify the protocol: HTTP/2 begins with "PRI", our hello with "SKV". A gRPC
 connection is proxied to the process's gRPC server, which listens on a private Unix socket. So clients of both
 kinds need only one address. `is_grpc` tells them apart before a TLS handshake, for a node's port.
+
+A readiness probe begins with "RDY" (`ready_connection.py`).
 """
 
 from __future__ import annotations
@@ -34,9 +36,11 @@ from shardkv.wire.rpc.acceptor import (
     ProtocolSignature,
 )
 from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.ready_connection import ReadyConnection
 from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
 from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name, serial_number
+from shardkv.wire.util import ready_probe
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import name_unix_socket, unix_peer_name
 
@@ -55,6 +59,7 @@ HTTP2_HEADER_TYPES, END_HEADERS = (1, 9), 4  # The types HEADERS and CONTINUATIO
 HTTP2_GOAWAY = b"\0\0\x08\x07" + bytes(5) + b"\x7f\xff\xff\xff" + bytes(4)
 OPEN_FILES = Path("/proc/self/fd")
 ALPN_EXTENSION, ALPN_HTTP2 = b"\0\x10", b"h2"
+READY_PROBE = ProtocolSignature(ready_probe.REQUEST, lambda first: len(ready_probe.REQUEST))
 
 
 def is_grpc(first: bytes) -> bool | None:
@@ -371,6 +376,8 @@ class _PendingConnection(asyncio.Protocol):
             )
             self._listener.proxy_tasks.add(task)
             task.add_done_callback(self._listener.proxy_tasks.discard)
+        elif self._first.startswith(READY_PROBE.magic):
+            self._switch_protocol(ReadyConnection(self._listener.handler, self._inbound))
         else:
             stream = self._listener.new_stream(self._inbound)
             self._switch_protocol(stream)
@@ -402,7 +409,7 @@ class Listener:
         batch_handler: BatchHandler | None = None,
     ) -> None:
         """`grpc_socket` returns the gRPC server's private socket. It may start the server, or raise OSError."""
-        self._grpc_socket = grpc_socket
+        self.handler, self._grpc_socket = handler, grpc_socket
         self._streams: WeakSet[ServerStream] = WeakSet()
 
         def new_stream(inbound: Inbound) -> ServerStream:
@@ -419,7 +426,7 @@ class Listener:
             lambda inbound: _PendingConnection(self, inbound),
             descriptors,
             audit,
-            (ProtocolSignature(MAGIC, hello_size), HTTP2),
+            (ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE),
         )
 
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:

@@ -15,31 +15,39 @@ from shardkv.wire.util.address import single_address
 @click.command()
 @click.argument("address", metavar="HOST:PORT")
 @click.option("--alive", is_flag=True, help="Succeed if the process replies at all, even without a leader.")
+@click.option("--ready", is_flag=True, help="Succeed only if its replicas vote and have caught up.")
 @click.option("--timeout", type=Seconds(), default=probe.TIMEOUT, show_default=True, help="Timeout in seconds.")
 @tls_options
 @output_option_with("ok, status")
 @handle_errors
-def health(address: str, alive: bool, timeout: float, output: str) -> None:
+def health(address: str, alive: bool, ready: bool, timeout: float, output: str) -> None:
     """Check whether the replica or node at HOST:PORT is healthy. A healthy replica knows its group's leader.
 
     A node is SERVING if its port serves gRPC, which takes one healthy replica of a group. A member of a cluster
     that is assigned none is healthy too, with the status NO_REPLICAS.
 
+    --ready is for readiness probes: if all nodes are READY, any one of them may stop. A node is ready once the
+    replicas that belong at its address vote and have caught up, or have been rebuilt elsewhere. The controllers
+    must confirm that once after each start, also for an empty node. After that, neither lag nor an outage of
+    the controllers on other nodes makes it unready. A replica that exits, loses its leader or runs out of disk
+    space does. The error gives the reason.
+
     \b
     Example:
       shardkv health 127.0.0.1:7400
     """
+    if alive and ready:
+        raise click.UsageError("give either --alive or --ready")
     with convert_errors(ValueError, click.UsageError):
         target = single_address(address)
     tls = find_tls()
     try:
-        status = probe.check(target, timeout, tls.client() if tls is not None else None)
+        status, failure = probe.judge(target, timeout, tls.client() if tls is not None else None, alive, ready)
     except probe.NoReply as error:
         raise Failed(str(error), UNREACHABLE) from None
-    is_healthy = alive or status in probe.HEALTHY
     if output == "json":
-        print_json({"ok": is_healthy, "status": status})
-    if not is_healthy:
-        raise Failed(f"{target} says {status}", REJECTED)
+        print_json({"ok": not failure, "status": status})
+    if failure:
+        raise Failed(failure, REJECTED)
     if output != "json":
         click.echo(status)

@@ -1,0 +1,149 @@
+"""A node's readiness, for `shardkv health --ready`: whether every replica that belongs on it works.
+
+So if all nodes are ready, any one of them may stop. A disruption budget of one pod relies on that.
+
+- Each voter on the node must be ready by its own account (`raft/readiness.py`).
+- Once in each run, the controllers must confirm that the node lacks no replica. Its own disk cannot show that,
+  because an empty disk looks like that of a spare. The confirmation is latched, so that an outage of the
+  controllers does not make further nodes unready.
+- After that, a learner counts only if its group is short of voters. Any other learner replaces a voter, for
+  which that voter's node is responsible.
+
+The controllers' part is only their list of the nodes, which every release with nodes serves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+
+from google.protobuf.message import DecodeError
+
+from shardkv.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
+from shardkv.observe.nodes import NEW_DISK_ADVICE
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.nodes.client import list_nodes
+from shardkv.shardctrler.nodes.names import id_of
+from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
+from shardkv.shardctrler.nodes.planner import RECOVERING
+from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.text import plural
+
+# The timeout of a check's calls. It exceeds a replica's wait for its read barrier, and is below a probe's.
+CALL_SECONDS = 2.0
+NEXT_STEP = "`shardkv status` names the next step"
+
+
+class NodeReadiness:
+    """Serves `node.ready` at a node's own port. It does nothing until it is called."""
+
+    def __init__(self, agent: NodeAgent, controller: ControllerClient, dialer: Dialer) -> None:
+        self._agent, self._controller, self._dialer = agent, controller, dialer
+        self._is_confirmed = False
+        self._check: asyncio.Task[str] | None = None
+
+    async def handle(self) -> bytes:
+        """Reply OK, or RETRY with the reason why the node is not ready."""
+        # A probe needs no login. So concurrent probes share one check, which bounds the calls that they cause.
+        if self._check is None or self._check.done():
+            self._check = asyncio.get_running_loop().create_task(self._reason())
+        reason = await asyncio.shield(self._check)
+        return reject(Code.RETRY, reason) if reason else ok_reply(b"")
+
+    async def stop(self) -> None:
+        await cancel_and_wait(self._check)
+
+    async def _reason(self) -> str:
+        if not self._agent.cluster:
+            return IS_EMPTY
+        if self._agent.is_removed:
+            return IS_REMOVED
+        required = [replica for replica in self._agent.replicas if self._is_required(replica)]
+        checks = [self._replica_reason(replica) for replica in required]
+        if not self._is_confirmed:
+            checks.append(self._controllers_reason({replica.replica for replica in required}))
+        reason = next(filter(None, await asyncio.gather(*checks)), "")
+        if not reason:
+            self._is_confirmed = True
+        return reason
+
+    def _is_required(self, replica: pb.Assignment) -> bool:
+        is_successor = replica.state == pb.Assignment.JOINING and bool(replica.replaces)
+        return replica.state in RUNNING and not (is_successor and self._is_confirmed)
+
+    async def _replica_reason(self, replica: pb.Assignment) -> str:
+        """Why one of the node's replicas is not ready, or an empty string."""
+        try:
+            code, body = parse_reply(await self._dialer.call(replica.address, "node.ready", b"", CALL_SECONDS))
+        except (Unreachable, ValueError):
+            return f"{describe_replica(replica)} does not reply. If this lasts, see `shardkv status`"
+        return "" if code is Code.OK else f"{describe_replica(replica)}: {body.decode(errors='replace')}"
+
+    async def _controllers_reason(self, checked: Collection[int]) -> str:
+        """Why the controllers do not confirm that the `checked` replicas are all that belong here."""
+        try:
+            listed = await list_nodes(self._controller, CALL_SECONDS)
+        except (AccessDenied, BadQuery, ControllerUnavailable, DecodeError) as error:
+            return f"the controllers have not confirmed which replicas belong here: {error}"
+        if listed.is_recovering:
+            return RECOVERING
+        node = self._agent.node
+        return _absence(listed, node, checked) or await self._shortage(listed)
+
+    async def _shortage(self, listed: pb.NodeList) -> str:
+        """Name a group that lacks a voter and has none here, as after a recovery. This node may get it."""
+        voters = _voters_by_group(listed)
+        if voters.keys() <= {CONTROLLERS}:
+            return f"the cluster has no group yet. If this lasts, {NEXT_STEP}"
+        for gid, assigned in sorted(voters.items()):
+            wanted = REPLICAS if gid else listed.settings.controllers
+            if len(assigned) >= wanted or any(each.node == self._agent.node.id for each in assigned):
+                continue
+            # A voter that an operator has started by hand has no assignment, so the group has the last word.
+            method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
+            status = await fetch_status(self._dialer, assigned[0].address, method, CALL_SECONDS, payload)
+            count = len(status.members.voters) if status else len(assigned)
+            if count < wanted:
+                return f"{name_of(gid)} has only {plural(count, 'voter')} instead of {wanted}: {NEXT_STEP}"
+        return ""
+
+
+def _absence(listed: pb.NodeList, node: pb.Node, checked: Collection[int]) -> str:
+    """Name a replica that belongs at the node's address, but is not among the `checked` ones."""
+    disks = [status for status in listed.nodes if status.node.address == node.address]
+    if all(disk.node.id != node.id for disk in disks):
+        return "the controllers have not registered this node yet"
+    for disk in disks:
+        absent = [each for each in disk.replicas if each.state in RUNNING and each.replica not in checked]
+        if absent and disk.node.id != node.id:
+            return _describe_other_disk(disk, absent)
+        if absent:
+            return f"{describe_replica(absent[0])} has not started yet"
+    return ""
+
+
+def _describe_other_disk(disk: pb.NodeStatus, absent: Sequence[pb.Assignment]) -> str:
+    text = f"the cluster still counts on {plural(len(absent), 'replica')} of another disk at this address"
+    if disk.node.state != pb.Node.ACTIVE:
+        return f"{text}: `shardkv admin node list` shows the progress of the repair"
+    # A decommission is rejected while a group has no majority, and only `status` knows about that.
+    return (
+        f"{text}. {NEW_DISK_ADVICE}. If the disk is lost for good, run "
+        f"`shardkv admin node decommission {id_of(disk)}`, unless `shardkv status` names another step"
+    )
+
+
+def _voters_by_group(listed: pb.NodeList) -> dict[Gid, list[pb.Assignment]]:
+    """The assignments of the voters. After a recovery of the controllers, these are still UNDECIDED."""
+    voters: dict[Gid, list[pb.Assignment]] = defaultdict(list)
+    for status in listed.nodes:
+        for replica in status.replicas:
+            if replica.state in (pb.Assignment.MEMBER, pb.Assignment.UNDECIDED):
+                voters[replica.gid].append(replica)
+    return voters

@@ -1,0 +1,33 @@
+"""The server's end of a readiness probe (`wire/util/ready_probe.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import cast
+
+from shardkv.wire.calls import Handler
+from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
+from shardkv.wire.util.tasks import cancel
+
+
+class ReadyConnection(asyncio.Protocol):
+    """Replies once, and closes. It never logs in, so it has the limits and the deadline of such connections."""
+
+    def __init__(self, handler: Handler, inbound: Inbound) -> None:
+        self._handler, self._inbound = handler, inbound
+        self._task: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._reply(cast(asyncio.Transport, transport)))
+
+    async def _reply(self, transport: asyncio.Transport) -> None:
+        try:
+            reply = await self._handler("node.ready", b"")
+            transport.write(reply[:MAX_REPLY_BYTES])
+        finally:
+            transport.close()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._inbound.on_closed()
+        cancel(self._task)

@@ -1,0 +1,13 @@
+"""The wire format of a readiness probe. Both ends import it, so it must cost a probe no further import.
+
+The probe sends `REQUEST` to the main port of a node or replica, within TLS if the port has that. It needs no
+login. The server sends its reply to the call `node.ready`, and closes the connection.
+
+The gRPC health check cannot serve this purpose, because a node without replicas has no gRPC server, and a
+status carries no reason.
+"""
+
+REQUEST = b"RDY"  # It is as long as the magic bytes of the port's other protocols.
+READY = b"\0"  # This is the whole reply of a server that is ready: `Code.OK` of `wire/calls.py`.
+NOT_READY = b"\3"  # This is `Code.RETRY`. The reason follows as text.
+MAX_REPLY_BYTES = 4096  # A longer reason is truncated.
