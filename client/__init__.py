@@ -23,7 +23,7 @@ from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
 from shardkv.client.coordination.locks import AsyncLock, Holder, Lock
-from shardkv.client.coordination.mirror import Mirror
+from shardkv.client.coordination.mirror import AsyncMirror, Mirror
 from shardkv.client.coordination.watch_iterators import AsyncWatch, Watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
@@ -77,6 +77,7 @@ __all__ = [
     "AsyncAtomic",
     "AsyncBatch",
     "AsyncLock",
+    "AsyncMirror",
     "AsyncNamespace",
     "AsyncNamespaceAtomic",
     "AsyncNamespaceSnapshot",

@@ -34,8 +34,8 @@ class Entry(Generic[ValueT]):
     """Whether the key is a lock, a slot of a semaphore or a registration that has a holder."""
     version: int | None = field(default=None, compare=False, repr=False)
     """The key's version, for `put_if`, `delete_if` and `expect_version`. It rises with each write of the key,
-    and never repeats. It is None if it is unknown: in a transaction, and below feature level 6. Comparisons of
-    entries ignore it."""
+    and never repeats. It is None if it is unknown: below feature level 6, for a transaction's own write, and in
+    the transactions and snapshots of servers up to 0.8. Comparisons of entries ignore it."""
 
 
 # The pickles of releases up to 0.7 have no version, which the constructor supplies. Early versions of Python

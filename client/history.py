@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
@@ -53,10 +53,19 @@ class PastChange(Generic[KeyT, ValueT]):
     """False if the log lacks `previous`, because one request replaced more than 16 MiB of values."""
 
 
+def to_absolute(when: datetime | timedelta | float, name: str = "since") -> datetime | float:
+    """Read a timedelta as that long ago, by this machine's clock. Raises ValueError if it is negative."""
+    if not isinstance(when, timedelta):
+        return when
+    if when < timedelta(0):
+        raise ValueError(f"a timedelta as `{name}` means that long ago, so it must not be negative: {when!r}")
+    return datetime.fromtimestamp(max(0.0, time.time() - when.total_seconds()), UTC)
+
+
 def to_wall_ms(since: datetime | float, name: str = "since") -> int:
     """Convert a datetime or a Unix time in seconds. Raises TypeError or ValueError."""
     if isinstance(since, bool) or not isinstance(since, datetime | int | float):
-        raise TypeError(f"`{name}` must be a datetime or a Unix time in seconds, not {since!r}")
+        raise TypeError(f"`{name}` must be a datetime or a Unix time in seconds, or a timedelta, not {since!r}")
     seconds = since.timestamp() if isinstance(since, datetime) else since
     if not isfinite(seconds) or seconds > datetime(9999, 1, 1, tzinfo=UTC).timestamp():
         raise ValueError(f"`{name}` must be a Unix time in seconds before the year 9999, not {since!r}")

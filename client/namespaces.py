@@ -223,6 +223,10 @@ class NamespaceBatch(Generic[KeyT, ValueT]):
         """Set `key` to `value` if the key is absent."""
         self.cas(key, None, value, ttl=ttl)
 
+    def put_if(self, key: Key, value: ValueT, version: int, *, ttl: Ttl | None = None) -> None:
+        """Set `key` to `value` if the key has `version`."""
+        self._batch.put_if(self._translator.full_key(key), self._translator.encode(value), version, ttl=ttl)
+
     def incr(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> None:
         """Add `by` to the counter at `key`."""
         self._batch.incr(self._translator.full_key(key), by, ttl=ttl)

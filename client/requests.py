@@ -30,6 +30,7 @@ from shardkv.wire.kv.frames import (
     DELETE_RANGE,
     EXPIRE,
     FIRST_KEY,
+    IF_VERSION,
     INCR,
     KEYS_ONLY,
     MAX_COUNTER,
@@ -53,7 +54,7 @@ from shardkv.wire.kv.ttl import (
     unpack_remaining_ttl,
     unpack_with_ttl,
 )
-from shardkv.wire.kv.versions import ANY_VERSION
+from shardkv.wire.kv.versions import ANY_VERSION, pack_if_version
 from shardkv.wire.util.address import check_user_address
 
 Key = bytes | str
@@ -262,8 +263,9 @@ def check_version(version: int) -> int:
     """Return the version that a condition names. Raises TypeError or ValueError."""
     if version is None:
         raise TypeError(
-            "the version is None, which means unknown: pass 0 for an absent key. An entry has no version if a "
-            "transaction has read it, or if its group is below feature level 6 (`shardkv admin raise-level`)"
+            "the version is None, which means unknown: pass 0 for an absent key. An entry has no version if "
+            "its group was below feature level 6 (`shardkv admin raise-level`), if its transaction has written "
+            "the key or seen it change, or if it is from a transaction or snapshot of a server up to 0.8"
         )
     if not isinstance(version, int) or isinstance(version, bool):
         raise TypeError(f"a version must be an int, not {type(version).__name__}")
@@ -420,6 +422,12 @@ class BatchBuilder:
         else:
             self.cas(key, None, value, ttl=ttl)
 
+    def put_if(self, key: Key, value: Key, version: int, *, ttl: Ttl | None = None) -> None:
+        """Set `key` to `value` if the key has `version`. Its result is the new version, or else None."""
+        expected = check_version(version)
+        put = with_ttl(PUT, check_value(value, self._limits), ttl)
+        self._add(IF_VERSION, key, pack_if_version(expected, *put))
+
     def incr(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> None:
         """Add `by` to the counter at `key`. Its result is the new number."""
         self._add(INCR, key, pack_increment(by), ttl)
@@ -449,4 +457,6 @@ def _outcome(kind: int, _: bytes, argument: bytes, status: int, reply: bytes) ->
         kind = unpack_with_ttl(argument)[1]
     if kind == INCR:
         return int(reply)
+    if kind == IF_VERSION:
+        return int(reply) if status == Status.OK else None
     return status == Status.OK if kind in (DELETE, CAS_OP, EXPIRE) else None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial, wraps
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
@@ -20,7 +20,8 @@ from shardkv.client._async.opening import Opening
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
-from shardkv.client.coordination.mirror import Mirror, translate_mirror
+from shardkv.client.coordination.locks import LockBase
+from shardkv.client.coordination.mirror import AsyncMirror, translate_mirror
 from shardkv.client.coordination.watch_iterators import AsyncWatch, translate_watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
@@ -519,7 +520,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         self,
         prefix: Key | None = None,
         *,
-        since: datetime | float,
+        since: datetime | timedelta | float,
         start: Key | None = None,
         end: Key | None = None,
         allow_gaps: bool = False,
@@ -534,8 +535,8 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         self,
         prefix: Key | None = None,
         *,
-        since: datetime | float,
-        until: datetime | float | None = None,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None = None,
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
@@ -574,10 +575,10 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         end: Key | None = None,
         timeout: float | None = None,
         max_age: float | None = None,
-    ) -> Mirror[KeyT, ValueT]:
-        """Return a read-only local cache of the namespace or a range of it. See `AsyncShardClerk.mirror`."""
+    ) -> AsyncMirror[KeyT, ValueT]:
+        """Return a local cache of the namespace or a range of it. See `AsyncShardClerk.mirror`."""
         low, high = self._translator.full_range(start, end, prefix)
-        mirror: Mirror[Any, Any] = await self._clerk.mirror(
+        mirror: AsyncMirror[Any, Any] = await self._clerk.mirror(
             start=low, end=high, timeout=timeout, max_age=max_age
         )
         translate_mirror(mirror, self._translator)
@@ -625,7 +626,7 @@ class AsyncNamespaceTransaction(AsyncTransactionViewBase[KeyT, ValueT]):
         return await self._tx.count(*self._translator.full_range(start, end, prefix))
 
     async def get_entry(self, key: Key) -> Entry[ValueT] | None:
-        """Return the value and TTL of `key` as the transaction sees them, or None if the key is absent."""
+        """Return the value, version and TTL of `key`, or None. See `AsyncTransaction.get_entry`."""
         (entry,) = (await self.get_entries([key])).values()
         return entry
 
@@ -720,6 +721,11 @@ class AsyncNamespaceAtomic(Generic[KeyT, ValueT]):
         self._atomic.expect_version(self._translator.full_key(key), version)
         return self
 
+    def require(self, lock: LockBase) -> Self:
+        """Fence the transaction with one of the clerk's locks. See `AsyncAtomic.require`."""
+        self._atomic.require(lock)
+        return self
+
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> Self:
         """Set `key` to `value`."""
         self._atomic.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl)
@@ -794,6 +800,12 @@ class AsyncNamespaceSnapshot(Generic[KeyT, ValueT]):
         """Return the value of `key`, or `default` if the key was absent."""
         full_key = self._translator.full_key(key)
         return self._translator.value(full_key, await self._snapshot.get(full_key, timeout=timeout), default)
+
+    async def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry[ValueT] | None:
+        """Return the value, version and TTL that `key` had, or None. See `AsyncSnapshot.get_entry`."""
+        full_key = self._translator.full_key(key)
+        entry = await self._snapshot.get_entry(full_key, timeout=timeout)
+        return None if entry is None else self._translator.entry(full_key, entry)
 
     async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, ValueT | None]:
         """Return the values of several keys as a dict, with None for absent keys."""

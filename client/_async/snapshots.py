@@ -150,6 +150,24 @@ class AsyncSnapshot:
         (value,) = (await self.multi_get([key], timeout=timeout)).values()
         return default if value is None else value
 
+    async def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry | None:
+        """Return the value, version and TTL that `key` had in the snapshot, or None if the key was absent.
+
+        To write only if none of several keys has changed since the snapshot, pass their versions to
+        `expect_version`. With servers up to 0.8, the version is None.
+        """
+        clerk = self._clerk
+        deadline = clerk._deadline(self._begin_read(timeout))
+        name = check_key(key, clerk._limits, timeout)
+        part = self._handle.part_of(name)
+        # The servers send a snapshot's entries only in pages, so this reads the range of just this key.
+        pages = EntryPager(name, name + b"\0", 1, reverse=False)
+        while (request := pages.next_request()) is not None:
+            page = await self._read_page(part, pages.with_entries(request), clerk._remaining(deadline))
+            for _, entry in pages.on_entry_page(page):
+                return entry
+        return None
+
     async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values of several keys as a dict, with None for absent keys."""
         clerk, given_keys = self._clerk, check_keys(keys)

@@ -70,7 +70,7 @@ from shardkv.client.txn.reservations import (
     call_on_loop,
     footprint_of,
 )
-from shardkv.wire.kv.entries import FOR_TRANSACTION, WireEntry
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
 from shardkv.wire.kv.frames import INCR, Status
 from shardkv.wire.kv.transactions import Body, fingerprint, unpack_write_results
 from shardkv.wire.kv.versions import conditions_of, expected_version
@@ -361,7 +361,8 @@ class AsyncAtomic(AtomicBuilder):
     async def commit(self, *, timeout: float | None = None) -> bool:
         """Apply all writes atomically if all expectations hold, and return whether they held.
 
-        After False, `unexpected` is the key whose expectation did not hold.
+        After False, `unexpected` is the key whose expectation did not hold. A lock that was passed to `require`
+        raises LockLost instead.
         """
         return self._record_outcome(await self._clerk._transact(self._finish(), timeout))
 
@@ -375,8 +376,9 @@ class AsyncAtomic(AtomicBuilder):
         try:
             outcome = await self._clerk._transact(body, timeout, wants_results=True)
         except InSeveralGroups:
-            results, self.unexpected = await self._clerk._execute_across_groups(body, deadline)
-            return results if self.unexpected is None else None
+            results, unexpected = await self._clerk._execute_across_groups(body, deadline)
+            outcome = (Status.OK, b"") if unexpected is None else (Status.CAS_FAILED, unexpected)
+            return results if self._record_outcome(outcome) else None
         return unpack_write_results(outcome[1]) if self._record_outcome(outcome) else None
 
 
@@ -464,10 +466,14 @@ class AsyncTransaction(AsyncTransactionBase):
         return number
 
     async def get_entry(self, key: Key) -> Entry | None:
-        """Return the value and TTL of `key` as the transaction sees them, or None if the key is absent.
+        """Return the value, version and TTL of `key` as the transaction sees them, or None if it is absent.
 
         The commit fails if the key's value or deadline has changed by then. The mere passing of time is not a
-        change.
+        change, and neither is a write of the same value, although that raises the version.
+
+        The version always belongs to the returned value, so a later `put_if` or `expect_version` can rely on
+        it. It is None if the transaction has written the key, if the value has changed since an earlier `get`
+        or `scan` of the transaction, and with servers up to 0.8.
         """
         (entry,) = (await self.get_entries([key])).values()
         return entry
@@ -478,11 +484,18 @@ class AsyncTransaction(AsyncTransactionBase):
         encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
         if wanted := [key for key in dict.fromkeys(encoded_keys.values()) if self._buffer.needs_entry(key)]:
             with self._wait_guard:
-                timeout = await self._wait_to_read(wanted)
-                found = await self._clerk._read_entries(wanted, FOR_TRANSACTION, timeout)
+                found = await self._read_stamped_entries(wanted, await self._wait_to_read(wanted))
             for key, entry in found.items():
                 self._buffer.record_entry(key, entry)
         return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
+
+    async def _read_stamped_entries(self, keys: list[bytes], timeout: float) -> dict[bytes, WireEntry | None]:
+        """Read entries with the stamps that the commit validates, and with versions from newer servers."""
+        clerk, deadline = self._clerk, self._clerk._deadline(timeout)
+        found = await clerk._read_entries(keys, FOR_BOTH, timeout)
+        # Servers up to 0.8 send a stamp only to a request for nothing else.
+        unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
+        return found | await clerk._read_entries(unstamped, FOR_TRANSACTION, clerk._remaining(deadline))
 
     @overload
     async def scan(

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial, wraps
 from operator import call
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
@@ -22,6 +22,7 @@ from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
+from shardkv.client.coordination.locks import LockBase
 from shardkv.client.coordination.mirror import Mirror, translate_mirror
 from shardkv.client.coordination.watch_iterators import Watch, translate_watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
@@ -511,7 +512,7 @@ class Namespace(Generic[KeyT, ValueT]):
         self,
         prefix: Key | None = None,
         *,
-        since: datetime | float,
+        since: datetime | timedelta | float,
         start: Key | None = None,
         end: Key | None = None,
         allow_gaps: bool = False,
@@ -526,8 +527,8 @@ class Namespace(Generic[KeyT, ValueT]):
         self,
         prefix: Key | None = None,
         *,
-        since: datetime | float,
-        until: datetime | float | None = None,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None = None,
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
@@ -567,7 +568,7 @@ class Namespace(Generic[KeyT, ValueT]):
         timeout: float | None = None,
         max_age: float | None = None,
     ) -> Mirror[KeyT, ValueT]:
-        """Return a read-only local cache of the namespace or a range of it. See `ShardClerk.mirror`."""
+        """Return a local cache of the namespace or a range of it. See `ShardClerk.mirror`."""
         low, high = self._translator.full_range(start, end, prefix)
         mirror: Mirror[Any, Any] = self._clerk.mirror(start=low, end=high, timeout=timeout, max_age=max_age)
         translate_mirror(mirror, self._translator)
@@ -613,7 +614,7 @@ class NamespaceTransaction(TransactionViewBase[KeyT, ValueT]):
         return self._tx.count(*self._translator.full_range(start, end, prefix))
 
     def get_entry(self, key: Key) -> Entry[ValueT] | None:
-        """Return the value and TTL of `key` as the transaction sees them, or None if the key is absent."""
+        """Return the value, version and TTL of `key`, or None. See `Transaction.get_entry`."""
         (entry,) = (self.get_entries([key])).values()
         return entry
 
@@ -708,6 +709,11 @@ class NamespaceAtomic(Generic[KeyT, ValueT]):
         self._atomic.expect_version(self._translator.full_key(key), version)
         return self
 
+    def require(self, lock: LockBase) -> Self:
+        """Fence the transaction with one of the clerk's locks. See `Atomic.require`."""
+        self._atomic.require(lock)
+        return self
+
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> Self:
         """Set `key` to `value`."""
         self._atomic.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl)
@@ -780,6 +786,12 @@ class NamespaceSnapshot(Generic[KeyT, ValueT]):
         """Return the value of `key`, or `default` if the key was absent."""
         full_key = self._translator.full_key(key)
         return self._translator.value(full_key, self._snapshot.get(full_key, timeout=timeout), default)
+
+    def get_entry(self, key: Key, *, timeout: float | None = None) -> Entry[ValueT] | None:
+        """Return the value, version and TTL that `key` had, or None. See `Snapshot.get_entry`."""
+        full_key = self._translator.full_key(key)
+        entry = self._snapshot.get_entry(full_key, timeout=timeout)
+        return None if entry is None else self._translator.entry(full_key, entry)
 
     def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, ValueT | None]:
         """Return the values of several keys as a dict, with None for absent keys."""

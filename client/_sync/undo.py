@@ -9,11 +9,12 @@ Made from `client/_async/undo.py` by `scripts/unasync.py`: edit that file.
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from shardkv.client._sync.transactions import Transactions
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
+from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
 from shardkv.client.undo.pager import TimedChange, UndoPager
@@ -31,8 +32,8 @@ class Undo(Transactions):
         self,
         prefix: Key | None = None,
         *,
-        since: datetime | float,
-        until: datetime | float | None = None,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None = None,
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
@@ -46,7 +47,8 @@ class Undo(Transactions):
 
         Each key that was written from `since` through `until` gets its earlier value and what is left of its
         TTL, or is deleted. Locks, semaphores, registrations and keys that were written later are skipped. The
-        call is not atomic. After a failure, repeat it with the same `since` and `until`.
+        call is not atomic. After a failure, repeat it with the same `since` and `until`. A timedelta names a
+        later time at each call, so give datetimes if you may have to repeat it.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
@@ -64,6 +66,8 @@ class Undo(Transactions):
         if prefix is None and start is None and end is None:
             raise ValueError("name the keys to undo: a prefix (an empty one for all keys), or start and end")
         span = watch_range(prefix, start, end)
+        since = to_absolute(since)
+        until = None if until is None else to_absolute(until, "until")
         seconds = self.timeout if timeout is None else check_seconds(timeout)
         with temporary_plan() as plan:
             gap = None

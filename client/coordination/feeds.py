@@ -27,6 +27,8 @@ from shardkv.client.coordination.watches import (
 from shardkv.client.core import ClerkCore
 from shardkv.client.errors import Busy, ClerkClosed, DeadlineExceeded, ShardKVError, Stale, Unavailable
 from shardkv.client.operations import READ_TRAFFIC, Operation
+from shardkv.client.requests import Ttl
+from shardkv.client.waiting import Wakeup
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, pack_range
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util import platform
@@ -34,6 +36,8 @@ from shardkv.wire.util.tasks import cancel, resolve
 
 CONFIRMATIONS_PER_MAX_AGE = 3  # One confirmation can then be late without an error.
 MIN_MAX_AGE = 0.1  # A lower `max_age` would mean polling in a busy loop.
+# No event announces that a feed has become stale or orphaned, so a waiting call checks that at this interval.
+CHECK_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,8 @@ class WatchRequest:
     check_caller: Callable[[], None]  # Raises ClerkClosed, or RuntimeError if this thread cannot use the clerk.
     # For a blocking clerk, this runs a coroutine on its loop, and waits for it.
     run_blocking: Callable[[Callable[[], Coroutine[Any, Any, None]]], object]
+    # For a mirror, this is the clerk's `_write_if`. That of an async clerk returns a coroutine.
+    write_if: Callable[[bytes, bytes | None, int, Ttl | None, float | None], Any]
     span: Span
     timeout: float  # The timeout of the servers' first reply.
     max_age: float | None
@@ -136,6 +142,13 @@ class Feed:
             yield
         finally:
             self._waiters.pop(wake, None)
+
+    def block(self, is_ready: Callable[[], bool], seconds: float) -> None:
+        """Like `wait`, for a thread or greenlet."""
+        wakeup = Wakeup()
+        with self.waking(wakeup.wake):
+            if not is_ready():
+                wakeup.block(seconds)
 
     async def wait(self, is_ready: Callable[[], bool], seconds: float) -> None:
         """Wait on the caller's loop up to `seconds` for a change. Return at once if `is_ready()` is true."""

@@ -28,7 +28,7 @@ from shardkv.client.coordination.leases import Lease, LeaseKeepAlive, LockReques
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
-from shardkv.client.requests import check_seconds, check_value
+from shardkv.client.requests import check_seconds, check_value, quoted
 from shardkv.client.waiting import Event, LoopCall
 
 
@@ -140,6 +140,18 @@ class LockBase:
 def lease_end(lock: LockBase) -> float:
     """Return the `boot_time` until which no other caller can get this lock, unless a client breaks it."""
     return lock._current_lease().valid_until
+
+
+def required_pair(lock: LockBase) -> tuple[bytes, bytes]:
+    """Return the key and the value that a transaction expects for `require`. Raises TypeError or LockLost."""
+    if not isinstance(lock, LockBase):
+        raise TypeError(f"require takes the lock itself, as in `with clerk.lock(…) as lock`, not {lock!r}")
+    return lock.pair
+
+
+def required_lock_lost(key: bytes) -> LockLost:
+    """Return the error of a commit at which a required lock had another value."""
+    return LockLost(f"key {quoted(key)}: somebody else has had the lock: nothing was done")
 
 
 class AsyncLock(LockBase):

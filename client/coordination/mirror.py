@@ -1,66 +1,35 @@
-"""A read-only local cache of a key range that a watch keeps current, like a Kubernetes informer's store."""
+"""A local cache of a key range that a watch keeps current, like a Kubernetes informer's store.
+
+Unlike an informer's store, it shows the conditional writes that are made through it at once (`own_writes.py`).
+A program's code runs only on the program's own thread or task, and never under a lock.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import threading
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
-from contextlib import suppress
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
+from time import monotonic
 from typing import Any, Self, cast
 
-from sortedcontainers import SortedList
-
-from shardkv.client.coordination.feeds import Feed, WatchRequest, running_loop
-from shardkv.client.coordination.watches import Reset, WatchBuffer
+from shardkv.client.coordination.feeds import CHECK_SECONDS, WatchRequest, running_loop
+from shardkv.client.coordination.mirror_feed import PairFeed
+from shardkv.client.coordination.own_writes import OwnWrite
+from shardkv.client.entries import Entry
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
-from shardkv.client.requests import Key, to_bytes
+from shardkv.client.requests import Key, Ttl, check_seconds, quoted, to_bytes
+from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
 
 # Even a running mirror may lag by this much, so a mirror whose loop has stopped stays readable until it is this
 # old.
 NORMAL_LAG_SECONDS = 0.5
-
-
-class PairFeed(Feed):
-    """A feed that applies the events to a dict. Other threads see each reply applied entirely or not at all."""
-
-    def __init__(self, request: WatchRequest, previous: Self | None) -> None:
-        super().__init__(request, previous)
-        self.pairs: dict[bytes, bytes | None] = {}  # None is a tombstone, which exists only during an update.
-        # Each page of a listing has a `Reset`. With this index, its cost follows the keys in its own range.
-        self._keys: SortedList[bytes] = SortedList()
-        self.count = 0
-        self.updates = 0  # The number of replies that had events.
-        self.is_loaded = False
-
-    def _receive(self, buffer: WatchBuffer) -> bool:
-        events = buffer.take(is_consumed=True)
-        pairs, keys, changes = self.pairs, self._keys, dict[bytes, bytes | None]()
-        for event in events:
-            if isinstance(event, Reset):
-                stale = slice(keys.bisect_left(event.start), keys.bisect_left(event.end) if event.end else None)
-                changes.update(dict.fromkeys(keys[stale]))
-                del keys[stale]
-                continue
-            existed, changes[event.key] = changes.get(event.key, pairs.get(event.key)) is not None, event.value
-            if existed and event.value is None:
-                keys.remove(event.key)
-            elif not existed and event.value is not None:
-                keys.add(event.key)
-        pairs.update(changes)  # Other threads see all changes in one atomic step.
-        for key, value in changes.items():
-            if value is None:
-                del pairs[key]
-        self.count = len(pairs)
-        self.updates += bool(events)
-        if buffer.error is None and buffer.is_complete and not self.is_loaded:
-            self.confirmed_at = max(self.confirmed_at, buffer.confirmed_at)
-            self.is_loaded = True
-            return True
-        return bool(events)
 
 
 class ReadAhead(threading.local):
@@ -94,7 +63,7 @@ class ReadAhead(threading.local):
 
 
 class Mirror(Mapping[KeyT, ValueT]):
-    """A read-only mapping of the keys in a range, which is normally less than a second behind the cluster.
+    """A mapping of the keys in a range, which is normally less than a second behind the cluster.
 
     Get one from a clerk's `mirror`. Reading it contacts no server. It follows the changes until it is closed or
     dropped, its `with` block ends, or the clerk is closed. If it cannot continue, for example because the user
@@ -102,6 +71,10 @@ class Mirror(Mapping[KeyT, ValueT]):
 
     Each iteration, also over `keys()`, `values()` and `items()`, uses one consistent copy, in key order.
     So does `dict(mirror)`.
+
+    The version that it shows for a key does not fall. Writes through its `put_if` and `delete_if` show at once,
+    and all others when the watch delivers them, even those of the same clerk. So it may show an own write
+    before an earlier write to another key.
 
     While the cluster is unreachable, it serves the last known pairs and its `age` grows. With `max_age`,
     reading raises Stale instead. In a forked child, it reloads its pairs on the first read.
@@ -142,6 +115,67 @@ class Mirror(Mapping[KeyT, ValueT]):
             self._current_feed()
         return self._feed.age
 
+    def get_entry(self, key: Key) -> Entry[ValueT] | None:
+        """Return the value and version of `key`, or None if the mirror lacks it. This contacts no server.
+
+        A watch reports neither TTLs nor locks, so `ttl` is always None, and `is_lock` False. The version is
+        None if the value arrived below feature level 6: open a new mirror after `shardkv admin raise-level`.
+        """
+        self._read_ahead.clear()
+        versioned = self._readable_feed().pairs.get(self._stored_key(key))
+        if versioned is None:
+            return None
+        data, version = versioned
+        return Entry(self._decode(key, data), None, version=version)
+
+    def put_if(
+        self,
+        key: Key,
+        value: ValueT | Key,
+        version: int,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Set `key` to `value` if the key has `version`. Return the new version, or None if it has another.
+
+        This works like the clerk's `put_if`, so a stale mirror cannot cause a lost update. Once it has returned
+        a version, the mirror shows this write or a later one. After OutcomeUnknown or an interruption, the
+        write shows only when the watch delivers it.
+
+        After None, `wait` until the key's entry changes. An immediate retry would repeat the stale version.
+        Raises ValueError if the key is outside the mirror's range.
+        """
+        return self._write_blocking(self._new_write(key, self._encode(value)), version, ttl, timeout)
+
+    def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:
+        """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
+        return self._write_blocking(self._new_write(key, None), version, None, timeout) is not None
+
+    def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Wait until `condition()` is true, and return True. Return False after `timeout` seconds, if given.
+
+        The caller's own thread or task evaluates the condition at once, and again after each update. So no
+        lasting state is missed, but one that is soon replaced may be. The mirror keeps changing while the
+        condition runs: to compare several keys in one state, copy it with `dict(mirror)`.
+
+        An exception of the condition reaches the caller. So do the errors of a read, such as ClerkClosed or
+        Stale, even if they arise during the wait.
+        """
+        deadline = monotonic() + _seconds_to_wait(timeout)
+        self._request.check_caller()
+        evaluated: tuple[PairFeed, int] | None = None
+        while True:
+            feed = self._readable_feed()
+            if evaluated is None or evaluated != (feed, feed.updates):
+                evaluated = feed, feed.updates
+                if self._evaluate(condition):
+                    return True
+            remaining = deadline - monotonic()
+            if remaining <= 0:
+                return False
+            feed.block(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
+
     def close(self) -> None:
         """Stop following the changes. From then on, reading raises ClerkClosed."""
         self._is_closed = True
@@ -168,13 +202,18 @@ class Mirror(Mapping[KeyT, ValueT]):
                 feed.close()
         return feed
 
-    def _readable_feed(self) -> PairFeed:
-        """Return the feed if its pairs may be served, and raise the reason otherwise."""
-        feed, request = self._current_feed(), self._request
+    def _working_feed(self) -> PairFeed:
+        """Return the feed, or raise the error that has ended it."""
+        feed = self._current_feed()
         if isinstance(feed.error, ClerkClosed) and feed.is_orphaned:
             raise ClerkClosed("the clerk was closed, or the event loop that updated this mirror has ended")
         if feed.error is not None:
             raise feed.error.with_traceback(None)
+        return feed
+
+    def _readable_feed(self) -> PairFeed:
+        """Return the feed if its pairs may be served, and raise the reason otherwise."""
+        feed, request = self._working_feed(), self._request
         if request.is_async and feed.is_orphaned and (feed.age > NORMAL_LAG_SECONDS or not feed.is_loaded):
             raise Stale(
                 "the event loop that updated this mirror is not running in this process: read the mirror on a "
@@ -195,7 +234,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         """Return the keys as the program sees them, in order, with their values as they are stored."""
         self._read_ahead.clear()
         pairs, translator = self._readable_feed().pairs.copy(), self._translator
-        copy: dict[Any, bytes] = {key: value for key in sorted(pairs) if (value := pairs[key]) is not None}
+        copy: dict[Any, bytes] = {key: found[0] for key in sorted(pairs) if (found := pairs[key]) is not None}
         return copy if translator is None else {translator.key(key): value for key, value in copy.items()}
 
     def _decode(self, key: Key, data: bytes) -> ValueT:
@@ -208,10 +247,59 @@ class Mirror(Mapping[KeyT, ValueT]):
     def _stored_key(self, key: Any) -> bytes:
         return self._translator.full_key(key) if self._translator is not None and key else to_bytes(key)
 
+    def _evaluate(self, condition: Callable[[], object]) -> bool:
+        self._read_ahead.clear()
+        result = condition()
+        if inspect.iscoroutine(result):  # It would count as true.
+            result.close()
+            raise TypeError("the condition must be an ordinary function: reading a mirror needs no `await`")
+        return bool(result)
+
+    # ---- Writes
+
+    def _encode(self, value: Any) -> bytes:
+        return to_bytes(value) if self._translator is None else self._translator.encode(value)
+
+    def _new_write(self, key: Key, value: bytes | None) -> OwnWrite:
+        """Raises ValueError for a key that the watch would never deliver, so that its write would stay."""
+        name = to_bytes(key) if self._translator is None else self._translator.full_key(key)
+        if not inside(name, *self._request.span):
+            raise ValueError(f"key {quoted(name)} is outside the range of the mirror: write it with the clerk")
+        return OwnWrite(name, value)
+
+    @contextmanager
+    def _tracking(self, write: OwnWrite) -> Iterator[None]:
+        """Record the events of the write's key during the block. A closed or failed mirror raises its error."""
+        under_way = self._working_feed().own_writes.under_way
+        try:
+            under_way[write] = None
+            yield
+        finally:
+            under_way.pop(write, None)
+            self._read_ahead.clear()  # Its copy is older than the write.
+
+    def _write_blocking(
+        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+    ) -> int | None:
+        with self._tracking(write):
+            version: int | None = self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            if version is not None:
+                write.version, feed = version, self._feed
+                feed.show(write)
+                while not _is_settled(feed, write):
+                    feed.block(partial(_is_settled, feed, write), CHECK_SECONDS)
+            return version
+
+    # ---- The methods of a mapping
+
     def __getitem__(self, key: Key) -> ValueT:
         pairs, name = self._readable_feed().pairs, self._stored_key(key)
-        if (value := self._read_ahead.take(key)) is None and (value := pairs.get(name)) is None:
-            raise KeyError(name if self._translator is None else key)
+        value = self._read_ahead.take(key)
+        if value is None:
+            versioned = pairs.get(name)
+            if versioned is None:
+                raise KeyError(name if self._translator is None else key)
+            value, _ = versioned
         return self._decode(key, value)
 
     def __contains__(self, key: object) -> bool:
@@ -238,6 +326,70 @@ class Mirror(Mapping[KeyT, ValueT]):
 
     def __repr__(self) -> str:
         return f"<Mirror of {self._feed.count} keys>"
+
+
+class AsyncMirror(Mirror[KeyT, ValueT]):
+    """The mirror of an `AsyncShardClerk`. Reads contact no server, so only writes and `wait` are awaited."""
+
+    # Earlier releases returned a `Mirror` to both clerks, so this is a subclass although its methods differ.
+
+    async def put_if(  # type: ignore[override]
+        self,
+        key: Key,
+        value: ValueT | Key,
+        version: int,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Set `key` to `value` if the key has `version`, and show that at once. See `Mirror.put_if`."""
+        return await self._write(self._new_write(key, self._encode(value)), version, ttl, timeout)
+
+    async def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:  # type: ignore[override]
+        """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
+        return await self._write(self._new_write(key, None), version, None, timeout) is not None
+
+    async def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:  # type: ignore[override]
+        """Wait until `condition()` is true, or return False after `timeout` seconds. See `Mirror.wait`."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + _seconds_to_wait(timeout)
+        evaluated: tuple[PairFeed, int] | None = None
+        while True:
+            await _wait_until_loaded(self._working_feed(), self._request.timeout)  # A new loop reloads it.
+            feed = self._readable_feed()
+            if evaluated is None or evaluated != (feed, feed.updates):
+                evaluated = feed, feed.updates
+                if self._evaluate(condition):
+                    return True
+            remaining = deadline - now()
+            if remaining <= 0:
+                return False
+            await feed.wait(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
+
+    async def _write(
+        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+    ) -> int | None:
+        with self._tracking(write):
+            version: int | None = await self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            if version is not None:
+                write.version, feed = version, self._feed
+                feed.show(write)
+                while not _is_settled(feed, write):  # The feed may belong to the loop of another thread.
+                    await feed.wait(partial(_is_settled, feed, write), CHECK_SECONDS)
+            return version
+
+
+def _seconds_to_wait(timeout: float | None) -> float:
+    return inf if timeout is None else check_seconds(timeout)
+
+
+def _has_changed(feed: PairFeed, updates: int) -> bool:
+    return feed.updates != updates or feed.error is not None
+
+
+def _is_settled(feed: PairFeed, write: OwnWrite) -> bool:
+    """Whether a successful write may return. The successor of an orphaned feed lists the write by itself."""
+    return write.is_recorded or feed.is_orphaned
 
 
 def translate_mirror(mirror: Mirror[Any, Any], translator: Translator[Any, Any]) -> None:

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
 
-from shardkv.client.coordination.feeds import Feed, WatchRequest
+from shardkv.client.coordination.feeds import CHECK_SECONDS, Feed, WatchRequest
 from shardkv.client.coordination.watches import (
     Change,
     Reset,
@@ -27,7 +27,6 @@ from shardkv.client.coordination.watches import (
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespaces import Translator
 from shardkv.client.requests import check_seconds
-from shardkv.client.waiting import Wakeup
 from shardkv.wire.util import platform
 
 if TYPE_CHECKING:
@@ -38,9 +37,6 @@ else:
     from typing import TypeVar
 
     E_co = TypeVar("E_co", covariant=True)
-
-# A call that waits for another thread checks at this interval that the thread's loop still runs.
-CHECK_SECONDS = 0.5
 
 
 class EventFeed(Feed):
@@ -219,10 +215,7 @@ class Watch(WatchBase[E_co], Generator[E_co, None, None]):
 
     def _wait(self, feed: EventFeed, seconds: float) -> None:
         self._request.check_caller()
-        wakeup = Wakeup()
-        with feed.waking(wakeup.wake):
-            if not self._is_ready(feed):
-                wakeup.block(min(seconds, CHECK_SECONDS))
+        feed.block(lambda: self._is_ready(feed), min(seconds, CHECK_SECONDS))
 
     def __next__(self) -> E_co:
         try:

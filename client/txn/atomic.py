@@ -13,6 +13,7 @@ from __future__ import annotations
 import warnings
 from typing import Self, TypeVar
 
+from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import TransactionClosed, TransactionTooLarge
 from shardkv.client.limits import for_builders, rechecked_limits
 from shardkv.client.requests import (
@@ -44,6 +45,7 @@ class AtomicBuilder:
         self._limits = for_builders(limits)
         self._expected: list[tuple[bytes, bytes | None]] = []
         self._writes: list[tuple[int, bytes, bytes]] = []
+        self._required: set[bytes] = set()  # The keys of required locks.
         self._is_closed = False
         self.unexpected: bytes | None = None
         """After a commit that returned False, this is the key whose expectation did not hold."""
@@ -74,6 +76,16 @@ class AtomicBuilder:
         Unlike `expect`, this notices that a key was changed and changed back, or deleted and created again.
         """
         self._expected.append((check_key(key, self._limits), fingerprint_of_version(check_version(version))))
+        return self
+
+    def require(self, lock: LockBase) -> Self:
+        """Fence the transaction: `commit` and `execute` raise LockLost if `lock` is no longer held.
+
+        Raises LockLost at once if the lock is already known to be lost.
+        """
+        key, value = required_pair(lock)
+        self._expected.append((key, fingerprint(value)))
+        self._required.add(key)
         return self
 
     def put(self, key: Key, value: Key, *, ttl: Ttl | None = None) -> Self:
@@ -117,8 +129,11 @@ class AtomicBuilder:
         return check_body(self._limits, Body(tuple(self._expected), (), tuple(self._writes)))
 
     def _record_outcome(self, outcome: Outcome) -> bool:
+        """Return whether the transaction has committed. Raises LockLost for a required lock."""
         status, key = outcome
         self.unexpected = None if status == Status.OK else key
+        if self.unexpected in self._required:
+            raise required_lock_lost(key)
         return status == Status.OK
 
 

@@ -20,11 +20,10 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.client import forks
-from shardkv.client.coordination.locks import LockBase
+from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
-    LockLost,
     OutcomeUnknown,
     TransactionClosed,
     TransactionConflict,
@@ -131,9 +130,7 @@ class AsyncTransactionBase(Block):
         Raises LockLost at once if the lock is already known to be lost.
         """
         self._check_open()
-        if not isinstance(lock, LockBase):
-            raise TypeError(f"require takes the lock itself, as in `with clerk.lock(…) as lock`, not {lock!r}")
-        key, value = lock.pair
+        key, value = required_pair(lock)
         self._buffer.record_value(key, value)
         self._buffer.required.add(key)
 
@@ -193,7 +190,7 @@ class AsyncTransactionBase(Block):
         status, key = outcome
         self._committed = self._may_have_committed = status == Status.OK
         if not self._committed and key in self._buffer.required:
-            raise LockLost(f"key {quoted(key)}: somebody else has had the lock: nothing was done")
+            raise required_lock_lost(key)
         if not self._committed:
             what = f"key {quoted(key)}" if key else "a range"
             raise TransactionConflict(
@@ -298,12 +295,17 @@ class TransactionBuffer:
     def entry(self, key: bytes) -> WireEntry | None:
         """Return the entry as the transaction sees it. Raises the same errors as `value`."""
         value = self._read.get(key)
-        _, ttl_ms, is_lock, *_ = self._entries.get(key) or WireEntry(b"", None)
+        read = self._entries.get(key) or WireEntry(b"", None)
+        ttl_ms, is_lock = read.ttl_ms, read.is_lock
+        # An earlier read may have seen another value. With the newer version, a `put_if` would lose an update.
+        version = read.version if read.value == value else None
         for kind, argument in self._writes.get(key, ()):
             value, new_ttl_ms, _ = self.effect(kind, argument, value)
             ttl_ms = ttl_ms if new_ttl_ms is None else new_ttl_ms or None
             is_lock = is_lock and kind == EXPIRE and ttl_ms is not None
-        return None if value is None else WireEntry(value, ttl_ms, is_lock)
+            if kind != EXPIRE:
+                version = None  # Only the commit assigns the new value's version.
+        return None if value is None else WireEntry(value, ttl_ms, is_lock, version=version)
 
     def keeping_ttl(self, key: bytes, value: bytes) -> tuple[int, bytes]:
         """Return the kind and argument of a put that leaves the key's deadline unchanged."""

@@ -191,10 +191,12 @@ class KVService(pb_grpc.KVServicer):
         return pb.SnapshotGetReply(values=[pb.GetReply(found=each is not None, value=each) for each in values])
 
     async def SnapshotScan(self, request: pb.SnapshotScanRequest, context: Any) -> pb.ScanReply:
-        flags = frames.KEYS_ONLY if request.keys_only else 0
+        flags = frames.KEYS_ONLY if request.keys_only else frames.ENTRIES
         page, next_group = await self._snapshot_page(request, context, request.reverse, request.limit, flags)
         finished, cursor, pairs = frames.unpack_page(page)
-        items = [pb.Item(key=key, value=value) for key, value in pairs]
+        items = [
+            pb.Item(key=key) if request.keys_only else _item_with_version(key, data) for key, data in pairs
+        ]
         following = next_group if finished else cursor
         return pb.ScanReply(items=items, more=following is not None, next=following)
 

@@ -169,7 +169,7 @@ ALLOWED_IMPORTERS = {
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (
-        "client/coordination/mirror.py",
+        "client/coordination/mirror_feed.py",
         "shardctrler/shard_map.py",
         "shardkv/storage/memory.py",
     ),

@@ -48,7 +48,8 @@ def test_entries_survive_packing_and_truncated_ones_are_rejected():
     rng = Random(1)
     for _ in range(300):
         ttl_ms, stamp = rng.choice([None, 0, rng.getrandbits(40)]), rng.choice([None, b"", rng.randbytes(24)])
-        entry = WireEntry(rng.randbytes(rng.randrange(3)), ttl_ms, rng.random() < 0.5, stamp)
+        version = rng.choice([None, 1, 2**53])
+        entry = WireEntry(rng.randbytes(rng.randrange(3)), ttl_ms, rng.random() < 0.5, stamp, version)
         packed = pack_entry(entry)
         assert unpack_entry(packed) == entry
         with pytest.raises(MalformedFrame):

@@ -7,6 +7,10 @@ import asyncio
 import pytest
 
 from shardkv.client import ANY_VERSION, AsyncShardClerk, LockLost
+from shardkv.wire.kv.frames import has_kind
+from tests.client.one_clerk import against_one_group
+from tests.client.one_group import DONE, MUTE, OneGroup
+from tests.client.test_locks import HOLDS
 from tests.sim.world import World, in_world
 
 TTL = 3
@@ -74,10 +78,16 @@ async def test_the_block_of_a_lost_registration_continues(world: World) -> None:
         assert not registration.lost.is_set()
 
 
-@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-async def test_an_own_update_that_overtakes_a_renewal_is_no_loss(world: World) -> None:
-    async with world.clerk().register("api", "0", ttl=2) as registration:
-        deadline = asyncio.get_running_loop().time() + 3
-        while asyncio.get_running_loop().time() < deadline:
-            await registration.update("1")
+@against_one_group
+async def test_an_own_update_that_overtakes_a_renewal_is_no_loss(
+    group: OneGroup, clerk: AsyncShardClerk
+) -> None:
+    async with clerk.register("api", "old", ttl=TTL) as registration:
+        # The update replaces the token, but its replies are lost until a renewal with the old one has failed.
+        def fate(frame: bytes) -> str:
+            return MUTE if has_kind(frame, HOLDS) and not group.machine.locks.failed_renewals else DONE
+
+        group.fate = fate
+        await registration.update("new")
+        assert group.machine.locks.failed_renewals
         assert registration.held and not registration.lost.is_set()

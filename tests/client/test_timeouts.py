@@ -143,10 +143,14 @@ WITHOUT_REQUEST = {
             "expect_version",
             "expire",
             "put",
+            "require",
         )
     ),
     *(f"tx.{name}" for name in ("add", "append", "delete", "expire", "put", "require")),
-    *(f"batch.{name}" for name in ("append", "cas", "delete", "expire", "incr", "put", "put_if_absent")),
+    *(
+        f"batch.{name}"
+        for name in ("append", "cas", "delete", "expire", "incr", "put", "put_if", "put_if_absent")
+    ),
 }
 OTHERS = {
     "clerk.close",

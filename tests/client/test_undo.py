@@ -1,6 +1,7 @@
 """`clerk.undo` in a simulated cluster, whose clocks are far from this machine's."""
 
 import asyncio
+from datetime import timedelta
 from math import inf
 from unittest import mock
 
@@ -231,3 +232,25 @@ async def test_an_acknowledged_transaction_is_reverted_although_it_is_resolved_d
     clerk, since = await begin(world)
     await commit_and_abandon(world, "bad")
     assert outcomes(await clerk.undo("", since=since)) == {"deleted": "a z"}
+
+
+@one_group
+async def test_a_timedelta_means_that_long_ago(world):
+    clerk = await retaining(world, a="good", b="good")
+    await asyncio.sleep(100)
+    await clerk.put("a", "bad")
+    await asyncio.sleep(50)
+    await clerk.put("b", "new")
+    with mock.patch("shardkv.client.history.time", mock.Mock(time=mock.Mock(return_value=await now(world)))):
+        for reader in (clerk, clerk.namespace(b"")):
+            for seconds, values in ((0, []), (45, [b"new"]), (55, [b"bad", b"new"])):
+                assert [
+                    each.value async for each in reader.history("", since=timedelta(seconds=seconds))
+                ] == values
+            assert len([each async for each in reader.history("", since=timedelta.max, allow_gaps=True)]) == 4
+            with pytest.raises(ValueError, match="must not be negative"):
+                reader.history("", since=timedelta(seconds=-1))
+            with pytest.raises(ValueError, match="`until` means that long ago"):
+                await reader.undo("", since=timedelta(minutes=1), until=timedelta(seconds=-1))
+        await clerk.undo("", since=timedelta(minutes=1), until=timedelta(seconds=10))
+    assert await stored(clerk) == {"a": "good", "b": "new"}

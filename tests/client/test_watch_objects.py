@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import Change, ClerkClosed, DeadlineExceeded, Reset, Stale, Synced, Unavailable
 from shardkv.client.coordination import watches
-from shardkv.client.coordination.mirror import PairFeed
+from shardkv.client.coordination.mirror_feed import PairFeed
 from shardkv.shardctrler.shard_map import inside
 from tests.sim.world import World, in_world
 
@@ -182,7 +182,7 @@ async def test_only_prompt_sequential_lookups_use_the_copy_of_an_iteration(world
     mirror = await clerk.mirror("a/")
 
     def list_and_lose_keys() -> list[bytes]:
-        mirror._feed.pairs = dict(pairs)
+        mirror._feed.pairs = {key: (value, None) for key, value in pairs.items()}
         keys = list(mirror.keys())
         mirror._feed.pairs = {}
         return keys
@@ -238,4 +238,5 @@ def test_a_mirror_applies_resets_in_place_and_agrees_with_a_dict() -> None:
                 events.append(Change(key, value, None, 0))
                 model = {other: kept for other, kept in (model | {key: value}).items() if kept is not None}
         feed._receive(mock.Mock(take=mock.Mock(return_value=events), is_complete=False))
-        assert feed.pairs is pairs and pairs == model and feed.count == len(model)
+        assert feed.pairs is pairs and feed.count == len(model)
+        assert {key: value for key, (value, _) in pairs.items()} == model

@@ -126,7 +126,8 @@ def test_forwarded_calls_have_the_callers_permissions_sessions_and_quota(site: S
     own = stubs[1].OpenSnapshot(pb.OpenSnapshotRequest(), timeout=SECONDS, metadata=ann).snapshot
     for stub in stubs:
         page = stub.SnapshotScan(pb.SnapshotScanRequest(snapshot=own), timeout=SECONDS, metadata=ann)
-        assert page == pb.ScanReply(items=[pb.Item(key=b"app/n", value=b"4")])
+        current = stub.Get(pb.GetRequest(key=b"app/n", want_version=True), timeout=SECONDS, metadata=ann)
+        assert page == pb.ScanReply(items=[pb.Item(key=b"app/n", value=b"4", version=current.version)])
         for method, request in (
             (stub.OpenSnapshot, pb.OpenSnapshotRequest(start=b"a", end=b"b")),
             (stub.SnapshotGet, pb.SnapshotGetRequest(snapshot=whole, keys=[b"word"])),

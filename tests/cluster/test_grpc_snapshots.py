@@ -20,6 +20,7 @@ async def test_any_replica_reads_a_snapshot_after_writes_and_moves(world: World)
         await clerk.put(key, value)
     services = cycle([service_at(world, server) for server in servers(world, 1, 2)])
     token = (await next(services).OpenSnapshot(pb.OpenSnapshotRequest(), Context(30))).snapshot
+    versions = {key: entry.version async for key, entry in clerk.scan_entries()}
     await clerk.delete_range(b"\0", b"\xff")
     await world.move((await world.config()).lookup(HERE).id, 2)
     await world.settle()
@@ -29,6 +30,7 @@ async def test_any_replica_reads_a_snapshot_after_writes_and_moves(world: World)
         while True:
             page = await next(services).SnapshotScan(request, Context())
             found += [(item.key, item.value) for item in page.items]
+            assert all(item.version == versions[item.key] for item in page.items)
             if not page.more:
                 break
             setattr(request, "end" if reverse else "start", page.next)

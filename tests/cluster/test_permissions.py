@@ -117,6 +117,7 @@ CLERK = (
     (WRITE, "delete_prefix", PREFIX),
     (WRITE, "batch", ("put", KEY, "1"), ("put", NEAR, "1")),
     (WRITE, "batch", ("append", KEY, "1"), ("expire", KEY, 60), ("delete", KEY)),
+    (WRITE, "batch", ("put_if", KEY, "1", 0)),
     (WRITE, "batch", ("cas", KEY, None, "1"), ("put_if_absent", KEY, "1"), ("incr", KEY)),
     *(
         (WRITE, "atomic", step, ("put", other, "1"))
@@ -273,9 +274,9 @@ def test_a_call_that_is_not_in_the_table_fails():
 
     for clerk in (ShardClerk, AsyncShardClerk):
         assert public(clerk) == WITHOUT | {name for _, name, *_ in CLERK}
-    assert public(AsyncAtomic) == steps("atomic") | {"commit", "execute", "close", "is_empty"}
     assert public(AsyncBatch) == steps("batch") | {"execute"}
     # A caller that has a lock to `require` has already passed the permission check for its key.
+    assert public(AsyncAtomic) == steps("atomic") | {"commit", "execute", "close", "is_empty", "require"}
     assert public(AsyncTransaction) == steps("transaction") | {"settle", "require"}
     # Snapshots need real groups: test_grpc_processes.py checks their permissions.
     assert {path for path in GRPC_PERMISSIONS if "KV/" in path and "Snapshot" not in path} == {

@@ -66,11 +66,15 @@ PROTOCOL_METHOD = re.compile(r"__(a?(enter|exit|iter|next)|(get|set|del)item|con
 
 
 def missing(promised: set[str], found: set[str]) -> set[str]:
-    """The promised facts that no longer hold. What was required may become optional."""
+    """The promised facts that no longer hold. What was required may become optional, and a `Mirror` may become
+    its subclass `AsyncMirror`.
+    """
     gone = promised - found
     for fact in promised - found:
         if fact.endswith(" is required"):
             gone -= {fact} if fact.removesuffix(" is required") in found else set()
+        elif fact.replace(" returns Mirror", " returns AsyncMirror") in found:
+            gone -= {fact}
         elif " needs exactly: " in fact:
             name, needed = fact.split(" needs exactly: ")
             now = next((each for each in found if each.startswith(f"{name} needs exactly: ")), None)

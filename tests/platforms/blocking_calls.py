@@ -19,7 +19,7 @@ import threading  # noqa: E402
 import time  # noqa: E402
 from pathlib import Path  # noqa: E402
 
-from shardkv import Claim, ShardClerk  # noqa: E402
+from shardkv import ANY_VERSION, Claim, ShardClerk  # noqa: E402
 from shardkv.cli.main import main  # noqa: E402
 from shardkv.client import waiting  # noqa: E402
 
@@ -32,6 +32,7 @@ class Open:
 
     def __init__(self):
         self.snapshot, self.watch = clerk.snapshot(), clerk.watch("quiet/")
+        self.mirror = clerk.mirror("mirrored/")
         self.lock, self.registration = clerk.lock("held", ttl=600), clerk.register("service", "", ttl=600)
         self.lock.acquire()
         self.registration.acquire()
@@ -61,6 +62,13 @@ def lose_lock():
     (lock := clerk.lock("broken", ttl=2)).acquire()
     clerk.delete("broken")
     assert lock.lost.wait()
+
+
+def wait_for_a_change():
+    """While the cluster is suspended, the other thread's write never ends."""
+    value = os.urandom(8)
+    threading.Thread(target=clerk.put, args=("mirrored/other", value), daemon=True).start()
+    assert objects.mirror.wait(lambda: objects.mirror.get("mirrored/other") == value)
 
 
 def command(line):
@@ -123,9 +131,13 @@ CALLS = {
     "watch": lambda: next(clerk.watch("k")),
     "mirror": lambda: use(clerk.mirror("k")),
     "Snapshot.get": lambda: objects.snapshot.get("k"),
+    "Snapshot.get_entry": lambda: objects.snapshot.get_entry("k"),
     "Snapshot.scan": lambda: list(objects.snapshot.scan()),
     "Snapshot.count": lambda: objects.snapshot.count(),
     "Watch.next": lambda: objects.watch.next(),
+    "Mirror.put_if": lambda: objects.mirror.put_if("mirrored/own", "1", ANY_VERSION),
+    "Mirror.delete_if": lambda: objects.mirror.delete_if("mirrored/own", ANY_VERSION),
+    "Mirror.wait": wait_for_a_change,
     "Lock.update": lambda: objects.registration.update("new"),
     **{f"shardkv {line}": command(line) for line in COMMANDS},
     "Lock.release": lambda: objects.lock.release(),

@@ -1,19 +1,22 @@
 """The wire format of entries: a key's value, version, TTL and lock flag, read at once. This module is pure.
 
     request                                    reply
-    a `TTL` read with FOR_READ or              one entry
-    FOR_TRANSACTION as its value
+    a `TTL` read with FOR_READ,                one entry
+    FOR_TRANSACTION or FOR_BOTH as its value
     a range read with the flag `ENTRIES`       a page whose values are entries
 
-    entry    flags u8 | TTL in ms u64 | stamp length u8 | stamp | value
+    entry    flags u8 | TTL in ms u64 | length of the next two u8 | stamp | version u64 | value
 
 Servers of 0.3 ignore the value of a `TTL` read and reply with at most eight bytes, which is shorter than any
 entry. That is how a clerk recognizes them.
 
 The *stamp* is a version of the key's expiry. It changes whenever the key's deadline or holder changes, and a
 transaction includes it in its expectation (`transactions.fingerprint_of_entry`). It is opaque, except that it
-ends with the holder's fencing token. An entry without a stamp has the key's version (`versions.py`) in its
-place, where older clerks skip it.
+ends with the holder's fencing token.
+
+The flags say whether the stamp and the key's version (`versions.py`) are present. Older clerks skip a version
+that stands alone, but would take one that follows a stamp for a part of it. So only FOR_BOTH gets the two
+together. Servers up to 0.8 take FOR_BOTH for FOR_READ, and reply without a stamp.
 """
 
 from __future__ import annotations
@@ -25,8 +28,10 @@ from shardkv.wire.kv.frames import MalformedFrame
 
 HEADER = struct.Struct("<BQB")
 HAS_TTL, IS_LOCK, HAS_STAMP, HAS_VERSION = 1, 2, 4, 8
-FOR_READ, FOR_TRANSACTION = b"\1", b"\2"  # Only a read for a transaction gets a stamp.
-TOKEN_BYTES = 8
+FOR_READ = b"\1"  # Requests the version.
+FOR_TRANSACTION = b"\2"  # Requests the stamp.
+FOR_BOTH = b"\3"  # Requests the stamp and the version.
+TOKEN_BYTES = VERSION_BYTES = 8
 NO_TTL_STAMP = b""  # The stamp of every key that does not expire.
 
 
@@ -37,15 +42,17 @@ class WireEntry(NamedTuple):
     ttl_ms: int | None  # None if the key does not expire.
     is_lock: bool = False
     stamp: bytes | None = None  # None if it was not requested, or if the group cannot validate deadlines.
-    version: int | None = None  # None below feature level 6, in a snapshot, and if there is a stamp.
+    version: int | None = None  # None if it was not requested, and below feature level 6.
 
 
 def pack_entry(entry: WireEntry) -> bytes:
     value, ttl_ms, is_lock, stamp, version = entry
     flags = HAS_TTL * (ttl_ms is not None) | IS_LOCK * is_lock | HAS_STAMP * (stamp is not None)
-    if version and stamp is None:
-        flags, stamp = flags | HAS_VERSION, version.to_bytes(8, "big")
-    return b"".join((HEADER.pack(flags, ttl_ms or 0, len(stamp or b"")), stamp or b"", value))
+    stamp_and_version = stamp or b""
+    if version:
+        flags |= HAS_VERSION
+        stamp_and_version += version.to_bytes(VERSION_BYTES, "big")
+    return b"".join((HEADER.pack(flags, ttl_ms or 0, len(stamp_and_version)), stamp_and_version, value))
 
 
 def fencing_token_in(entry: WireEntry) -> int | None:
@@ -64,14 +71,15 @@ def unpack_entry(data: bytes) -> WireEntry:
     """Unpack the output of `pack_entry`. Raises MalformedFrame."""
     if not is_entry(data):
         raise MalformedFrame("an entry is shorter than its header")
-    flags, ttl_ms, stamp_bytes = HEADER.unpack_from(data)
-    end = HEADER.size + stamp_bytes
-    if end > len(data):
-        raise MalformedFrame("the stamp of an entry is truncated")
+    flags, ttl_ms, length = HEADER.unpack_from(data)
+    value_at = HEADER.size + length
+    version_at = value_at - VERSION_BYTES if flags & HAS_VERSION else value_at
+    if value_at > len(data) or version_at < HEADER.size:
+        raise MalformedFrame("the stamp or the version of an entry is truncated")
     return WireEntry(
-        data[end:],
+        data[value_at:],
         ttl_ms if flags & HAS_TTL else None,
         bool(flags & IS_LOCK),
-        data[HEADER.size : end] if flags & HAS_STAMP else None,
-        int.from_bytes(data[HEADER.size : end], "big") if flags & HAS_VERSION else None,
+        data[HEADER.size : version_at] if flags & HAS_STAMP else None,
+        int.from_bytes(data[version_at:value_at], "big") if flags & HAS_VERSION else None,
     )

@@ -42,7 +42,7 @@ from shardkv.storage.prefetch import TRIAL_KEYS
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import FOR_TRANSACTION, pack_entry
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, pack_entry
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import (
     COMPARE,
@@ -346,19 +346,17 @@ def _read_one(
         found = value_in(machine.engine.get(layout.data_key(key)), machine.has_versions)
         return (Status.NOT_FOUND, b"") if found is None else (Status.OK, found)
     if kind == TTL:
-        if (
-            value == FOR_TRANSACTION
-            and machine.level < Feature.EXACT_DEADLINES.level
-            and budget.upgrade_is_imminent()
-        ):
+        wants_stamp = value in (FOR_TRANSACTION, FOR_BOTH)
+        if wants_stamp and machine.level < Feature.EXACT_DEADLINES.level and budget.upgrade_is_imminent():
             return Status.NOT_YET, b""
         found = machine.engine.get(layout.data_key(key))
         if found is None:
             return Status.NOT_FOUND, b""
         if value:
             (entry,) = wire_entries(machine, descriptor, [(key, found)])
-            stamp = machine.expiry.deadline_version(key) if value == FOR_TRANSACTION else None
-            return Status.OK, pack_entry(entry._replace(stamp=stamp))
+            stamp = machine.expiry.deadline_version(key) if wants_stamp else None
+            version = None if value == FOR_TRANSACTION else entry.version
+            return Status.OK, pack_entry(entry._replace(stamp=stamp, version=version))
         remaining_ms = machine.expiry.ttl_ms(key)
         return Status.OK, b"" if remaining_ms is None else pack_ttl(remaining_ms)
     if kind == COMPARE and not machine.has_versions and needs_versions(kind, value):

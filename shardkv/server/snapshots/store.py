@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
+from operator import attrgetter
 
 from shardkv.raft.errors import StorageError
 from shardkv.raft.replica import Replica
 from shardkv.server.reads import pages
 from shardkv.server.snapshots.options import SnapshotOptions
 from shardkv.state import layout
+from shardkv.state.barriers import served_shards
 from shardkv.state.expiry import ttl_at
+from shardkv.state.floors import Floors
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.read_sets import items_of_section
@@ -72,6 +75,21 @@ class _FrozenTtls:
         return ttl_at(entry, self._now_ms)
 
 
+def _floors_of(shards: Iterable[ShardDescriptor]) -> Floors:
+    """The floors of these shards as those of one. They are empty if a shard has no versions.
+
+    A snapshot keeps the floors of its own instant: a later one may belong to a restored value.
+    """
+    floors = list[tuple[bytes, int]]()
+    for shard in sorted(shards, key=attrgetter("start")):
+        if not shard.floors:
+            return ()
+        (_, first_floor), *later_floors = shard.floors
+        floors.append((shard.start if floors else b"", first_floor))
+        floors += later_floors
+    return tuple(floors)
+
+
 class OpenSnapshot:
     """One snapshot at this replica. Implements `pages.PageSource`."""
 
@@ -79,6 +97,7 @@ class OpenSnapshot:
         self.view, self.ranges = machine.engine.view(), ranges
         self.engine, self.has_versions = _ViewReader(self.view), machine.has_versions
         self.expiry = _FrozenTtls(self.engine, machine.expiry.now_ms)
+        self._floors = _floors_of(served_shards(machine.ownership, ranges))
         self.opened_at = self.used_at = now
         # The bytes that older views pin, such as a backup's, are not charged to this snapshot.
         self.others_bytes = machine.engine.pinned_bytes()
@@ -96,7 +115,7 @@ class OpenSnapshot:
             if kind == GET:
                 found = value_in(self.engine.get(layout.data_key(key)), self.has_versions)
                 return (Status.NOT_FOUND, b"") if found is None else (Status.OK, found)
-            bounds = ShardDescriptor(0, start=span[0], end=span[1])
+            bounds = ShardDescriptor(0, start=span[0], end=span[1], floors=self._floors)
             if kind == RANGE_BACK and not bounds.ends_in(key):
                 return Status.WRONG_SHARD, b""
             page, _ = pages.read_page(self, bounds, kind, key, value, pages.SCAN_PAGE_BYTES, timer)

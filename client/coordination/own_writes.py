@@ -1,0 +1,93 @@
+"""Read-your-writes for a mirror: which of its own writes are ahead of its watch. This module does no I/O.
+
+A write's reply and its watch event race. The mirror shows whichever comes first, and never goes back to an
+older version of the key. Only the versions of one key are compared. They rise through splits, moves and
+elections, and a watch orders the changes of each key, so no cluster-wide revision is needed.
+
+1. From before a write is sent, record the highest version that the mirror has seen for its key.
+2. If the write succeeds with a higher version, show it. It is now *ahead* of the watch, whose older events for
+   the key are ignored.
+3. It stops being ahead when the watch delivers the same or a higher version.
+4. A listing reports no deletions. If it lacks the key, it is either older than the write, or the key was
+   deleted afterwards, and no event will ever say so. The write is then *unlisted*, and a read decides.
+5. The second listing that arrives after the write's reply was requested after that reply. So it has the write
+   or a later state, and the write stops being ahead. This drops the deletions that no event will confirm.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+from shardkv.client.coordination.watches import Event, Reset
+from shardkv.shardctrler.shard_map import inside
+from shardkv.wire.kv.versions import ANY_VERSION
+
+
+@dataclass(slots=True, eq=False)
+class OwnWrite:
+    """A put or a delete through a mirror."""
+
+    key: bytes
+    value: bytes | None  # None for a delete.
+    version: int = 0  # The version that the servers gave it, or 0 until it has succeeded.
+    seen_version: int = 0  # The highest version of the key from any other source since the write began.
+    is_unlisted: bool = False  # A listing lacks the key, and neither an event nor a read has explained why.
+    listings: int = 0  # The listings of the key that have arrived since the write has been ahead.
+    is_recorded: bool = False  # The mirror shows this write or a later one.
+
+
+class OwnWrites:
+    """The own writes of one feed. Everything but `under_way` belongs to the feed's event loop."""
+
+    def __init__(self, previous: Self | None) -> None:
+        # An ordered set, which the writers change on their own threads, each time in one atomic step. A write
+        # may outlast its feed, so the feeds of one mirror share this.
+        self.under_way: dict[OwnWrite, None] = {} if previous is None else previous.under_way
+        self.ahead: dict[bytes, OwnWrite] = {}
+
+    def on_success(self, write: OwnWrite) -> bool:
+        """Record a write that has its version, and return whether it is ahead of all that the mirror shows."""
+        if write not in self.under_way:
+            return False  # Its caller was interrupted. Events may have passed unrecorded since then.
+        if write.version <= write.seen_version:
+            return False
+        # The replies to concurrent writes of one key may be recorded in any order.
+        for other in list(self.under_way):
+            if other.key == write.key and other is not write:
+                other.seen_version = max(other.seen_version, write.version)
+        self.ahead[write.key] = write
+        return True
+
+    def on_events(self, events: Sequence[Event]) -> None:
+        """Record the events of one reply. The mirror must ignore those whose keys are still `ahead`."""
+        if not events or not (self.under_way or self.ahead):
+            return
+        by_key = defaultdict[bytes, set[OwnWrite]](set)
+        for write in [*self.under_way.copy(), *self.ahead.values()]:
+            by_key[write.key].add(write)
+        for event in events:
+            if isinstance(event, Reset):
+                for key, writes in by_key.items():
+                    if inside(key, event.start, event.end):
+                        self._on_reset(writes)
+                continue
+            for write in by_key.get(event.key, ()):
+                # An event without a version cannot be ordered. Ignoring it could freeze the key for good.
+                write.seen_version = max(write.seen_version, event.version or ANY_VERSION)
+                write.is_unlisted = False
+        self.ahead = {
+            key: write
+            for key, write in self.ahead.items()
+            if write.seen_version < write.version and write.listings < 2
+        }
+
+    def _on_reset(self, writes: set[OwnWrite]) -> None:
+        for write in writes:
+            write.is_unlisted = True  # The key's event in the listing, if there is one, clears this.
+            write.listings += self.is_ahead(write)
+
+    def is_ahead(self, write: OwnWrite) -> bool:
+        return self.ahead.get(write.key) is write
