@@ -14,11 +14,13 @@ from shardkv.client._async.namespaces import (
     AsyncNamespaceSnapshot,
     AsyncNamespaceTransaction,
 )
+from shardkv.client._async.queues import AsyncQueue
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client._sync.clerk import ShardClerk
 from shardkv.client._sync.keys import Batch
 from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, NamespaceSnapshot, NamespaceTransaction
+from shardkv.client._sync.queues import Queue
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
@@ -36,6 +38,7 @@ from shardkv.client.errors import (
     Busy,
     ChangesLost,
     Claim,
+    ClaimLost,
     ClerkClosed,
     CounterOverflow,
     DeadlineExceeded,
@@ -63,6 +66,8 @@ from shardkv.client.errors import (
 )
 from shardkv.client.history import PastChange
 from shardkv.client.namespaces import NamespaceBatch
+from shardkv.client.queues.inventory import QueueStats
+from shardkv.client.queues.jobs import BuriedJob, Job
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.versions import ANY_VERSION
@@ -82,6 +87,7 @@ __all__ = [
     "AsyncNamespaceAtomic",
     "AsyncNamespaceSnapshot",
     "AsyncNamespaceTransaction",
+    "AsyncQueue",
     "AsyncShardClerk",
     "AsyncSnapshot",
     "AsyncTransaction",
@@ -94,10 +100,12 @@ __all__ = [
     "BatchError",
     "BatchTooLarge",
     "BeingRestored",
+    "BuriedJob",
     "Busy",
     "Change",
     "ChangesLost",
     "Claim",
+    "ClaimLost",
     "ClerkClosed",
     "Codec",
     "CounterOverflow",
@@ -106,6 +114,7 @@ __all__ = [
     "Entry",
     "ForkedClerk",
     "Holder",
+    "Job",
     "KeyTooLarge",
     "Limits",
     "Lock",
@@ -126,6 +135,8 @@ __all__ = [
     "PartlyDeleted",
     "PastChange",
     "PermissionDenied",
+    "Queue",
+    "QueueStats",
     "Reset",
     "SessionExpired",
     "ShardClerk",

@@ -27,6 +27,7 @@ from weakref import WeakSet
 
 from shardkv.client import forks
 from shardkv.client.coordination.leases import LeaseKeepAlive
+from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.coordination.watches import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
 from shardkv.client.errors import (
     Busy,
@@ -61,6 +62,7 @@ from shardkv.client.operations import (
     TransactionOperation,
     WaitCause,
 )
+from shardkv.client.queues.clock import JobClock
 from shardkv.client.requests import quoted
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
@@ -163,7 +165,11 @@ class ClerkCore:
         self._coordinator = Coordinator(self, self._router, rng)
         self._watches = WatchManager(dialer, self._router, rng)
         self._queued_watches = WeakSet[WatchManager]()
-        self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, self._send_request, self._router)
+        self.renewals = RenewalScheduler()
+        self.keep_alive = LeaseKeepAlive(
+            self, self._clerk_id, rng, self._send_request, self._router, self.renewals
+        )
+        self.job_clock = JobClock(rng)
         self.snapshots = SnapshotClient(dialer, self._router, rng, self._wait_for_map)
         self._history_calls = GroupCalls(dialer, self._router, rng, SnapshotOptions())
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -175,6 +181,11 @@ class ClerkCore:
         self._closing: asyncio.Task[None] | None = None
         self._forks = forks.generation
         self._closed = False
+        self._is_giving_up = False  # Whether `close` is releasing the leases and the claims right now.
+
+    @property
+    def rng(self) -> Random:
+        return self._rng
 
     # ---- For the drivers
 
@@ -279,7 +290,7 @@ class ClerkCore:
         await self.snapshots.close()
         await self._history_calls.close()
         await self.limits.close()
-        await self.keep_alive.close(CLOSE_SECONDS)
+        await self._give_up_leases_and_claims()
         await self._coordinator.close(CLOSE_SECONDS)
         cancel(self._sweep_timer)
         for operation in list(self._outstanding):
@@ -297,7 +308,24 @@ class ClerkCore:
         await self._router.close()
         await self._dialer.close()
 
-    # ---- For the coordinator and the lease keep-alive
+    async def _give_up_leases_and_claims(self) -> None:
+        # The keep-alive may have waiters and releases under way, even if it holds no lease.
+        holders = dict.fromkeys([self.keep_alive, *self.renewals.stop()])
+        self._is_giving_up = True
+        try:
+            await asyncio.gather(*[holder.close(CLOSE_SECONDS) for holder in holders])
+        finally:
+            self._is_giving_up = False
+
+    # ---- For the coordinator, the lease keep-alive and the queues
+
+    def submit_upkeep(self, transaction: TransactionOperation) -> None:
+        """Like `submit`, for a transaction that renews or ends claims on jobs. `close` may still send one."""
+        if self._is_giving_up and self._router.config is not None:
+            self.adopt(transaction, WRITE_TRAFFIC)
+            self._route(transaction, WRITE_TRAFFIC)
+        else:
+            self.submit(transaction, WRITE_TRAFFIC)
 
     def submit_internal(self, operation: Operation, traffic_class: int = PARTICIPANT_TRAFFIC) -> None:
         """Submit a part of a transaction, or a lease operation.

@@ -18,6 +18,7 @@ ShardKVError
 │   │   └── PartlyDeleted    a delete_range stopped after `deleted` keys; keys from `rest` on may remain
 │   └── LockTimeout      other callers held the lock for the whole wait
 ├── LockLost             the lock was lost before the end of its block, and another caller may hold it
+├── ClaimLost            a queue's job no longer belongs to this worker
 ├── TransactionConflict  something that the transaction read has changed since
 ├── TransactionClosed    the transaction has ended and accepts no more calls
 ├── TransactionMisused   two threads or tasks in one transaction, or one transaction in another
@@ -207,6 +208,18 @@ class LockLost(ShardKVError):
     """The lock was lost before its block ended, so another holder may have done the same work concurrently."""
 
 
+class ClaimLost(ShardKVError):
+    """A queue's job no longer belongs to this worker. The call had no effect on the jobs in `jobs`.
+
+    Usually another worker has taken the job, because this one was paused or cut off for longer than the TTL.
+    """
+
+    def __init__(self, text: str, jobs: Sequence[Any] = ()) -> None:
+        """`jobs` are those jobs of the call that were lost."""
+        super().__init__(text)
+        self.jobs = tuple(jobs)
+
+
 class TransactionConflict(ShardKVError):
     """Something that the transaction read has changed. It had no effect and never will, so run it again.
 
@@ -294,8 +307,8 @@ class ClerkClosed(ShardKVError):
 
 
 class ForkedClerk(ShardKVError):
-    """A forked child used a lock that its parent holds, or a transaction that its parent opened. The call had
-    no effect. The clerk itself keeps working in the child.
+    """A forked child used a lock or a job that its parent holds, or a transaction that its parent opened. The
+    call had no effect. The clerk itself keeps working in the child.
     """
 
 

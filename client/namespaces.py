@@ -32,6 +32,7 @@ from shardkv.client.requests import (
     quoted,
     to_bytes,
 )
+from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.client.txn.buffer import AsyncTransactionBase
 from shardkv.wire.kv.frames import FIRST_KEY, after_prefix
 
@@ -188,12 +189,37 @@ class Translator(Generic[KeyT, ValueT]):
         return head.decode() + chr(point)
 
 
-class NamespaceBatch(Generic[KeyT, ValueT]):
+# These collect writes, which take effect later.
+Writer = AsyncTransactionBase | AtomicBuilder | BatchBuilder
+
+
+class WriterView:
+    """The common base of a namespace's views of a transaction, an atomic builder and a batch."""
+
+    @property
+    @abstractmethod
+    def _writer(self) -> Writer: ...
+
+
+def writer_behind(target: Writer | WriterView) -> Writer:
+    """Return the object that takes full keys and encoded values. Raises TypeError."""
+    if isinstance(target, WriterView):
+        return target._writer
+    if not isinstance(target, Writer):
+        raise TypeError(f"`within` takes a transaction, an atomic builder or a batch, not {target!r}")
+    return target
+
+
+class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
     """A namespace's view of a batch, blocking or async. Each method queues a write, as in `Batch`."""
 
     def __init__(self, batch: BatchBuilder, translator: Translator[KeyT, ValueT]) -> None:
         self._batch = batch
         self._translator: Translator[KeyT, ValueT] = translator
+
+    @property
+    def _writer(self) -> Writer:
+        return self._batch
 
     @property
     def results(self) -> list[Outcome]:
@@ -236,11 +262,15 @@ class NamespaceBatch(Generic[KeyT, ValueT]):
         self._batch.expire(self._translator.full_key(key), ttl)
 
 
-class AsyncTransactionViewBase(Generic[KeyT, ValueT]):
+class AsyncTransactionViewBase(WriterView, Generic[KeyT, ValueT]):
     """The methods of a namespace's view of a transaction that do not contact a server."""
 
     _tx: AsyncTransactionBase
     _translator: Translator[KeyT, ValueT]
+
+    @property
+    def _writer(self) -> Writer:
+        return self._tx
 
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` at the commit."""

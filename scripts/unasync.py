@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 MADE = {
     "client/_async/namespaces.py": "client/_sync/namespaces.py",
     "client/_async/keys.py": "client/_sync/keys.py",
+    "client/_async/queues.py": "client/_sync/queues.py",
     "client/_async/clerk.py": "client/_sync/clerk.py",
     "client/_async/snapshots.py": "client/_sync/snapshots.py",
     "client/_async/transactions.py": "client/_sync/transactions.py",

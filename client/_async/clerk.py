@@ -16,14 +16,14 @@ from __future__ import annotations
 
 from typing import Any, overload
 
-from shardkv.client._async.keys import AsyncKeys
 from shardkv.client._async.namespaces import AsyncNamespace
+from shardkv.client._async.queues import AsyncQueues
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
 
 
-class AsyncShardClerk(AsyncKeys):
+class AsyncShardClerk(AsyncQueues):
     """The client of a shardkv cluster. It binds to each event loop that uses it.
 
     Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key

@@ -143,6 +143,12 @@ class AsyncDriver(ClerkBase):
         self._check_caller()
         return await work()
 
+    async def _on_loop_or_undo(
+        self, work: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None
+    ) -> T:
+        """Like `_on_loop`. A cancellation always reaches the coroutine itself, so there is nothing to undo."""
+        return await self._on_loop(work)
+
     async def _submit_many(
         self,
         requests: Iterable[Request],

@@ -15,11 +15,12 @@ from datetime import datetime, timedelta
 from functools import partial, wraps
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
-from shardkv.client._async.keys import AsyncKeys
 from shardkv.client._async.opening import Opening
+from shardkv.client._async.queues import AsyncQueue, AsyncQueues
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
+from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.coordination.locks import LockBase
 from shardkv.client.coordination.mirror import AsyncMirror, translate_mirror
 from shardkv.client.coordination.watch_iterators import AsyncWatch, translate_watch
@@ -28,8 +29,9 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history import PastChange
-from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator
+from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator, Writer, WriterView
 from shardkv.client.operations import Consistency
+from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
@@ -55,7 +57,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: AsyncKeys,
+        clerk: AsyncQueues,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],
@@ -86,6 +88,23 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         """Return a namespace inside this one. By default, it has the same codec."""
         return AsyncNamespace(
             self._clerk, self._translator.nested(prefix, codec), self._deadline, self._remaining
+        )
+
+    def queue(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = DEFAULT_TTL,
+        max_attempts: int = DEFAULT_MAX_ATTEMPTS,
+        max_duration: Ttl | None = None,
+    ) -> AsyncQueue[ValueT]:
+        """Return a work queue inside this namespace, with its codec. See the clerk's `queue`."""
+        return self._clerk.queue(
+            self.full_key(name),
+            ttl=ttl,
+            max_attempts=max_attempts,
+            max_duration=max_duration,
+            codec=self._translator.codec,
         )
 
     # ---- Transactions, batches and snapshots
@@ -693,12 +712,16 @@ class AsyncNamespaceTransaction(AsyncTransactionViewBase[KeyT, ValueT]):
         return await self._tx.get(full_key)
 
 
-class AsyncNamespaceAtomic(Generic[KeyT, ValueT]):
+class AsyncNamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
     """A namespace's view of a one-shot transaction. Get one from `AsyncNamespace.atomic` or `within`."""
 
     def __init__(self, atomic: AsyncAtomic, translator: Translator[KeyT, ValueT]) -> None:
         self._atomic = atomic
         self._translator: Translator[KeyT, ValueT] = translator
+
+    @property
+    def _writer(self) -> Writer:
+        return self._atomic
 
     def expect(self, key: Key, value: ValueT) -> Self:
         """Commit only if `key` holds the encoding of `value`, byte for byte."""

@@ -18,14 +18,14 @@ from __future__ import annotations
 
 from typing import Any, overload
 
-from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.namespaces import Namespace
+from shardkv.client._sync.queues import Queues
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
 
 
-class ShardClerk(Keys):
+class ShardClerk(Queues):
     """The blocking client of a shardkv cluster. Any number of threads may share it.
 
     Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key

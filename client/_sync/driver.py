@@ -228,6 +228,18 @@ class Driver(ClerkBase):
         self._check_caller()
         return LoopCall(self._loop, work).start().result()
 
+    def _on_loop_or_undo(
+        self, work: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None
+    ) -> T:
+        """Like `_on_loop`, but an interruption cancels the coroutine, or passes its result to `undo`."""
+        self._check_caller()
+        call = LoopCall(self._loop, work)
+        try:
+            return call.start().result()
+        except BaseException:
+            call.cancel(undo)
+            raise
+
     def _submit_many(
         self,
         requests: Iterable[Request],

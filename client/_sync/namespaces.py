@@ -18,10 +18,11 @@ from functools import partial, wraps
 from operator import call
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
-from shardkv.client._sync.keys import Keys
+from shardkv.client._sync.queues import Queue, Queues
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
+from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.coordination.locks import LockBase
 from shardkv.client.coordination.mirror import Mirror, translate_mirror
 from shardkv.client.coordination.watch_iterators import Watch, translate_watch
@@ -30,8 +31,9 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history import PastChange
-from shardkv.client.namespaces import NamespaceBatch, TransactionViewBase, Translator
+from shardkv.client.namespaces import NamespaceBatch, TransactionViewBase, Translator, Writer, WriterView
 from shardkv.client.operations import Consistency
+from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
@@ -57,7 +59,7 @@ class Namespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: Keys,
+        clerk: Queues,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],
@@ -87,6 +89,23 @@ class Namespace(Generic[KeyT, ValueT]):
     def namespace(self, prefix: Key, *, codec: Codec[Any] | None = None) -> Namespace[KeyT, Any]:
         """Return a namespace inside this one. By default, it has the same codec."""
         return Namespace(self._clerk, self._translator.nested(prefix, codec), self._deadline, self._remaining)
+
+    def queue(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = DEFAULT_TTL,
+        max_attempts: int = DEFAULT_MAX_ATTEMPTS,
+        max_duration: Ttl | None = None,
+    ) -> Queue[ValueT]:
+        """Return a work queue inside this namespace, with its codec. See the clerk's `queue`."""
+        return self._clerk.queue(
+            self.full_key(name),
+            ttl=ttl,
+            max_attempts=max_attempts,
+            max_duration=max_duration,
+            codec=self._translator.codec,
+        )
 
     # ---- Transactions, batches and snapshots
 
@@ -681,12 +700,16 @@ class NamespaceTransaction(TransactionViewBase[KeyT, ValueT]):
         return self._tx.get(full_key)
 
 
-class NamespaceAtomic(Generic[KeyT, ValueT]):
+class NamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
     """A namespace's view of a one-shot transaction. Get one from `Namespace.atomic` or `within`."""
 
     def __init__(self, atomic: Atomic, translator: Translator[KeyT, ValueT]) -> None:
         self._atomic = atomic
         self._translator: Translator[KeyT, ValueT] = translator
+
+    @property
+    def _writer(self) -> Writer:
+        return self._atomic
 
     def expect(self, key: Key, value: ValueT) -> Self:
         """Commit only if `key` holds the encoding of `value`, byte for byte."""

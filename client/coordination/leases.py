@@ -27,6 +27,7 @@ from typing import Protocol
 from shardkv.client import legacy
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.reentry import CallSite
+from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.coordination.watches import Reset, WatchBuffer
 from shardkv.client.errors import (
     BadRequest,
@@ -62,8 +63,9 @@ class LeaseOptions:
     lease_valid_fraction: float = 0.9
     # A lease is renewed this many times per TTL.
     renewals_per_ttl: int = 3
-    # The longest interval between two checks of the clock, so that a holder soon notices that its machine was
-    # suspended.
+    # A renewal may come this fraction of the TTL early, so that most leases are renewed together.
+    early_renewal_fraction: float = 1 / 12
+    # The longest delay before a failed renewal or watch is tried again.
     check_seconds: float = 1.0
     # The clerk tries for this long to learn the outcome of an acquisition or a release.
     outcome_timeout_seconds: float = 60.0
@@ -71,6 +73,10 @@ class LeaseOptions:
     first_waiter_seconds: float = 0.5
     # A caller behind such a waiter checks at this interval that a slot is still free.
     free_slot_seconds: float = 0.1
+
+    def retry_seconds(self, ttl: float) -> float:
+        """Return the delay after a renewal that has failed."""
+        return min(self.check_seconds, ttl / self.renewals_per_ttl)
 
 
 OPTIONS = LeaseOptions()
@@ -128,6 +134,16 @@ class LockRequest:
         return not self.flags & NUMBERED
 
 
+def check_lease_ttl(ttl: Ttl) -> float:
+    """Return the TTL of a lease or a claim in seconds. Raises TypeError or ValueError."""
+    if isinstance(ttl, bool):
+        raise TypeError(f"the ttl must be a number of seconds or a timedelta, not {ttl!r}")
+    seconds = ttl_seconds(ttl)
+    if not MIN_HOLD_MS <= seconds * 1000 <= MAX_HOLD_MS:
+        raise ValueError(f"the ttl must be from {MIN_HOLD_MS // 1000} seconds to 1 hour, not {seconds}")
+    return seconds
+
+
 def make_lock_request(
     name: str | bytes,
     slots: int | None,
@@ -143,11 +159,7 @@ def make_lock_request(
     Raises TypeError, ValueError, KeyTooLarge or ValueTooLarge.
     """
     key = check_key(name, limits)
-    if isinstance(ttl, bool):
-        raise TypeError(f"the ttl must be a number of seconds or a timedelta, not {ttl!r}")
-    ttl = ttl_seconds(ttl)
-    if not MIN_HOLD_MS <= ttl * 1000 <= MAX_HOLD_MS:
-        raise ValueError(f"the ttl must be from {MIN_HOLD_MS // 1000} seconds to 1 hour, not {ttl}")
+    ttl = check_lease_ttl(ttl)
     if wait is not None and check_seconds(wait) < 0:
         raise ValueError(f"wait must be 0 seconds or more, or None to wait for ever, not {wait}")
     if slots is not None:
@@ -246,7 +258,13 @@ class LeaseKeepAlive:
     """
 
     def __init__(
-        self, owner: KeepAliveOwner, clerk: bytes, rng: Random, send_request: StartCall, router: Router
+        self,
+        owner: KeepAliveOwner,
+        clerk: bytes,
+        rng: Random,
+        send_request: StartCall,
+        router: Router,
+        scheduler: RenewalScheduler,
     ) -> None:
         """`clerk` is the clerk's id."""
         self._owner, self._rng, self._session = owner, rng, LeaseSession(clerk)
@@ -254,7 +272,7 @@ class LeaseKeepAlive:
         self._queues = QueueClient(send_request, router, self._get, rng)
         self._leases: dict[Lease, None] = {}
         self._locks: dict[bytes, Lease] = {}  # The newest lease of each lock that is held, by its key.
-        self._renewing: asyncio.Task[None] | None = None
+        self._scheduler = scheduler
         self._releases: set[ReplyFuture] = set()
         self._streaks = legacy.LockStreaks()
         self._closed = False
@@ -446,12 +464,24 @@ class LeaseKeepAlive:
             self._streaks.on_released(lease.request.keys[0], lease.streak_start)
         return self._release(lease) if was_owned else None
 
+    def renew_due(self, now: float) -> float | None:
+        """Renew the leases that are due, and give up those that have expired. The scheduler calls this."""
+        for lease in list(self._leases):
+            is_due = lease.renew_at <= now + lease.ttl * OPTIONS.early_renewal_fraction
+            if lease.is_lost:
+                self._lose(lease)
+            elif is_due and not lease.is_renewing:
+                self._renew(lease)
+        if not self._leases:
+            return None
+        expiries = [lease.valid_until for lease in self._leases if not lease.is_registration]
+        renewals = [lease.renew_at for lease in self._leases if not lease.is_renewing]
+        return min([*expiries, *renewals], default=inf)
+
     async def close(self, timeout: float) -> None:
         """Release all leases, and wait up to `timeout` seconds for the replies."""
         self._closed = True
         self._queues.close()
-        if self._renewing is not None:
-            self._renewing.cancel()
         for lease in list(self._leases):
             self._lose(lease, is_closing=True)
         if self._releases:
@@ -490,8 +520,7 @@ class LeaseKeepAlive:
         self._leases[lease] = None
         if not request.slots and not request.is_registration:
             self._locks[lease.key] = lease
-        if self._renewing is None or self._renewing.done():
-            self._renewing = self.loop.create_task(self._renew_forever())
+        self._scheduler.add(self)
         return True
 
     def _on_late_reply(self, lease: Lease, reply: ReplyFuture) -> None:
@@ -501,19 +530,6 @@ class LeaseKeepAlive:
             if status == Status.OK and fence:
                 lease.fence = int(fence)
                 self._release(lease)
-
-    async def _renew_forever(self) -> None:
-        while self._leases:
-            time = boot_time()
-            for lease in list(self._leases):
-                if lease.is_lost:
-                    self._lose(lease)
-                elif not lease.is_renewing and lease.renew_at <= time + lease.ttl / 12:
-                    # Renew slightly early, so that most leases are renewed together.
-                    self._renew(lease)
-            expiries = [lease.valid_until for lease in self._leases if not lease.is_registration]
-            renewals = [lease.renew_at for lease in self._leases if not lease.is_renewing]
-            await asyncio.sleep(max(0.01, min([time + OPTIONS.check_seconds, *expiries, *renewals]) - time))
 
     def _renew(self, lease: Lease) -> None:
         sent_at, lease.is_renewing = boot_time(), True
@@ -542,7 +558,7 @@ class LeaseKeepAlive:
             return None  # The registration was updated meanwhile, and has another token.
         lease.renew_at = boot_time() + lease.ttl / OPTIONS.renewals_per_ttl
         if reply.cancelled() or reply.exception() is not None:
-            lease.renew_at = boot_time() + min(OPTIONS.check_seconds, lease.ttl / OPTIONS.renewals_per_ttl)
+            lease.renew_at = boot_time() + OPTIONS.retry_seconds(lease.ttl)
         elif reply.result()[0] == Status.OK:
             # A lost lock stays lost, so a reply that arrives after its lease has ended is ignored.
             if lease.is_valid or lease.is_registration:

@@ -45,6 +45,7 @@ SECTIONS = {
         "undo": "undo:undo",
         "lock": "lock:lock",
         "holder": "lock:holder",
+        "queue": "queue:queue",
     },
     "Run a cluster": {
         "up": "up:up",

@@ -85,6 +85,9 @@ class SimulatedCluster(Cluster):
             "asyncio.to_thread": without_thread,
             "time.monotonic": self._loop.time,
             "time.time": lambda: START_MS / 1000 + self._loop.time(),
+            "shardkv.client.queues.clock.wall_time_ns": lambda: int(
+                (START_MS / 1000 + self._loop.time()) * 1e9
+            ),
             "time.sleep": lambda seconds: self.wait(asyncio.sleep(seconds)),
             "random._urandom": rng.randbytes,
             "random.Random.__init__": lambda new, x=None: seed(new, rng.random() if x is None else x),

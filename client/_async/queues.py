@@ -1,0 +1,414 @@
+"""`AsyncQueue`: a work queue, for asyncio programs.
+
+    queue = clerk.queue("mail")
+    await queue.put(b"hello")
+    for job in await queue.take(16):
+        await queue.finish(job)
+
+This module checks the arguments, and builds the transactions that include the program's own writes. Everything
+else runs on the event loop of the clerk's core (`client/queues/`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Generic, Self, TypeVar, overload
+
+from shardkv.client._async.keys import AsyncKeys
+from shardkv.client._async.transactions import AsyncAtomic
+from shardkv.client.codecs import BYTES, Codec
+from shardkv.client.coordination.leases import DEFAULT_TTL
+from shardkv.client.errors import BadRequest, ClerkClosed, TransactionConflict
+from shardkv.client.generics import ValueT
+from shardkv.client.namespaces import Translator, Writer, WriterView, writer_behind
+from shardkv.client.queues import claims, inventory
+from shardkv.client.queues.claims import ClaimWrites, JobClaim
+from shardkv.client.queues.clock import JobClock
+from shardkv.client.queues.inventory import QueueStats
+from shardkv.client.queues.jobs import (
+    BuriedJob,
+    Job,
+    claim_lost_error,
+    claims_of,
+    key_and_version_of,
+    stored_payload_of,
+)
+from shardkv.client.queues.keys import JobRange, Part, QueueKeys, new_stamp, stamp_key
+from shardkv.client.queues.options import (
+    DEFAULT_MAX_ATTEMPTS,
+    MAX_TAKE,
+    QueueOptions,
+    check_count,
+    check_duration,
+    check_wait,
+    make_queue_options,
+)
+from shardkv.client.queues.store import Store
+from shardkv.client.queues.worker import log_burial
+from shardkv.client.queues.workers import Workers
+from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
+from shardkv.wire.upgrades import NO_VERSIONS_REASON
+
+T = TypeVar("T")
+
+
+class AsyncQueues(AsyncKeys):
+    """The method `queue` of `AsyncShardClerk`."""
+
+    @overload
+    def queue(
+        self, name: Key, *, ttl: Ttl = ..., max_attempts: int = ..., max_duration: Ttl | None = ...
+    ) -> AsyncQueue[bytes]: ...
+
+    @overload
+    def queue(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = ...,
+        max_attempts: int = ...,
+        max_duration: Ttl | None = ...,
+        codec: Codec[T],
+    ) -> AsyncQueue[T]: ...
+
+    def queue(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = DEFAULT_TTL,
+        max_attempts: int = DEFAULT_MAX_ATTEMPTS,
+        max_duration: Ttl | None = None,
+        codec: Codec[Any] = BYTES,
+    ) -> AsyncQueue[Any]:
+        """Return the work queue `name`, whose keys begin with `NAME/`. Creating it contacts no server.
+
+        - `ttl`: the length of a claim in seconds, from 2 seconds to 1 hour. If a worker dies or is partitioned
+          away, others get its jobs after at most about 1.2 times that.
+        - `max_attempts`: a job is buried once this many attempts have failed.
+        - `max_duration`: the seconds for which a worker may keep a job, counted from `take`. After that, the
+          attempt has failed, and others may take the job. The clerk does not stop your code. With None, a
+          worker keeps its jobs for as long as it lives.
+        - `codec`: it encodes the payloads, as in a namespace.
+
+        The servers do not store these settings, so give all workers of a queue the same ones.
+        """
+        keys = QueueKeys(check_key(name, self._limits))
+        check_key(keys.longest_key, self._limits)
+        options = make_queue_options(ttl, max_attempts, max_duration)
+        return AsyncQueue(self, keys, options, Translator(b"", codec))
+
+    # ---- Internal methods for queues
+
+    @property
+    def _job_clock(self) -> JobClock:
+        self._check_caller()
+        return self._core.job_clock
+
+    def _seconds(self, timeout: float | None) -> float:
+        return self.timeout if timeout is None else check_seconds(timeout)
+
+    def _queue_store(self) -> Store:
+        self._check_caller()
+        return Store(self._core, self._limits)
+
+    async def _run_for_queue(
+        self, work: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None = None
+    ) -> T:
+        """Run `work` on the core's event loop. An interruption cancels it, or passes its result to `undo`."""
+        return await self._on_loop_or_undo(work, undo)
+
+
+class AsyncQueue(Generic[ValueT]):
+    """A work queue. Get one from `AsyncShardClerk.queue` or `AsyncNamespace.queue`.
+
+    No job is lost, and the writes in `finish` are applied once. But a job can run more than once, so its
+    effects outside shardkv can repeat. One worker gets one producer's jobs in order, except for repeats. With
+    several workers or producers, the order is approximate.
+
+    Each object is one worker, which any number of callers may share. A forked child starts without claims.
+    A `timeout` defaults to the clerk's.
+    """
+
+    def __init__(
+        self, clerk: AsyncQueues, keys: QueueKeys, options: QueueOptions, translator: Translator[Any, ValueT]
+    ) -> None:
+        self._clerk, self._keys, self._options = clerk, keys, options
+        self._translator: Translator[Any, ValueT] = translator
+        self._workers = Workers(keys, options)
+
+    def __repr__(self) -> str:
+        return f"<AsyncQueue {quoted(self._keys.name)}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *rest: object) -> None:
+        # A job may have caused the exception. If its attempt did not count, it would end every worker in turn.
+        has_failed = kind is not None and issubclass(kind, Exception)
+        await self._close(counts_attempts=has_failed)
+
+    async def close(self) -> None:
+        """Release this worker's jobs. Waiting and later calls of `take` and `wait` raise ClerkClosed.
+
+        The end of a `with` block does the same. If an error ends the block, the attempts count as failed. They
+        also do if the clerk is closed before the queue.
+        """
+        await self._close(counts_attempts=False)
+
+    # ---- Producing
+
+    @overload
+    async def put(
+        self: AsyncQueue[bytes],
+        payload: Key,
+        *,
+        delay: Ttl = ...,
+        within: Writer | WriterView | None = ...,
+        timeout: float | None = ...,
+    ) -> str: ...
+
+    @overload
+    async def put(
+        self,
+        payload: ValueT,
+        *,
+        delay: Ttl = ...,
+        within: Writer | WriterView | None = ...,
+        timeout: float | None = ...,
+    ) -> str: ...
+
+    async def put(
+        self,
+        payload: Any,
+        *,
+        delay: Ttl = 0,
+        within: Writer | WriterView | None = None,
+        timeout: float | None = None,
+    ) -> str:
+        """Add a job that is due after `delay` seconds, and return its id.
+
+        `within` is a transaction, an atomic builder or a batch, or a namespace's view of one. The job is then
+        one of its writes, and exists only once that is committed.
+
+        Due times come from the producer's clock, and workers compare them with their own. If you repeat the
+        call after OutcomeUnknown, the job may be added twice.
+        """
+        data = self._translator.encode(payload)
+        clock = self._clerk._job_clock
+        job_id = clock.new_id()
+        key = self._keys.jobs.key(clock.due_ns(check_duration("delay", delay)), job_id)
+        if within is None:
+            await self._clerk.put(key, data, timeout=timeout)
+        else:
+            writer_behind(within).put(key, data)
+        return job_id
+
+    # ---- Working
+
+    async def take(
+        self, count: int = 1, *, wait: Ttl | None = None, timeout: float | None = None
+    ) -> list[Job[ValueT]]:
+        """Claim up to `count` of the oldest due jobs, at most 1,000. Batches cost much less than single jobs.
+
+        If no job is free, wait up to `wait` seconds for one, and then return an empty list. None waits for
+        ever, and 0 does not wait. `timeout` applies to each request. An outage that begins during the wait
+        causes an error only if it lasts until the end of the wait.
+
+        If the call is interrupted or fails, the jobs that it has claimed are released. Raises BadRequest if the
+        queue's group is below feature level 6 (`shardkv admin raise-level`).
+        """
+        check_count("count", count, MAX_TAKE)
+        wait_seconds = check_wait(wait)
+        request_seconds = self._clerk._seconds(timeout)
+        worker = self._workers.worker_for(self._clerk._queue_store())
+
+        async def take_jobs() -> list[Job[ValueT]]:
+            taken = await worker.take(count, wait_seconds, request_seconds)
+            return [Job(each, self._translator, self) for each in taken]
+
+        def release_jobs(jobs: list[Job[ValueT]]) -> None:
+            worker.release_in_background(list(claims_of(jobs, self._keys.jobs)))
+
+        return await self._clerk._run_for_queue(take_jobs, undo=release_jobs)
+
+    async def wait(self, timeout: Ttl | None = None) -> bool:
+        """Wait until `take` may find a job, and return True, or return False after `timeout` seconds.
+
+        It claims nothing, which suits a worker that shares its capacity among several queues. True is only a
+        hint, and comes at least five times per TTL. Call `take` before you wait again.
+        """
+        seconds = check_wait(timeout)
+        worker = self._workers.worker_for(self._clerk._queue_store())
+        return await self._clerk._run_for_queue(partial(worker.wait, seconds))
+
+    async def finish(
+        self, *jobs: Job[ValueT], atomic: AsyncAtomic | WriterView | None = None, timeout: float | None = None
+    ) -> None:
+        """Remove these jobs from the queue. Raises ClaimLost for those that this worker no longer has.
+
+        `atomic` is an atomic builder with the writes that the jobs cause. This call commits it, and then all
+        jobs are finished and all writes applied, or none. If one of your own expectations does not hold, it
+        raises TransactionConflict. Without `atomic`, a lost job does not keep the others from being finished.
+
+        After any other error, you still have the jobs, and may call it again. If the error was OutcomeUnknown
+        and the first call has succeeded, the second one raises ClaimLost, and applies nothing.
+        """
+        by_claim = claims_of(jobs, self._keys.jobs)
+        if atomic is not None:
+            await self._finish_with(_atomic_behind(atomic), by_claim, timeout)
+            return
+        lost = await self._end_claims(list(by_claim), claims.finish_writes, timeout)
+        if lost:
+            raise claim_lost_error([by_claim[claim] for claim in lost])
+
+    async def retry(self, job: Job[ValueT], *, delay: Ttl = 0, timeout: float | None = None) -> None:
+        """Count this attempt as failed, and move the job to the back of the queue, due after `delay` seconds.
+
+        If that was its last attempt, the job is buried instead. Raises ClaimLost, like `finish`.
+        """
+        by_claim = claims_of([job], self._keys.jobs)
+        (claim,) = by_claim
+        due_ns = self._clerk._job_clock.due_ns(check_duration("delay", delay))
+        is_buried = claim.attempt >= self._options.max_attempts
+        atomic = self._clerk.atomic()
+        if is_buried:
+            atomic.put(self._keys.buried_key(claim.job), stored_payload_of(job))
+        else:
+            new_key = self._keys.jobs.key(due_ns, job.id)
+            atomic.put(new_key, stored_payload_of(job))
+            rng = self._clerk._queue_store().clerk_core.rng
+            atomic.put(stamp_key(new_key), new_stamp(claim.attempt, rng))
+        await self._finish_with(atomic, by_claim, timeout)
+        if is_buried:
+            log_burial(self._keys.name, job.id, claim.attempt)
+
+    async def release(self, *jobs: Job[ValueT], timeout: float | None = None) -> None:
+        """Give back jobs that have not failed. They keep their places, and the attempt does not count.
+
+        A job that this worker no longer has is skipped.
+        """
+        by_claim = claims_of(jobs, self._keys.jobs)
+        rng = self._clerk._queue_store().clerk_core.rng
+        await self._end_claims(list(by_claim), claims.release_writes(rng), timeout)
+        self._workers.rewind()
+
+    # ---- Inspecting and repairing
+
+    async def size(self, *, timeout: float | None = None) -> int:
+        """Return the number of jobs that wait or are delayed. See `stats` for its cost."""
+        live = await self._pass_over(self._keys.jobs, inventory.count_jobs, timeout)
+        return live.waiting + live.delayed
+
+    async def stats(self, *, timeout: float | None = None) -> QueueStats:
+        """Count the jobs by their state. It reads all their keys, and `timeout` applies to each 1,000 keys."""
+        live = await self._pass_over(self._keys.jobs, inventory.count_jobs, timeout)
+        buried = await self._pass_over(self._keys.buried, inventory.count_jobs, timeout)
+        return replace(live, buried=buried.waiting + buried.delayed)
+
+    async def purge(self, *, timeout: float | None = None) -> int:
+        """Delete the jobs that wait or are delayed, and return their number. Running and buried jobs stay.
+
+        It is not atomic, and `timeout` applies to each request.
+        """
+        return await self._pass_over(self._keys.jobs, inventory.purge_jobs, timeout)
+
+    async def buried(self, *, timeout: float | None = None) -> AsyncIterator[BuriedJob[ValueT]]:
+        """Iterate over the buried jobs, the oldest first. They stay until you put them back or discard them."""
+        buried = self._keys.buried
+        async for key, entry in self._clerk.scan_entries(buried.start, buried.end, timeout=timeout):
+            parsed = buried.parse(key)
+            if parsed is None or parsed.part is not Part.PAYLOAD:
+                continue
+            if entry.version is None:
+                raise BadRequest(NO_VERSIONS_REASON)
+            yield BuriedJob(key, entry.value, self._translator, entry.version)
+
+    async def put_back(self, *jobs: BuriedJob[ValueT], timeout: float | None = None) -> int:
+        """Move buried jobs to the back of the queue, with all their attempts, and return their number.
+
+        A job is skipped if another caller has put it back or discarded it. `timeout` applies to each job.
+        """
+        found = [(job, *key_and_version_of(job, self._keys.buried)) for job in jobs]
+        moved = 0
+        for job, key, version in found:
+            new_key = self._keys.jobs.key(self._clerk._job_clock.now_ns(), job.id)
+            atomic = self._clerk.atomic().expect_version(key, version).delete(key)
+            atomic.put(new_key, stored_payload_of(job))
+            moved += await atomic.commit(timeout=timeout)
+        return moved
+
+    async def discard(self, *jobs: BuriedJob[ValueT], timeout: float | None = None) -> int:
+        """Delete buried jobs, and return their number. It skips jobs as `put_back` does."""
+        found = [key_and_version_of(job, self._keys.buried) for job in jobs]
+        deleted = 0
+        for key, version in found:
+            deleted += await self._clerk.delete_if(key, version, timeout=timeout)
+        return deleted
+
+    # ---- Internals
+
+    async def _pass_over(
+        self,
+        jobs: JobRange,
+        work: Callable[[Store, JobRange, float], Coroutine[Any, Any, T]],
+        timeout: float | None,
+    ) -> T:
+        """Run a function of `inventory.py` on one of the queue's lists."""
+        store = self._clerk._queue_store()
+        return await self._clerk._run_for_queue(partial(work, store, jobs, self._clerk._seconds(timeout)))
+
+    async def _end_claims(
+        self, ended: Sequence[JobClaim], writes: ClaimWrites, timeout: float | None
+    ) -> list[JobClaim]:
+        """Commit `writes` for each claim that is still the latest on its job, and return the others."""
+        store = self._clerk._queue_store()
+        work = partial(claims.end_claims, store, ended, writes, self._clerk._seconds(timeout))
+        return await self._clerk._run_for_queue(work)
+
+    async def _finish_with(
+        self, atomic: AsyncAtomic, by_claim: dict[JobClaim, Job[Any]], timeout: float | None
+    ) -> None:
+        for claim in by_claim:
+            claim.expect_in(atomic)
+            claims.finish_writes(atomic, claim)
+        if atomic.is_empty:
+            return
+        if await atomic.commit(timeout=timeout):
+            claims.forget_claims(by_claim)
+            return
+        # The servers name only the first key that was not as expected, and a lost claim is the better reason.
+        unexpected = atomic.unexpected or b""
+        work = partial(
+            claims.find_lost,
+            self._clerk._queue_store(),
+            list(by_claim),
+            unexpected,
+            self._clerk._seconds(timeout),
+        )
+        lost = await self._clerk._run_for_queue(work)
+        if lost:
+            claims.forget_claims(lost)
+            raise claim_lost_error([by_claim[claim] for claim in lost])
+        raise TransactionConflict(
+            f"key {quoted(unexpected)} is not as expected: nothing was done, and the jobs are still claimed",
+            unexpected,
+        )
+
+    async def _close(self, counts_attempts: bool) -> None:
+        self._workers.mark_closed()
+        try:
+            store = self._clerk._queue_store()
+        except ClerkClosed:
+            return  # Closing the clerk has given up the jobs.
+        await self._clerk._run_for_queue(
+            partial(self._workers.close, store, counts_attempts, self._clerk.timeout)
+        )
+
+
+def _atomic_behind(atomic: AsyncAtomic | WriterView) -> AsyncAtomic:
+    builder = writer_behind(atomic) if isinstance(atomic, WriterView) else atomic
+    if not isinstance(builder, AsyncAtomic):
+        raise TypeError(f"`atomic` takes the result of this clerk's `atomic()`, not {atomic!r}")
+    return builder

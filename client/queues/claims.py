@@ -1,0 +1,323 @@
+"""Claims: how a worker keeps its jobs, and how it gives them up.
+
+The claim's key only keeps other workers away, and expires if the worker dies. What decides who has a job is the
+*version of its stamp*. Taking a job writes a new stamp, and every later transaction of that worker expects the
+version of that write. Versions never repeat, so:
+
+- At most one worker can renew, finish, retry or release a job: the one that has written the stamp last.
+- A worker that was paused beyond its TTL keeps the job, unless another one has taken it meanwhile.
+- Finishing deletes the stamp, so it succeeds once, and so do the writes that go with it.
+- A restore, a put-back or an undo writes a stamp under a new version. So no earlier holder has the job again,
+  although the stamp has the value that it once wrote.
+
+A transaction does not report the versions of its writes. So a worker reads the stamp back before the program
+gets the job. Until then, the claim is *unconfirmed*, and only the stamp's random token identifies it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from random import Random
+from typing import Any
+
+from shardkv.client import forks
+from shardkv.client.coordination.leases import OPTIONS as LEASES
+from shardkv.client.errors import ShardKVError
+from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
+from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
+from shardkv.client.queues.store import Store
+from shardkv.client.requests import quoted
+from shardkv.client.txn.atomic import AtomicBuilder
+from shardkv.wire.kv.entries import WireEntry
+from shardkv.wire.util import platform
+from shardkv.wire.util.shield import shielded
+from shardkv.wire.util.tasks import cancel
+from shardkv.wire.util.text import plural
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class JobClaim:
+    """A worker's claim on one job. Its times are those of `boot_time`."""
+
+    job: bytes  # The key of the job's payload.
+    attempt: int
+    stamp: bytes
+    keeper: ClaimKeeper
+    version: int | None = None  # The version of the stamp. It is None while the claim is unconfirmed.
+    # Whether the program can still finish the job, because it has a reference to it.
+    is_wanted: Callable[[], bool] = lambda: True
+    has_ended: bool = False  # Any thread may set this. The claim is not renewed afterwards.
+    valid_until: float = -inf
+    renew_at: float = inf  # It is `inf` while the claim is unconfirmed, and during a renewal.
+    time_limit: float = inf  # At this time, the job has run for the queue's `max_duration`.
+
+    @property
+    def is_valid(self) -> bool:
+        return not self.has_ended and platform.boot_time() < min(self.valid_until, self.time_limit)
+
+    def expect_in(self, transaction: AtomicBuilder) -> None:
+        """Let the transaction commit only if this is still the latest claim on the job."""
+        if self.version is None:
+            transaction.expect(stamp_key(self.job), self.stamp)
+        else:
+            transaction.expect_version(stamp_key(self.job), self.version)
+
+    def matches(self, stamp: WireEntry | None) -> bool:
+        """Whether `expect_in` holds for this entry of the job's stamp."""
+        if stamp is None:
+            return False
+        return stamp.value == self.stamp if self.version is None else stamp.version == self.version
+
+
+# It adds the writes for one claim to a transaction.
+ClaimWrites = Callable[[AtomicBuilder, JobClaim], None]
+
+
+def delete_job(transaction: AtomicBuilder, job: bytes) -> None:
+    transaction.delete(job).delete(claim_key(job)).delete(stamp_key(job))
+
+
+def finish_writes(transaction: AtomicBuilder, claim: JobClaim) -> None:
+    delete_job(transaction, claim.job)
+
+
+def abandon_writes(transaction: AtomicBuilder, claim: JobClaim) -> None:
+    """Free the job now, as the expiry of its claim would. The attempt counts."""
+    transaction.delete(claim_key(claim.job))
+
+
+def release_writes(rng: Random) -> ClaimWrites:
+    """Return the writes that free a job without counting the attempt."""
+
+    def release(transaction: AtomicBuilder, claim: JobClaim) -> None:
+        transaction.delete(claim_key(claim.job))
+        transaction.put(stamp_key(claim.job), new_stamp(claim.attempt - 1, rng))
+
+    return release
+
+
+async def write_if_held(
+    store: Store, claims: Sequence[JobClaim], writes: ClaimWrites, timeout: float
+) -> list[JobClaim]:
+    """Commit `writes` for each claim that is still the latest on its job, and return the others.
+
+    A lost claim does not stop the writes for the others. After an error, those of some claims may be applied.
+    """
+    deadline = store.loop.time() + timeout
+    lost: list[JobClaim] = []
+    for first in range(0, len(claims), JOBS_PER_COMMIT):
+        batch = list(claims[first : first + JOBS_PER_COMMIT])
+        while batch:
+            transaction = store.transaction()
+            for claim in batch:
+                claim.expect_in(transaction)
+                writes(transaction, claim)
+            if await transaction.commit(deadline - store.loop.time(), is_upkeep=True):
+                break
+            newly_lost = await find_lost(store, batch, transaction.unexpected, deadline - store.loop.time())
+            lost += newly_lost
+            batch = [claim for claim in batch if claim not in newly_lost]
+    return lost
+
+
+async def end_claims(
+    store: Store, claims: Sequence[JobClaim], writes: ClaimWrites, timeout: float
+) -> list[JobClaim]:
+    """Like `write_if_held`, for writes that end the claims. It goes on if the caller is interrupted.
+
+    After an error, the claims are still renewed, so that the caller can try again.
+    """
+
+    async def write_and_forget() -> list[JobClaim]:
+        lost = await write_if_held(store, claims, writes, timeout)
+        forget_claims(claims)
+        return lost
+
+    return await shielded(store.loop.create_task(write_and_forget()))
+
+
+def forget_claims(claims: Iterable[JobClaim]) -> None:
+    """Stop renewing these claims. Any thread may call this, and they may belong to different workers."""
+    by_keeper: dict[ClaimKeeper, list[JobClaim]] = {}
+    for claim in claims:
+        claim.has_ended = True
+        by_keeper.setdefault(claim.keeper, []).append(claim)
+    for keeper, ended in by_keeper.items():
+        keeper.forget_soon(ended)
+
+
+async def find_lost(
+    store: Store, claims: Sequence[JobClaim], unexpected: bytes | None, timeout: float
+) -> list[JobClaim]:
+    """Return the lost claims of a transaction that has failed at the key `unexpected`.
+
+    The servers name only one key. Reading all stamps saves a failed commit for each further one.
+    """
+    stamps: dict[bytes, WireEntry | None] = {}
+    if any(stamp_key(claim.job) != unexpected for claim in claims):
+        with suppress(ShardKVError):  # Without the stamps, the one key is still known.
+            stamps = await store.read_entries([stamp_key(claim.job) for claim in claims], timeout)
+    lost = []
+    for claim in claims:
+        key = stamp_key(claim.job)
+        is_shown_lost = key in stamps and not claim.matches(stamps[key])
+        if is_shown_lost or key == unexpected:
+            lost.append(claim)
+    return lost
+
+
+class ClaimKeeper:
+    """Holds the claims of one worker, and renews them when the clerk's `RenewalScheduler` calls it.
+
+    Everything except `is_inherited` and `forget_soon` runs on the core's event loop.
+    """
+
+    def __init__(
+        self, store: Store, name: bytes, options: QueueOptions, on_ended: Callable[[JobClaim], None]
+    ) -> None:
+        """`on_ended` is called once for each claim that this worker no longer holds."""
+        self._store, self._name, self._options, self._on_ended = store, name, options, on_ended
+        self._generation = forks.generation
+        self._claims: dict[bytes, JobClaim] = {}  # The newest claim on each job, confirmed or not.
+        self._renewals: set[asyncio.Task[None]] = set()
+        self._endings: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the claims belong to the parent of this forked process."""
+        forks.detect()
+        return self._generation != forks.generation
+
+    @property
+    def claims(self) -> list[JobClaim]:
+        return list(self._claims.values())
+
+    def has_claim_on(self, job: bytes) -> bool:
+        return job in self._claims
+
+    def add(self, claim: JobClaim) -> None:
+        """Record a claim before its transaction is sent, so that closing the clerk gives it up too."""
+        assert claim.job not in self._claims, "a worker must not take a job that it holds"
+        self._claims[claim.job] = claim
+        self._store.clerk_core.renewals.add(self)
+
+    def confirm(self, claim: JobClaim, version: int, sent_at: float) -> None:
+        """Begin to renew a claim, whose transaction was first sent at `sent_at`."""
+        claim.version = version
+        claim.time_limit = platform.boot_time() + self._options.max_duration
+        self._extend(claim, sent_at)
+
+    def forget(self, claims: Sequence[JobClaim]) -> None:
+        """Stop renewing these claims. That writes nothing."""
+        for claim in claims:
+            claim.has_ended = True
+            if self._claims.get(claim.job) is claim:
+                del self._claims[claim.job]
+                self._on_ended(claim)
+
+    def forget_soon(self, claims: Sequence[JobClaim]) -> None:
+        """Like `forget`, for any thread."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._store.loop.call_soon_threadsafe(self.forget, claims)
+
+    def end_in_background(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
+        """Stop renewing these claims, and start to commit `writes`. If that fails, the claims expire."""
+        if claims:
+            self.forget(claims)
+            self._start(self._try_to_end(claims, writes), self._endings)
+
+    async def end_all(self, writes: ClaimWrites, timeout: float) -> None:
+        """End every claim with `writes`, and wait up to `timeout` seconds for the replies."""
+        self.end_in_background([claim for claim in self.claims if not claim.has_ended], writes)
+        if self._endings:
+            await asyncio.wait(self._endings, timeout=timeout)
+
+    # ---- For the scheduler
+
+    def renew_due(self, now: float) -> float | None:
+        self._drop_ended_and_unwanted()
+        self._abandon_overdue(now)
+        # Claims are renewed slightly early, so that most of them share a transaction.
+        soon = now + self._options.ttl * LEASES.early_renewal_fraction
+        due = [claim for claim in self._claims.values() if claim.renew_at <= soon]
+        for claim in due:
+            claim.renew_at = inf
+        for first in range(0, len(due), JOBS_PER_COMMIT):
+            self._start(self._renew(due[first : first + JOBS_PER_COMMIT]), self._renewals)
+        if not self._claims and not self._endings:
+            return None
+        return min([min(claim.renew_at, claim.time_limit) for claim in self._claims.values()], default=inf)
+
+    async def close(self, timeout: float) -> None:
+        """Give up all jobs. Their attempts count, because an error in one of them may be ending the program."""
+        cancel(*self._renewals)
+        await self.end_all(abandon_writes, timeout)
+
+    # ---- Internals
+
+    def _drop_ended_and_unwanted(self) -> None:
+        """Let the claims expire whose jobs the program has dropped, as after an exception in its loop."""
+        # The program marks a finished job before it drops it, so `is_wanted` has to be read first.
+        dropped = [claim for claim in self._claims.values() if not claim.is_wanted() and not claim.has_ended]
+        if dropped:
+            log.warning(
+                "queue %s: the program has dropped %s without calling finish, retry or release, so the clerk "
+                "lets the claims expire",
+                quoted(self._name),
+                plural(len(dropped), "job"),
+            )
+        self.forget(dropped)
+        # A signal may have interrupted `forget_claims` before it could notify this loop.
+        self.forget([claim for claim in self._claims.values() if claim.has_ended])
+
+    def _abandon_overdue(self, now: float) -> None:
+        overdue = [claim for claim in self._claims.values() if claim.time_limit <= now]
+        for claim in overdue:
+            log.warning(
+                "queue %s: job %s has run for its max_duration of %g s, so other workers may take it now",
+                quoted(self._name),
+                id_of(claim.job),
+                self._options.max_duration,
+            )
+        self.end_in_background(overdue, abandon_writes)
+
+    async def _renew(self, claims: list[JobClaim]) -> None:
+        ttl = self._options.ttl
+
+        def renewal_writes(transaction: AtomicBuilder, claim: JobClaim) -> None:
+            transaction.put(claim_key(claim.job), b"", ttl=ttl)
+
+        sent_at = platform.boot_time()
+        try:
+            lost = await write_if_held(self._store, claims, renewal_writes, timeout=ttl)
+        except ShardKVError as error:
+            log.info("queue %s: cannot renew the claims, and will try again: %s", quoted(self._name), error)
+            for claim in claims:
+                claim.renew_at = platform.boot_time() + LEASES.retry_seconds(ttl)
+            return
+        self.forget(lost)
+        for claim in claims:
+            self._extend(claim, sent_at)
+
+    def _extend(self, claim: JobClaim, sent_at: float) -> None:
+        claim.valid_until = sent_at + self._options.ttl * LEASES.lease_valid_fraction
+        claim.renew_at = sent_at + self._options.ttl / LEASES.renewals_per_ttl
+
+    async def _try_to_end(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
+        try:
+            await write_if_held(self._store, claims, writes, LEASES.outcome_timeout_seconds)
+        except ShardKVError as error:
+            log.info("queue %s: cannot give jobs back, so their claims expire: %s", quoted(self._name), error)
+
+    def _start(self, work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
+        """Run `work` as a task that belongs to `tasks` until it ends."""
+        task = self._store.loop.create_task(work)
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)

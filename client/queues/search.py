@@ -1,0 +1,244 @@
+"""How a worker finds free jobs, and how it waits for one.
+
+Scans and watches give only hints. A transaction decides who gets a job (`worker.py`), so a wrong hint costs a
+request, and a missed one costs time until the next scan from the head of the queue.
+
+A scan normally begins at the head, so it finds the oldest free jobs. That is costly if many claimed jobs or
+emptied shards come first. Scans then begin at a *cursor*, and *rewind* to the head only a few times per TTL.
+The cursor never passes a position at which no job was seen, so one producer's next job always lies ahead of it.
+
+An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
+costs more than a scan.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from math import inf
+
+from shardkv.client.coordination.watches import Change, Event
+from shardkv.client.errors import ShardKVError
+from shardkv.client.queues.clock import NS_PER_SECOND
+from shardkv.client.queues.keys import JobRange, Part, due_ns_of
+from shardkv.client.queues.options import SEARCH
+from shardkv.client.queues.store import JobScan, ListedJob, Store
+from shardkv.wire.util.tasks import cancel, resolve
+
+KEYS_PER_CLAIMED_JOB = len(Part)
+SPARE_KEYS = 8  # A scan's first page has this many more keys than it is likely to need.
+
+JobFilter = Callable[[ListedJob], bool]
+
+
+@dataclass(slots=True)
+class ScanResult:
+    """What one scan has seen."""
+
+    free: list[ListedJob] = field(default_factory=list)
+    has_more: bool = False  # Whether further due jobs follow.
+    claimed: int = 0  # The number of claimed jobs that it has passed.
+    # The first due job without a claim, or else the last claimed one. The next scan can begin there.
+    resume_at: bytes | None = None
+    next_due_ns: int | None = None  # The due time of the first delayed job, if the scan has reached one.
+
+
+class Search:
+    """One worker's view of its queue. It runs on the core's event loop, and concurrent calls share it."""
+
+    def __init__(self, store: Store, jobs: JobRange, ttl: float) -> None:
+        self._store, self._jobs, self._loop = store, jobs, store.loop
+        self._clock = store.clerk_core.job_clock
+        self._rewind_seconds = ttl / SEARCH.rewinds_per_ttl
+        # Where scans begin.
+        self._cursor = jobs.start
+        self._uses_cursor = False
+        self._rewind_at = -inf
+        self._claims_at_head = 0  # The number of claimed jobs that the last scan from the head has passed.
+        # The loop's time at which a job may become free. A scan resets it before it begins, so that a hint that
+        # arrives during the scan is kept.
+        self._hint_at = -inf
+        self._waiters: dict[asyncio.Future[None], None] = {}
+        # The watch.
+        self._watching: asyncio.Task[None] | None = None
+        self._last_scan: ScanResult | None = None
+        self._may_watch_at = -inf  # After an error, the worker only polls until this time.
+        self._unused_hints = 0
+
+    # ---- Scanning
+
+    async def find(self, wanted: int, is_skipped: JobFilter, timeout: float) -> list[ListedJob]:
+        """Return up to `wanted` of the oldest due jobs that have no claim, and are not skipped."""
+        is_rewind = not self._uses_cursor or self._loop.time() >= self._rewind_at
+        if is_rewind:
+            self._rewind_at = self._loop.time() + self._rewind_seconds
+        self._hint_at = inf
+        now_ns = self._clock.now_ns()
+        start = self._jobs.start if is_rewind else self._cursor
+        keys_to_pass = KEYS_PER_CLAIMED_JOB * min(self._claims_at_head, SEARCH.few_claims)
+        scan = JobScan(self._store, self._jobs, start, wanted + keys_to_pass + SPARE_KEYS, timeout)
+        try:
+            result = await _read_due_jobs(scan, wanted, is_skipped, now_ns)
+        except BaseException:
+            self.rewind()  # Other callers may have relied on this scan.
+            raise
+        if is_rewind:
+            self._claims_at_head = result.claimed
+            self._uses_cursor = result.claimed > SEARCH.few_claims or scan.has_crossed_empty_shard
+        self._record(result, now_ns)
+        return result.free
+
+    def rewind(self) -> None:
+        """Scan again at once, from the head, because a job may be free anywhere."""
+        self._rewind_at = -inf
+        self._wake_waiters()
+
+    def hint_now(self) -> None:
+        """Scan again at once, because a job may be free."""
+        self._hint(-inf)
+
+    def _record(self, result: ScanResult, scanned_ns: int) -> None:
+        if result.resume_at is not None:
+            late_commits = self._jobs.bound(scanned_ns - int(SEARCH.late_commit_seconds * NS_PER_SECOND))
+            self._cursor = min(result.resume_at, late_commits)
+        if self._last_scan is None:
+            self._wake_waiters()  # They can open a watch now.
+        self._last_scan = result
+        if result.has_more:
+            self.hint_now()
+        if result.next_due_ns is not None:
+            self._hint(self._loop_time_of(result.next_due_ns))
+
+    # ---- Waiting
+
+    async def wait(self, deadline: float) -> bool:
+        """Wait until another scan is worthwhile, and return True, or return False at `deadline`."""
+        self._unused_hints = 0
+        while True:
+            scan_at = min(self._hint_at, self._rewind_at)
+            if scan_at <= self._loop.time():
+                return True
+            if deadline <= self._loop.time():
+                return False
+            self._ensure_watch()
+            await self._sleep_until(min(scan_at, deadline))
+
+    def close(self) -> None:
+        """End the watch, and wake all callers."""
+        self._may_watch_at = inf
+        cancel(self._watching)
+        self.rewind()
+
+    async def _sleep_until(self, time: float) -> None:
+        woken: asyncio.Future[None] = self._loop.create_future()
+        timer = self._loop.call_at(time, resolve, woken)
+        self._waiters[woken] = None
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            del self._waiters[woken]
+
+    def _hint(self, time: float) -> None:
+        """Record that a job may be free at `time`."""
+        if time < self._hint_at:
+            self._hint_at = time
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        # The first one that runs begins a scan, which resets the hint. So the others go back to sleep.
+        for woken in self._waiters:
+            resolve(woken)
+
+    def _loop_time_of(self, due_ns: int) -> float:
+        return self._loop.time() + (due_ns - self._clock.now_ns()) / NS_PER_SECOND
+
+    # ---- Watching
+
+    def _ensure_watch(self) -> None:
+        is_watching = self._watching is not None and not self._watching.done()
+        if is_watching or self._loop.time() < self._may_watch_at:
+            return
+        if self._last_scan is None:
+            return  # A watch needs the shard map, which the first scan loads.
+        end_ns = self._clock.due_ns(SEARCH.watch_seconds)
+        # A watch begins by listing its range with the payloads, so it stops before the first delayed job.
+        if self._last_scan.next_due_ns is not None:
+            end_ns = min(end_ns, self._last_scan.next_due_ns)
+        start = self._cursor if self._uses_cursor else self._jobs.start
+        self._watching = self._loop.create_task(self._watch(start, end_ns))
+
+    async def _watch(self, start: bytes, end_ns: int) -> None:
+        """Until `end_ns`, turn changes into hints. It covers the jobs from `start` that are due by then."""
+        try:
+            async with asyncio.timeout_at(self._loop_time_of(end_ns)):
+                end = self._jobs.bound(end_ns)
+                await self._follow(start if start < end else self._jobs.start, end)
+        except ShardKVError:
+            self._may_watch_at = self._loop.time() + self._rewind_seconds
+        except TimeoutError:
+            pass
+        # The next scan finds a delayed job that is due now, or raises the error that has ended the watch.
+        self.hint_now()
+
+    async def _follow(self, start: bytes, end: bytes) -> None:
+        watch = await self._store.clerk_core.watch((start, end), None)
+        try:
+            while self._unused_hints < SEARCH.max_unused_hints:
+                freed = freed_jobs(await watch.next(), self._jobs)
+                if freed:
+                    self._on_freed(freed)
+        finally:
+            watch.close()
+
+    def _on_freed(self, freed: set[bytes]) -> None:
+        oldest = min(freed)
+        if not self._waiters:
+            self._unused_hints += len(freed)
+        if self._uses_cursor and oldest < self._cursor:
+            self.rewind()
+        self._hint(self._loop_time_of(due_ns_of(oldest)))
+
+
+async def _read_due_jobs(scan: JobScan, wanted: int, is_skipped: JobFilter, now_ns: int) -> ScanResult:
+    result = ScanResult()
+    has_seen_unclaimed = False
+    while (job := await scan.next()) is not None:
+        if not job.has_payload:
+            continue  # A put-back can leave a stamp without its job.
+        due_ns = due_ns_of(job.key)
+        if due_ns > now_ns:
+            result.next_due_ns = due_ns
+            break
+        if not has_seen_unclaimed:
+            result.resume_at = job.key
+        if job.is_claimed:
+            result.claimed += 1
+            continue
+        has_seen_unclaimed = True
+        if is_skipped(job):
+            continue
+        if len(result.free) == wanted:
+            result.has_more = True
+            break
+        result.free.append(job)
+    return result
+
+
+def freed_jobs(events: Iterable[Event], jobs: JobRange) -> set[bytes]:
+    """Return the jobs that are likely to be free after these events: they are new, or have lost their claim."""
+    exists: dict[bytes, bool] = {}
+    is_claimed: dict[bytes, bool] = {}
+    for event in events:
+        if not isinstance(event, Change):
+            continue
+        parsed = jobs.parse(event.key)
+        if parsed is None:
+            continue
+        if parsed.part is Part.PAYLOAD:
+            exists[parsed.job] = not event.is_deleted
+        elif parsed.part is Part.CLAIM:
+            is_claimed[parsed.job] = not event.is_deleted
+    changed = exists.keys() | is_claimed.keys()
+    return {job for job in changed if exists.get(job, True) and not is_claimed.get(job, False)}

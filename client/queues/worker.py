@@ -1,0 +1,301 @@
+"""Taking jobs: a worker picks free jobs, and claims them in one optimistic transaction.
+
+1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
+   rarely want the same jobs.
+2. Read the payloads and the stamps.
+3. Commit a transaction that expects both to be unchanged and the claims to be absent. It writes the claims, and
+   new stamps that count one more attempt. A job without attempts left is buried instead.
+4. Read the stamps back, to learn their versions (`claims.py`).
+
+If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background.
+
+A job that kills its worker uses up an attempt of every job in that worker's batch. So a worker holds only one
+job that is on its last attempt, and *postpones* the others. Then only the guilty job is buried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil
+
+from shardkv.client.coordination.leases import TRANSIENT_ERRORS
+from shardkv.client.errors import ClerkClosed, ShardKVError
+from shardkv.client.queues.claims import (
+    ClaimKeeper,
+    ClaimWrites,
+    JobClaim,
+    abandon_writes,
+    delete_job,
+    release_writes,
+)
+from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
+from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
+from shardkv.client.queues.search import Search
+from shardkv.client.queues.store import ListedJob, Store, StoreTransaction, version_of
+from shardkv.client.requests import quoted
+from shardkv.wire.kv.versions import ABSENT
+from shardkv.wire.util import platform
+from shardkv.wire.util.text import plural
+
+log = logging.getLogger(__name__)
+
+OUTAGE_BACKOFF_SECONDS = 0.5  # A waiting worker tries again after this time if the servers did not serve it.
+MAX_POSTPONED = 1000  # Beyond this many postponed jobs, a worker takes only jobs that were never taken before.
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A job as it was read before it is claimed."""
+
+    job: bytes
+    payload: bytes
+    payload_version: int
+    stamp_version: int
+    attempt: int  # The number of the attempt that a new claim would begin.
+
+    def expect_in(self, transaction: StoreTransaction) -> None:
+        """Let the transaction commit only if the job is free, and nobody has taken it since it was read."""
+        transaction.expect_version(self.job, self.payload_version)
+        transaction.expect_version(stamp_key(self.job), self.stamp_version)
+        transaction.expect_absent(claim_key(self.job))
+
+
+@dataclass(frozen=True, slots=True)
+class TakenJob:
+    claim: JobClaim
+    payload: bytes
+
+
+class Worker:
+    """Takes jobs for one `Queue` object on one event loop. Any number of its calls may run at once."""
+
+    def __init__(self, store: Store, keys: QueueKeys, options: QueueOptions) -> None:
+        self.loop = store.loop
+        self._store, self._keys, self._options = store, keys, options
+        self._rng = store.clerk_core.rng
+        self._search = Search(store, keys.jobs, options.ttl)
+        self._keeper = ClaimKeeper(store, keys.name, options, self._on_claim_ended)
+        self._spread = 1.0  # The number of batches from which the next one is picked.
+        self._picked: set[bytes] = set()  # The jobs that a call of this worker is trying to claim.
+        self._last_attempt: JobClaim | None = None  # The one claim on a job that is on its last attempt.
+        self._postponed: set[bytes] = set()  # Other such jobs. It is empty unless there is that claim.
+        self._is_closed = False
+
+    @property
+    def is_inherited(self) -> bool:
+        return self._keeper.is_inherited
+
+    async def take(self, count: int, wait: float, timeout: float) -> list[TakenJob]:
+        """Claim up to `count` jobs, or return none after `wait` seconds. `timeout` applies to each request.
+
+        Once the queue has been found empty, the caller has to wait anyway. So from then on, an outage causes an
+        error only if it lasts until the end of the wait.
+        """
+        deadline = self.loop.time() + wait
+        is_waiting = False
+        while True:
+            try:
+                taken = await self._take_free_jobs(count, timeout)
+            except TRANSIENT_ERRORS:
+                if not is_waiting or self.loop.time() + OUTAGE_BACKOFF_SECONDS >= deadline:
+                    raise
+                await asyncio.sleep(OUTAGE_BACKOFF_SECONDS)
+                continue
+            if taken or self.loop.time() >= deadline:
+                return taken
+            is_waiting = True
+            if not await self._search.wait(deadline):
+                return []
+
+    async def wait(self, seconds: float) -> bool:
+        """Wait until a job may be free, and return True, or return False after `seconds`."""
+        self._check_open()
+        may_be_free = await self._search.wait(self.loop.time() + seconds)
+        self._check_open()
+        return may_be_free
+
+    def release_in_background(self, claims: Sequence[JobClaim]) -> None:
+        self._keeper.end_in_background(claims, release_writes(self._rng))
+
+    def rewind(self) -> None:
+        """Look for jobs at the head of the queue again, because this worker has just freed some."""
+        self._search.rewind()
+
+    def stop_watching(self) -> None:
+        self._search.close()
+
+    async def close(self, counts_attempts: bool, timeout: float) -> None:
+        """End the waiting calls, and give back all jobs. Wait up to `timeout` seconds for the replies."""
+        self._is_closed = True
+        self._search.close()
+        writes: ClaimWrites = abandon_writes if counts_attempts else release_writes(self._rng)
+        await self._keeper.end_all(writes, timeout)
+
+    # ---- Step 1: picking
+
+    async def _take_free_jobs(self, count: int, timeout: float) -> list[TakenJob]:
+        """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds."""
+        deadline = self.loop.time() + timeout
+        while True:
+            self._check_open()
+            wanted = max(count, min(count * int(self._spread), MAX_TAKE))
+            free = await self._search.find(wanted, self._is_skipped, timeout)
+            if not free:
+                return []
+            first = count * self._rng.randrange(ceil(len(free) / count))
+            batch = free[first : first + count]
+            if len(batch) < len(free):
+                self._search.hint_now()  # The other jobs are left for the next call.
+            taken = await self._take_batch(batch, timeout)
+            if taken:
+                return taken
+            if self.loop.time() >= deadline:
+                return []
+
+    def _is_skipped(self, listed: ListedJob) -> bool:
+        if listed.key in self._picked or listed.key in self._postponed:
+            return True
+        if listed.has_stamp and len(self._postponed) >= MAX_POSTPONED:
+            return True  # It may be on its last attempt too, and only a read of its stamp would tell.
+        # A job of this worker looks free if its claim has expired, but the next renewal brings the claim back.
+        return self._keeper.has_claim_on(listed.key)
+
+    async def _take_batch(self, batch: list[ListedJob], timeout: float) -> list[TakenJob]:
+        """Claim these jobs with as few transactions as possible, and return those that this worker has got."""
+        # A concurrent call may have picked some of them while the scan was waiting for a further page.
+        batch = [listed for listed in batch if not self._is_skipped(listed)]
+        picked = [listed.key for listed in batch]
+        self._picked.update(picked)
+        taken: list[TakenJob] = []
+        try:
+            for first in range(0, len(batch), JOBS_PER_COMMIT):
+                candidates = await self._read(batch[first : first + JOBS_PER_COMMIT], timeout)
+                await self._bury_exhausted(candidates, timeout)
+                taken += await self._claim(candidates, timeout)
+            self._check_open()
+        except BaseException:
+            self.release_in_background([each.claim for each in taken])
+            self._search.rewind()
+            raise
+        finally:
+            self._picked.difference_update(picked)
+        if len(taken) < len(batch):
+            self._search.hint_now()  # One conflict fails a whole transaction, so some jobs may still be free.
+        return taken
+
+    # ---- Step 2: reading
+
+    async def _read(self, batch: list[ListedJob], timeout: float) -> list[Candidate]:
+        """Read the jobs that still exist. If the scan has seen no stamp, the claim expects none."""
+        keys = [listed.key for listed in batch]
+        keys += [stamp_key(listed.key) for listed in batch if listed.has_stamp]
+        entries = await self._store.read_entries(keys, timeout)
+        candidates = []
+        for listed in batch:
+            payload = entries[listed.key]
+            if payload is None:
+                continue
+            stamp = entries.get(stamp_key(listed.key))
+            stamp_version = ABSENT if stamp is None else version_of(stamp)
+            attempts = 0 if stamp is None else attempts_in(stamp.value)
+            candidates.append(
+                Candidate(listed.key, payload.value, version_of(payload), stamp_version, attempts + 1)
+            )
+        return candidates
+
+    # ---- Step 3: claiming and burying
+
+    async def _bury_exhausted(self, candidates: list[Candidate], timeout: float) -> None:
+        """Bury each job in a transaction of its own, because their payloads may not fit into one."""
+        for candidate in candidates:
+            if candidate.attempt <= self._options.max_attempts:
+                continue
+            transaction = self._store.transaction()
+            candidate.expect_in(transaction)
+            delete_job(transaction, candidate.job)
+            transaction.put(self._keys.buried_key(candidate.job), candidate.payload)
+            if await transaction.commit(timeout):
+                log_burial(self._keys.name, id_of(candidate.job), candidate.attempt - 1)
+
+    async def _claim(self, candidates: list[Candidate], timeout: float) -> list[TakenJob]:
+        self._check_open()
+        transaction = self._store.transaction()
+        taken: list[TakenJob] = []
+        for candidate in candidates:
+            claim = self._begin_claim(candidate)
+            if claim is not None:
+                candidate.expect_in(transaction)
+                transaction.put(claim_key(claim.job), b"", ttl=self._options.ttl)
+                transaction.put(stamp_key(claim.job), claim.stamp)
+                taken.append(TakenJob(claim, candidate.payload))
+        if not taken:
+            return []
+        claims = [each.claim for each in taken]
+        sent_at = platform.boot_time()
+        try:
+            if await transaction.commit(timeout):
+                self._spread = max(self._spread * SEARCH.spread_decay, 1.0)
+                await self._confirm(claims, sent_at, timeout)
+            else:
+                self._spread = min(self._spread * 2, SEARCH.max_spread)
+                self._keeper.forget(claims)
+        except BaseException:
+            # The clerk's writes to a key take effect in order, so the release follows the claim, if any.
+            self.release_in_background(claims)
+            raise
+        return [each for each in taken if not each.claim.has_ended]
+
+    def _begin_claim(self, candidate: Candidate) -> JobClaim | None:
+        """Return an unconfirmed claim on the job, or None if it has no attempts left or has to be postponed."""
+        if candidate.attempt > self._options.max_attempts:
+            return None
+        is_last_attempt = self._options.is_last_attempt(candidate.attempt)
+        if is_last_attempt and self._last_attempt is not None:
+            self._postponed.add(candidate.job)
+            return None
+        claim = JobClaim(
+            candidate.job, candidate.attempt, new_stamp(candidate.attempt, self._rng), self._keeper
+        )
+        self._keeper.add(claim)
+        if is_last_attempt:
+            self._last_attempt = claim
+        return claim
+
+    # ---- Step 4: confirming
+
+    async def _confirm(self, claims: list[JobClaim], sent_at: float, timeout: float) -> None:
+        stamps = await self._store.read_entries([stamp_key(claim.job) for claim in claims], timeout)
+        for claim in claims:
+            stamp = stamps[stamp_key(claim.job)]
+            if stamp is not None and claim.matches(stamp):
+                self._keeper.confirm(claim, version_of(stamp), sent_at)
+            else:
+                self._keeper.forget([claim])  # This process was paused, and another worker has the job.
+
+    def _on_claim_ended(self, claim: JobClaim) -> None:
+        if claim is not self._last_attempt:
+            return
+        self._last_attempt = None
+        if self._postponed:
+            self._postponed.clear()
+            self._search.rewind()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise closed_queue_error(self._keys.name)
+
+
+def closed_queue_error(name: bytes) -> ShardKVError:
+    return ClerkClosed(f"the queue {quoted(name)} is closed: ask the clerk for another one")
+
+
+def log_burial(name: bytes, job_id: str, attempts: int) -> None:
+    log.warning(
+        "queue %s: job %s is buried after %s: `shardkv queue --buried` lists such jobs",
+        quoted(name),
+        job_id,
+        plural(attempts, "attempt"),
+    )

@@ -1,0 +1,69 @@
+"""The workers behind one `Queue` object: one for each process and event loop that takes jobs with it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from shardkv.client import forks
+from shardkv.client.core import ClerkCore
+from shardkv.client.finalizers import call_when_collected
+from shardkv.client.queues.keys import QueueKeys
+from shardkv.client.queues.options import QueueOptions
+from shardkv.client.queues.store import Store
+from shardkv.client.queues.worker import Worker, closed_queue_error
+
+
+class Workers:
+    """Creates each worker on first use. Any thread may call it, so it uses only atomic steps, and no lock."""
+
+    def __init__(self, keys: QueueKeys, options: QueueOptions) -> None:
+        self._keys, self._options = keys, options
+        self._by_core: dict[ClerkCore, Worker] = {}
+        self._is_closed = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickled copy starts without workers."""
+        return Workers, (self._keys, self._options)
+
+    def worker_for(self, store: Store) -> Worker:
+        """Return the worker on the store's event loop. Raises ClerkClosed if the queue is closed."""
+        worker = self._by_core.get(store.clerk_core)
+        if worker is None:
+            self._drop_unusable()
+            worker = self._by_core.setdefault(store.clerk_core, Worker(store, self._keys, self._options))
+            # Jobs refer to their queue, so the worker has no claims left when this object is collected.
+            call_when_collected(self, store.loop, worker.stop_watching, is_needed=lambda: True)
+        # `close` sets the flag before it lists the workers. So it closes this one, or the flag is seen here.
+        if self._is_closed:
+            raise closed_queue_error(self._keys.name)
+        return worker
+
+    def rewind(self) -> None:
+        for worker in self._usable():
+            with suppress(RuntimeError):  # The loop has just been closed.
+                worker.loop.call_soon_threadsafe(worker.rewind)
+
+    def mark_closed(self) -> None:
+        self._is_closed = True
+
+    async def close(self, store: Store, counts_attempts: bool, timeout: float) -> None:
+        """Close all workers, and wait for the one on the store's event loop, on which this runs."""
+        own = self._by_core.get(store.clerk_core)
+        for worker in self._usable():
+            if worker is not own:
+                asyncio.run_coroutine_threadsafe(worker.close(counts_attempts, timeout), worker.loop)
+        if own is not None:
+            await own.close(counts_attempts, timeout)
+
+    def _usable(self) -> list[Worker]:
+        self._drop_unusable()
+        return list(self._by_core.values())
+
+    def _drop_unusable(self) -> None:
+        for clerk_core, worker in list(self._by_core.items()):
+            if worker.is_inherited:
+                forks.abandon(worker)
+            if worker.is_inherited or worker.loop.is_closed():
+                self._by_core.pop(clerk_core, None)

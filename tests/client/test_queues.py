@@ -1,0 +1,743 @@
+"""Work queues, as programs use them, in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import pickle
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+
+from shardkv.client import (
+    JSON,
+    TEXT,
+    BadRequest,
+    ClaimLost,
+    ClerkClosed,
+    DeadlineExceeded,
+    DecodeError,
+    KeyTooLarge,
+    OutcomeUnknown,
+    QueueStats,
+    TransactionConflict,
+)
+from shardkv.client.queues import clock, store, worker
+from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
+from tests.sim.loop import world_time
+from tests.sim.node_machine import older_release
+from tests.sim.world import World, in_world
+
+TTL = 3.0
+# One replica in one group is enough for most of these tests, and costs little CPU.
+in_small_world = in_world(groups=(1,), controllers=1, replicas=1)
+
+
+def payloads(jobs):
+    return [job.payload for job in jobs]
+
+
+async def put_numbers(queue, count, **options):
+    for number in range(count):
+        await queue.put(b"%d" % number, **options)
+
+
+async def seconds_for(work):
+    began = world_time()
+    result = await work
+    return world_time() - began, result
+
+
+async def take_and_die(world, count=1, name="q", **options):
+    """A new worker takes jobs, and its process dies."""
+    clerk = world.clerk()
+    jobs = await clerk.queue(name, ttl=TTL, **options).take(count)
+    await world.kill_clerk(clerk)
+    return jobs
+
+
+def cut_off(world, clerk):
+    world.network.isolate(world.host_of(clerk).name, list(world.processes))
+
+
+def count_scans():
+    return mock.patch.object(store.Store, "read_keys", autospec=True, side_effect=store.Store.read_keys)
+
+
+# ---- Putting, taking and finishing
+
+
+@in_small_world
+async def test_one_worker_gets_one_producers_jobs_in_order(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("mail")
+    ids = [await world.clerk().queue("mail").put("first"), *[await queue.put(b"%d" % n) for n in range(4)]]
+    jobs = await queue.take(3) + await queue.take(16)
+    assert payloads(jobs) == [b"first", b"0", b"1", b"2", b"3"]
+    assert [(job.id, job.attempt, job.held) for job in jobs] == [(each, 1, True) for each in ids]
+    assert await queue.take(wait=0) == []
+    await queue.finish(*jobs)
+    assert not any(job.held for job in jobs) and await clerk.count(prefix="mail/") == 0
+    with pytest.raises(ClaimLost, match=f"job {ids[0]} and 4 more"):
+        await queue.finish(*jobs)
+    await queue.finish()
+    await queue.finish(atomic=clerk.atomic())
+
+
+@pytest.mark.parametrize("count", [JOBS_PER_COMMIT, JOBS_PER_COMMIT + 1, 3 * JOBS_PER_COMMIT])
+def test_a_large_batch_is_taken_renewed_and_finished(count: int) -> None:
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        queue = clerk.queue("q", ttl=TTL)
+        async with clerk.batch() as batch:
+            await put_numbers(queue, count, within=batch)
+        jobs = await queue.take(MAX_TAKE)
+        assert payloads(jobs) == [b"%d" % number for number in range(count)]
+        await asyncio.sleep(2 * TTL)
+        assert (await queue.stats()).running == count
+        await queue.finish(*jobs)
+        assert await clerk.count(prefix="q/") == 0
+
+    scenario()
+
+
+@in_small_world
+async def test_the_order_survives_a_clock_that_stands_still_or_is_set_back(world: World) -> None:
+    queue, start = world.clerk().queue("q"), clock.wall_time_ns()
+    times = [start, start, start - 1, start - clock.MAX_STEP_BACK_NS, start + 1]
+    with mock.patch.object(clock, "wall_time_ns", side_effect=times):
+        await put_numbers(queue, len(times))
+    assert payloads(await queue.take(16)) == [b"0", b"1", b"2", b"3", b"4"]
+
+
+@in_small_world
+async def test_a_corrected_clock_does_not_delay_later_jobs(world: World) -> None:
+    queue = world.clerk().queue("q")
+    with mock.patch.object(
+        clock, "wall_time_ns", return_value=clock.wall_time_ns() + 2 * clock.MAX_STEP_BACK_NS
+    ):
+        await queue.put("early")
+    await queue.put("correct")
+    assert payloads(await world.clerk().queue("q").take(16, wait=0)) == [b"correct"]
+
+
+@in_small_world
+async def test_a_job_that_commits_late_is_still_first(world: World) -> None:
+    clerk = world.clerk()
+    queue, slow = clerk.queue("q"), clerk.atomic()
+    await queue.put("slow", within=slow)
+    await asyncio.sleep(1)
+    await queue.put("other")
+    held = await queue.take()
+    await slow.commit()
+    await queue.put("next")
+    assert payloads(held + await queue.take(2, wait=0)) == [b"other", b"slow", b"next"]
+
+
+@in_small_world
+async def test_a_job_exists_only_if_its_transaction_commits(world: World) -> None:
+    clerk = world.clerk()
+    queue, orders = clerk.queue("q"), clerk.namespace("orders/", codec=JSON)
+
+    async def order(tx, fails):
+        await queue.put("from a view", within=tx)
+        if fails:
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        await orders.transact(order, fails=True)
+    rejected = clerk.atomic().expect("absent", "")
+    await queue.put("rejected", within=rejected)
+    assert not await rejected.commit() and await queue.size() == 0
+
+    await orders.transact(order, fails=False)
+    async with clerk.transaction() as tx:
+        await queue.put("from a transaction", within=tx)
+    async with orders.batch() as batch:
+        await queue.put("from a batch", within=batch)
+    atomic = orders.atomic()
+    await queue.put("from an atomic", within=atomic)
+    await atomic.commit()
+    expected = [b"from a view", b"from a transaction", b"from a batch", b"from an atomic"]
+    assert payloads(await queue.take(16)) == expected
+
+
+@in_world(controllers=1, replicas=1)
+async def test_finish_applies_its_writes_once_also_in_another_group(world: World) -> None:
+    clerk = world.clerk()
+    queue, totals = clerk.queue("\x01q"), clerk.namespace(b"\xf0")
+    await put_numbers(queue, 2)
+    first, second = await queue.take(2)
+    await queue.finish(first, atomic=totals.atomic().add("sent"))
+    with pytest.raises(ClaimLost) as lost:
+        await queue.finish(first, second, atomic=totals.atomic().add("sent"))
+    assert lost.value.jobs == (first,) and second.held and await totals.get("sent") == b"1"
+    assert len(clerk.answered_by_group()) == 2
+
+    with pytest.raises(TransactionConflict, match="still claimed") as conflict:
+        await queue.finish(second, atomic=totals.atomic().expect_absent("sent").add("sent"))
+    assert conflict.value.key == b"\xf0sent" and second.held
+    with pytest.raises(ClaimLost):  # If both are wrong, the lost claim is the reason.
+        await queue.finish(first, atomic=totals.atomic().expect_absent("sent"))
+    await queue.finish(second, atomic=totals.atomic().add("sent"))
+    assert await totals.get("sent") == b"2" and not second.held
+
+
+@in_small_world
+async def test_codecs_namespaces_and_names_that_overlap(world: World) -> None:
+    clerk = world.clerk()
+    typed = clerk.namespace("app/", codec=JSON).queue("mail", max_attempts=1)
+    await clerk.queue("app/mail").put("{broken")
+    await typed.put({"to": "ada"})
+    others = [
+        clerk.queue(name, codec=TEXT) for name in ("app", "app/mail/jobs", "app/mail/jobs/0", b"app/\xff")
+    ]
+    for other in others:
+        await other.put(repr(other))
+    await clerk.put("app/mail/jobs/0", "not a job")
+    await clerk.put("app/mail/dead/0", "not a job")
+
+    broken, good = await typed.take(16)
+    with pytest.raises(DecodeError):
+        _ = broken.payload
+    assert good.payload == {"to": "ada"}
+    await typed.retry(broken)
+    assert [job.id async for job in typed.buried()] == [broken.id]
+    assert await typed.purge() == 0
+    for other in others:
+        assert payloads(await other.take(16)) == [repr(other)]
+    with pytest.raises(ValueError, match="belongs to another queue"):
+        await others[0].finish(good)
+    await clerk.queue("app/mail").finish(good)  # Any object of the same queue will do.
+
+
+@in_small_world
+async def test_bad_arguments_change_nothing(world: World) -> None:
+    clerk = world.clerk()
+    for error, options in [
+        (ValueError, {"ttl": 1.9}),
+        (ValueError, {"max_attempts": 0}),
+        (ValueError, {"max_attempts": 1_000_001}),
+        (TypeError, {"max_attempts": True}),
+        (ValueError, {"max_duration": 0}),
+        (TypeError, {"max_duration": "1h"}),
+        (TypeError, {"codec": "json"}),
+    ]:
+        with pytest.raises(error, match=next(iter(options))):
+            clerk.queue("q", **options)
+    await clerk.limits()
+    for name in ("", "x" * ((await clerk.limits()).key_bytes - 43)):
+        with pytest.raises(KeyTooLarge):
+            clerk.queue(name)
+    clerk.queue("x" * ((await clerk.limits()).key_bytes - 44), max_attempts=1_000_000)
+
+    queue = clerk.queue("q", ttl=timedelta(seconds=2), max_duration=timedelta(hours=1))
+    await queue.put("job")
+    (job,) = await queue.take(wait=float("inf"))
+    for error, text, call in [
+        (ValueError, "delay", queue.put("x", delay=-1)),
+        (ValueError, "delay", queue.put("x", delay=float("nan"))),
+        (ValueError, "10 years", queue.retry(job, delay=1e9)),
+        (TypeError, "delay", queue.put("x", delay=True)),
+        (TypeError, "bytes or str", queue.put(7)),
+        (TypeError, "`within` takes", queue.put("x", within=clerk)),
+        (ValueError, "count", queue.take(0)),
+        (ValueError, "count", queue.take(MAX_TAKE + 1)),
+        (ValueError, "wait", queue.take(wait=-1)),
+        (TypeError, r"finish\(\*jobs\)", queue.finish([job])),
+        (TypeError, "`atomic` takes", queue.finish(job, atomic=clerk.transaction())),
+        (ValueError, "is a copy", queue.finish(pickle.loads(pickle.dumps(job)))),
+        (TypeError, "from `buried`", queue.put_back(job)),
+    ]:
+        with pytest.raises(error, match=text):
+            await call
+    copy = pickle.loads(pickle.dumps(job))
+    assert (copy.id, copy.payload, copy.attempt, copy.held) == (job.id, b"job", 1, False)
+    assert await queue.stats() == QueueStats(0, 0, 1, 0, None)
+
+
+@in_world(groups=(), controllers=1, replicas=1)
+async def test_a_group_without_versions_says_how_to_get_them(world: World) -> None:
+    with older_release(5):
+        await world.join(1)
+        await world.settle()
+        await world.wait_for_levels()
+    queue = world.clerk().queue("q")
+    await queue.put("job")
+    with pytest.raises(BadRequest, match="shardkv admin raise-level"):
+        await queue.take()
+    assert await queue.size() == 1
+
+
+# ---- Waiting
+
+
+@in_small_world
+async def test_a_waiting_worker_gets_new_released_and_delayed_jobs_at_once(world: World) -> None:
+    producer, queue = world.clerk().queue("q", ttl=600), world.clerk().queue("q", ttl=600)
+    took, jobs = await seconds_for(queue.take(wait=timedelta(seconds=2)))
+    assert jobs == [] and 2 <= took < 2.1
+
+    for pause in (1, 2 * SEARCH.watch_seconds + 1):
+        waiting = asyncio.create_task(queue.take())
+        await asyncio.sleep(pause)
+        await producer.put("new")
+        took, jobs = await seconds_for(waiting)
+        assert took < 0.2 and payloads(jobs) == [b"new"]
+        await queue.finish(*jobs)
+
+    await producer.put("released")
+    held = await producer.take()
+    waiting = asyncio.create_task(queue.take())
+    await asyncio.sleep(1)
+    await producer.release(*held)
+    took, jobs = await seconds_for(waiting)
+    assert took < 0.2 and [(job.payload, job.attempt) for job in jobs] == [(b"released", 1)]
+
+    await producer.put("later", delay=40)
+    waiting = asyncio.create_task(seconds_for(queue.take()))
+    await asyncio.sleep(1)
+    await producer.put("sooner", delay=4)
+    took, sooner = await waiting
+    assert 5 <= took < 5.3 and payloads(sooner) == [b"sooner"]
+    took, later = await seconds_for(queue.take())
+    assert 34.5 <= took < 35.1 and payloads(later) == [b"later"]
+
+
+@in_small_world
+async def test_wait_claims_nothing(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=600)
+    assert await queue.wait(0) and await queue.take(wait=0) == []
+    assert not await queue.wait(1)
+    waiting = asyncio.create_task(queue.wait())
+    await put_numbers(queue, 2)
+    assert await waiting and await queue.size() == 2
+    held = await queue.take(wait=0)
+    assert await queue.wait(0)
+    held += await queue.take(wait=0)
+    await asyncio.sleep(0.5)
+    assert await queue.take(wait=0) == [] and not await queue.wait(1)
+
+
+@in_small_world
+async def test_idle_callers_share_one_scan_and_get_different_jobs(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=10)
+    callers = [asyncio.create_task(queue.take()) for _ in range(8)]
+    await asyncio.sleep(1)
+    with count_scans() as scans:
+        await asyncio.sleep(10)
+    assert scans.call_count == SEARCH.rewinds_per_ttl
+    await put_numbers(world.clerk().queue("q"), 8)
+    took, batches = await seconds_for(asyncio.gather(*callers))
+    assert took < 0.5 and sorted(job.payload for (job,) in batches) == [b"%d" % n for n in range(8)]
+
+
+@in_small_world
+async def test_a_watch_ends_if_nobody_waits_or_the_queue_is_dropped(world: World) -> None:
+    clerk = world.clerk()
+    queue, producer = clerk.queue("q"), world.clerk()
+
+    async def open_watches(new_jobs):
+        async with producer.batch() as batch:
+            await put_numbers(producer.queue("q"), new_jobs, within=batch)
+        await asyncio.sleep(0.5)
+        return sum(task.get_coro().__name__ == "_watch" for task in asyncio.all_tasks())
+
+    await queue.take(wait=0.5)
+    assert await open_watches(SEARCH.max_unused_hints - 1) == 1
+    assert await open_watches(1) == 0
+    await queue.purge()
+    await queue.take(wait=0.5)
+    assert await open_watches(0) == 1
+    del queue
+    assert await open_watches(0) == 0
+
+
+@in_small_world
+async def test_a_worker_polls_if_it_cannot_watch(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=10)
+    with mock.patch.object(clerk._core, "watch", side_effect=BadRequest("no")) as watch:
+        waiting = asyncio.create_task(queue.take())
+        await asyncio.sleep(5)
+        await queue.put("job")
+        took, jobs = await seconds_for(waiting)
+    assert took <= 2.1 and len(jobs) == 1 and watch.call_count <= 3
+
+
+@in_small_world
+async def test_an_outage_ends_a_wait_only_at_its_start_or_its_end(world: World) -> None:
+    clerk = world.clerk(timeout=1.0)
+    queue = clerk.queue("q", ttl=TTL)
+    patient, impatient = asyncio.create_task(queue.take()), asyncio.create_task(queue.take(wait=6))
+    await asyncio.sleep(1)
+    cut_off(world, clerk)
+    with pytest.raises(DeadlineExceeded):
+        await queue.take()
+    await asyncio.sleep(1)
+    assert not impatient.done()
+    with pytest.raises(DeadlineExceeded):
+        await impatient
+    world.network.heal()
+    await world.clerk().queue("q").put("job")
+    assert payloads(await patient) == [b"job"]
+
+
+@pytest.mark.parametrize("claims", [SEARCH.few_claims, SEARCH.few_claims + 1])
+def test_scans_skip_claimed_jobs_if_there_are_many(claims: int) -> None:
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        busy, queue = clerk.queue("q", ttl=20), world.clerk().queue("q", ttl=20)
+        async with clerk.batch() as batch:
+            await put_numbers(busy, claims, within=batch)
+        held = await busy.take(claims)
+        await asyncio.sleep(1)
+        assert await queue.take(wait=0) == []
+        await queue.put("new")
+        with count_scans() as scans:
+            new = await queue.take(wait=0)
+        begins_at_head = scans.call_args_list[0].args[1] == b"q/jobs/"
+        assert payloads(new) == [b"new"] and begins_at_head == (claims == SEARCH.few_claims)
+
+        await busy.release(held[0])
+        took, behind_the_cursor = await seconds_for(queue.take())
+        assert payloads(behind_the_cursor) == [b"0"] and took <= (0.2 if begins_at_head else 20 / 5)
+        await queue.release(*behind_the_cursor)
+        assert payloads(await queue.take(wait=0)) == [b"0"]
+
+    scenario()
+
+
+@in_small_world
+async def test_scans_skip_emptied_shards_and_jobs_may_straddle_shards(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=60)
+    await put_numbers(queue, 4)
+    await asyncio.sleep(1)
+    keys = [key async for key in clerk.scan(prefix="q/", keys_only=True)]
+    for boundary in (keys[0], keys[1] + b"/c", keys[1] + b"/n"):
+        await world.split((await world.config()).lookup(boundary).id, boundary, force=True)
+    await world.settle()
+    held = await queue.take(2)
+    assert payloads(held) == [b"0", b"1"] and (await queue.stats()).running == 2
+    await queue.finish(*held)
+    await queue.finish(*await queue.take())
+    with count_scans() as scans:
+        assert payloads(await queue.take()) == [b"3"]
+    assert scans.call_count == 1
+
+
+# ---- Workers that die, pause or hang
+
+
+@in_small_world
+async def test_a_job_stays_with_a_live_worker_and_returns_from_a_dead_one(world: World) -> None:
+    clerk = world.clerk()
+    queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
+    await queue.put("first")
+    held = await queue.take()
+    assert await other.take(wait=10 * TTL) == [] and held[0].held
+    await world.kill_clerk(clerk)
+    took, (job,) = await seconds_for(other.take())
+    assert TTL / 2 < took <= 1.2 * TTL and (job.id, job.attempt) == (held[0].id, 2)
+
+
+@in_small_world
+async def test_a_dead_workers_job_keeps_its_place(world: World) -> None:
+    queue = world.clerk().queue("q")
+    await put_numbers(queue, 2)
+    await take_and_die(world)
+    await asyncio.sleep(1.2 * TTL)
+    assert [(job.payload, job.attempt) for job in await queue.take(2)] == [(b"0", 2), (b"1", 1)]
+
+
+@in_small_world
+async def test_a_worker_that_was_cut_off_loses_only_jobs_that_have_a_successor(world: World) -> None:
+    clerk = world.clerk()
+    queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
+    await put_numbers(queue, 4)
+    jobs = await queue.take(4)
+    cut_off(world, clerk)
+    await asyncio.sleep(2 * TTL)
+    assert not any(job.held for job in jobs)
+    successors = await other.take(2)
+    world.network.heal()
+    await asyncio.sleep(4 * TTL)
+    assert [job.held for job in jobs] == [False, False, True, True]
+    assert await other.take(wait=0) == []
+
+    with pytest.raises(ClaimLost):
+        await queue.retry(jobs[0])
+    await queue.release(jobs[0])
+    with pytest.raises(ClaimLost) as lost:
+        await queue.finish(*jobs)
+    assert lost.value.jobs == tuple(jobs[:2])
+    assert await other.stats() == QueueStats(0, 0, 2, 0, None)
+    assert [job.id for job in pickle.loads(pickle.dumps(lost.value)).jobs] == [job.id for job in successors]
+
+
+@in_small_world
+async def test_a_worker_does_not_take_its_own_job_again(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=60)
+    await queue.put("job")
+    (job,) = await queue.take()
+    await clerk.delete((await anext(clerk.scan(prefix="q/", keys_only=True))) + b"/c")
+    assert await queue.take(wait=0) == []
+    await queue.finish(job)
+
+
+@in_small_world
+async def test_finish_can_be_repeated_after_an_outage(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=60)
+    await queue.put("job")
+    (job,) = await queue.take()
+    cut_off(world, clerk)
+    with pytest.raises(OutcomeUnknown):
+        await queue.finish(job, timeout=1)
+    world.network.heal()
+    assert job.held
+    await queue.finish(job, atomic=clerk.atomic().add("sent"))
+    assert await clerk.get("sent") == b"1"
+
+
+@in_small_world
+async def test_a_hung_worker_loses_its_job_after_the_max_duration(world: World) -> None:
+    queue, other = world.clerk().queue("q", ttl=60, max_duration=5), world.clerk().queue("q", ttl=60)
+    await put_numbers(queue, 2)
+    hung, slow = await queue.take(2)
+    took, (job,) = await seconds_for(other.take())
+    assert 5 <= took < 5.3 and job.attempt == 2 and not hung.held and not slow.held
+    with pytest.raises(ClaimLost):
+        await queue.finish(hung)
+    await queue.finish(slow)  # Nobody else has taken it.
+
+
+def test_a_dropped_job_returns_like_that_of_a_dead_worker(caplog: pytest.LogCaptureFixture) -> None:
+    @in_small_world
+    async def scenario(world: World) -> None:
+        queue = world.clerk().queue("q", ttl=TTL)
+        await put_numbers(queue, 3)
+        kept, dropped, finished = await queue.take(3)
+        await queue.finish(finished)
+        del dropped, finished
+        took, (job,) = await seconds_for(queue.take())
+        assert took <= 1.2 * TTL and (job.payload, job.attempt) == (b"1", 2) and kept.held
+
+    with caplog.at_level(logging.WARNING, "shardkv.client.queues"):
+        scenario()
+    assert caplog.text.count("has dropped") == caplog.text.count("has dropped 1 job without") == 1
+
+
+@in_small_world
+async def test_a_cancelled_take_releases_its_jobs_at_any_step(world: World) -> None:
+    queue, other = world.clerk().queue("q", ttl=600), world.clerk().queue("q", ttl=600)
+    await put_numbers(queue, JOBS_PER_COMMIT + 1)
+    took, jobs = await seconds_for(queue.take(MAX_TAKE))
+    await queue.release(*jobs)
+    cancelled = 0
+    for step in range(20):
+        taking = asyncio.create_task(queue.take(MAX_TAKE))
+        await asyncio.sleep(took * step / 20)
+        cancelled += taking.cancel()
+        (outcome,) = await asyncio.gather(taking, return_exceptions=True)
+        if isinstance(outcome, list):
+            await queue.release(*outcome)
+        await asyncio.sleep(0.5)
+        assert await other.size() == len(jobs)
+    assert cancelled >= 10 and {job.attempt for job in await other.take(MAX_TAKE)} == {1}
+
+
+@in_small_world
+async def test_a_cancelled_release_goes_on(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=600)
+    await queue.put("job")
+    (job,) = await queue.take()
+    releasing = asyncio.create_task(queue.release(job))
+    await asyncio.sleep(0)
+    releasing.cancel()
+    assert [again.attempt for again in await queue.take(wait=1)] == [1]
+
+
+@in_small_world
+async def test_closing_gives_the_jobs_back_and_only_an_error_counts(world: World) -> None:
+    observer = world.clerk().queue("q")
+    await observer.put("job")
+
+    async def next_attempt():
+        (job,) = await observer.take(wait=0)
+        await observer.release(job)
+        return job.attempt
+
+    async with world.clerk().queue("q") as queue:
+        held = await queue.take()
+        waiting = [asyncio.create_task(queue.take()), asyncio.create_task(queue.wait())]
+        await asyncio.sleep(1)
+    assert await next_attempt() == 1 and not held[0].held
+    for call in (*waiting, queue.take(), queue.wait()):
+        with pytest.raises(ClerkClosed, match="the queue 'q' is closed"):
+            await call
+
+    for error, attempt in ((asyncio.CancelledError, 1), (ZeroDivisionError, 2)):
+        with pytest.raises(error):
+            async with world.clerk().queue("q") as queue:
+                held = await queue.take()
+                raise error
+        assert await next_attempt() == attempt
+
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=600)
+    held, waiting = await queue.take(), asyncio.create_task(queue.take())
+    await asyncio.sleep(1)
+    await clerk.close()
+    assert await next_attempt() == 3
+    with pytest.raises(ClerkClosed):
+        await asyncio.wait_for(waiting, 1)
+    await queue.close()
+
+
+# ---- Attempts and buried jobs
+
+
+@in_small_world
+async def test_retry_counts_the_attempt_and_buries_the_job_after_the_last(world: World) -> None:
+    queue = world.clerk().queue("q", max_attempts=3)
+    job_id = await queue.put("bad")
+    await queue.put("good")
+    await queue.retry(*await queue.take())
+    good, bad = await queue.take(2)
+    assert (good.payload, bad.id, bad.attempt) == (b"good", job_id, 2)
+    await queue.retry(bad, delay=10)
+    assert await queue.stats() == QueueStats(0, 1, 1, 0, None)
+    took, (bad,) = await seconds_for(queue.take())
+    assert 9.8 < took < 10.2 and bad.attempt == 3
+    await queue.retry(bad, delay=10)
+    assert await queue.stats() == QueueStats(0, 0, 1, 1, None)
+
+    (buried,) = [job async for job in queue.buried()]
+    assert (buried.id, buried.payload) == (job_id, b"bad")
+    assert await queue.put_back(buried, buried) == 1 and await queue.discard(buried) == 0
+    (again,) = await queue.take()
+    assert (again.id, again.payload, again.attempt) == (job_id, b"bad", 1)
+
+
+@in_small_world
+async def test_a_job_that_kills_its_workers_does_not_bury_its_batch(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=TTL, max_attempts=2)
+    await put_numbers(queue, 4)
+    assert len(await take_and_die(world, 4, max_attempts=2)) == 4
+    assert payloads(await take_and_die(world, 4, max_attempts=2)) == [b"0"]
+    await asyncio.sleep(1.2 * TTL)
+
+    await queue.put("fresh")
+    suspect, fresh = await queue.take(16)
+    assert payloads([suspect, fresh]) == [b"1", b"fresh"]
+    waiting = asyncio.create_task(queue.take(16))
+    await asyncio.sleep(1)
+    await queue.finish(fresh)
+    assert await queue.take(wait=0) == []
+    await queue.finish(suspect)
+    took, jobs = await seconds_for(waiting)
+    assert took < 0.2 and payloads(jobs) == [b"2"]
+    (buried,) = [job async for job in queue.buried()]
+    assert buried.payload == b"0" and await queue.discard(buried) == 1
+    assert (await queue.stats()).buried == 0
+
+
+@in_small_world
+async def test_with_one_attempt_a_batch_is_still_a_batch(world: World) -> None:
+    queue = world.clerk().queue("q", max_attempts=1)
+    await put_numbers(queue, 3)
+    assert len(await queue.take(3)) == 3
+
+
+@in_small_world
+async def test_a_worker_postpones_a_bounded_number_of_jobs(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=TTL, max_attempts=2)
+    await put_numbers(queue, 8)
+    await take_and_die(world, 8)
+    await asyncio.sleep(1.2 * TTL)
+    await queue.put("fresh")
+    with mock.patch.object(worker, "MAX_POSTPONED", 3):
+        held = await queue.take() + await queue.take()
+    assert payloads(held) == [b"0", b"fresh"]
+    (own,) = queue._workers._by_core.values()
+    assert len(own._postponed) == 3
+
+
+# ---- Counting, purging, and jobs that come back
+
+
+@in_small_world
+async def test_stats_and_purge(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", max_attempts=1)
+    await put_numbers(queue, 2)
+    running, failed = await queue.take(2)
+    await queue.retry(failed)
+    await queue.put("oldest")
+    await asyncio.sleep(7)
+    async with clerk.batch() as batch:
+        await put_numbers(queue, JOBS_PER_COMMIT, within=batch)
+        await queue.put("delayed", delay=60, within=batch)
+        batch.put(b"q/jobs/" + b"0" * 36 + b"/n", "1 a stamp without its job")
+    stats = await queue.stats()
+    assert stats == QueueStats(JOBS_PER_COMMIT + 1, 1, 1, 1, pytest.approx(7, abs=0.2))
+    assert await queue.size() == await queue.purge() == JOBS_PER_COMMIT + 2
+    await queue.finish(running)
+    assert await clerk.count(prefix="q/jobs/") == 0 and (await queue.stats()).buried == 1
+
+
+@in_small_world
+async def test_purge_spares_a_job_that_is_taken_meanwhile(world: World) -> None:
+    queue, held, commit = world.clerk().queue("q"), [], store.StoreTransaction.commit
+    await put_numbers(queue, 3)
+
+    async def take_first(transaction, timeout):
+        patch.stop()
+        held.extend(await world.clerk().queue("q").take())
+        return await commit(transaction, timeout)
+
+    patch = mock.patch.object(store.StoreTransaction, "commit", take_first)
+    patch.start()
+    assert await queue.purge() == 2
+    await queue.finish(*held)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_job_that_comes_back_belongs_to_no_earlier_holder(is_finished: bool) -> None:
+    """A restore, a put-back and an undo write the earlier values again, with what was left of their TTLs."""
+
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
+        await queue.put("job")
+        (job,) = await queue.take()
+        earlier = [pair async for pair in clerk.scan_entries(prefix="q/")]
+        await (queue.finish(job) if is_finished else clerk.delete_prefix("q/"))
+        async with clerk.batch() as batch:
+            for key, entry in earlier:
+                batch.put(key, entry.value, ttl=entry.ttl)
+        with pytest.raises(ClaimLost):
+            await clerk.queue("q").retry(job) if is_finished else await queue.finish(job, atomic=clerk.atomic())
+        took, (again,) = await seconds_for(other.take())
+        assert took <= TTL + 0.2 and again.id == job.id
+
+    scenario()
+
+
+@in_small_world
+async def test_an_earlier_holder_stops_renewing_a_job_that_has_come_back(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=TTL)
+    await queue.put("job")
+    (job,) = await queue.take()
+    async for key, entry in clerk.scan_entries(prefix="q/"):
+        await clerk.put(key, entry.value, ttl=entry.ttl)
+    took, (again,) = await seconds_for(world.clerk().queue("q").take(wait=2 * TTL))
+    assert took <= TTL + 0.2 and again.id == job.id and not job.held
