@@ -89,6 +89,7 @@ SECTIONS = {
     "Snapshots": ["Snapshot"],
     "Watches": ["Watch", "Change", "Reset", "Synced", "Mirror", "PastChange", "UndoResult", "UndoOutcome"],
     "Locks": ["Lock", "Holder"],
+    "Queues": ["Queue", "Job", "BuriedJob", "QueueStats"],
     "Namespaces": [
         *("Namespace", "Codec", "NamespaceBatch", "NamespaceTransaction", "NamespaceAtomic"),
         "NamespaceSnapshot",
