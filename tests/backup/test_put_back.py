@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -55,3 +57,13 @@ def test_locks_stay_released_and_a_newer_archive_is_mentioned(tmp_path: Path) ->
         assert exact.returncode == 0 and "archive is newer" not in exact.stderr, exact
         with clerk.lock("nightly") as second:
             assert second.fence > token
+
+        # The last line of a restore without --at names the command that leaves nothing out.
+        clerk.delete_range("", "")
+        last_line = attempt(live, "restore", url, "--merge-users").stdout.splitlines()[-1]
+        assert "NOT restored" in last_line and clerk.get("report") is None
+        command = shlex.split(re.search(r"`shardkv (.*)`$", last_line)[1])
+        assert command == ["restore", url, "--merge-users", "--at", "latest"]
+        clerk.delete_range("", "")
+        assert "NOT restored" not in live.run(*command)
+        assert clerk.get("report") == b"by the holder"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from random import Random
 from typing import TypeVar
 
 import click
+from click.core import ParameterSource
 from rich.filesize import decimal
 from rich.progress import (
     BarColumn,
@@ -546,20 +548,39 @@ def _newer_archive(manifest: Manifest) -> str:
     return f"the archive is newer than backup {manifest.id}, which shows {format_time(manifest.time_ms)}"
 
 
-async def _warn_of_newer_archive(warnings: list[str], store: Store, manifest: Manifest) -> None:
-    """Name the time for a restore of everything. The archive does not show whether a group was lost or left."""
-    windows = RecoveryWindows(store)
-    if until_ms := await windows.end_ms(manifest):
-        advice = f"To include the later writes, use `--at {format_time(until_ms)}`"
-        left_ms = await windows.last_end_ms(
-            manifest, lambda each: bool(each.watermark and each.watermark.has_left)
+async def _how_to_restore_later_writes(store: Store, point: RestorePoint, command: str) -> str:
+    """How `command` restores everything, or "" if the archive has nothing after `point`.
+
+    The archive does not show whether a group was lost or has left.
+    """
+    windows, backups = RecoveryWindows(store), point.cluster.backups
+    # Any backup counts, because an older one reaches further than one whose last writes `recover` has lost.
+    archived_ms = max([await windows.end_ms(each) or 0 for each in backups])
+    if archived_ms <= point.time_ms:
+        return ""
+    everything = f"`{command} --at {LATEST}`"
+    left_ms = await windows.last_end_ms(
+        point.manifest, lambda each: bool(each.watermark and each.watermark.has_left)
+    )
+    if left_ms and left_ms < archived_ms:
+        return (
+            f"A group has left since. If its data was lost, use `--at {format_time(left_ms)}`, when its "
+            f"archive ends. Otherwise {everything} includes all later writes"
         )
-        if left_ms and left_ms < until_ms:
-            advice = (
-                f"A group has left since. If its data was lost, use `--at {format_time(left_ms)}`, when its "
-                f"archive ends. Otherwise `--at {format_time(until_ms)}` includes all later writes"
-            )
-        _warn(warnings, f"{_newer_archive(manifest)}. {advice}")
+    latest_ms = max(archived_ms, backups[-1].time_ms)
+    return f"To include the later writes, use `--at {format_time(latest_ms)}`, or run {everything}"
+
+
+def _restore_arguments() -> list[str]:
+    """The running `restore` command, without its login and its choice of a backup."""
+    context = click.get_current_context()
+    words = ["shardkv", "restore", context.params["url"]]
+    for option in context.command.params:
+        name = str(option.name)
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given and name in ("endpoint", "region", "key_file", "controllers", "scratch"):
+            words += [option.opts[0], str(context.params[name])]
+    return [*words, "--merge-users"] if context.params["is_merging"] else words
 
 
 @click.command()
@@ -606,6 +627,8 @@ def restore(
 ) -> None:
     """Restore a backup into an empty cluster. The default is the newest backup.
 
+    Without --at, the archive's later writes are left out, with a warning. `--at latest` restores them too.
+
     The number of groups and replicas may differ from the original. Until the restore is complete, the cluster
     rejects clients. If the restore is interrupted, run it again: it starts from the beginning. Or delete what
     it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
@@ -631,8 +654,10 @@ def restore(
     """
     store, warnings = open_given_store(url, endpoint, region, key_file), list[str]()
     applied_changes, skipped_grants = list[str](), list[str]()
+    arguments, later_writes = _restore_arguments(), ""
 
     async def run(session: Session, directory: Path) -> tuple[RestorePoint, int, int, str, str]:
+        nonlocal later_writes
         point = await choose_restore_point(store, id, at, cluster, warn=partial(_warn, warnings))
         manifest = point.manifest
         accounts = await read_accounts(store, point, partial(_warn, warnings))
@@ -657,7 +682,11 @@ def restore(
             )
             try:
                 if at is None:
-                    await _warn_of_newer_archive(warnings, store, manifest)
+                    selection = ["--cluster", point.cluster.label] if id or cluster else []
+                    command = shlex.join([*arguments, *selection])
+                    later_writes = await _how_to_restore_later_writes(store, point, command)
+                if later_writes:
+                    _warn(warnings, f"{_newer_archive(manifest)}. {later_writes}")
                 if not is_merging:
                     await _warn_of_skipped_users(session, store, manifest, accounts)
                 async with catalog.reading(store, manifest):
@@ -699,6 +728,8 @@ def restore(
         print_line(f"! not restored, because it was first recorded after that time: {grant}")
     if left_out:
         print_line(f"! {left_out}")
+    if later_writes:  # The warning may have scrolled away by now.
+        print_line(f"! the archive's later writes are NOT restored, and need an empty cluster. {later_writes}")
 
 
 def encryption_login() -> Login | Operator | None:
