@@ -42,12 +42,16 @@ NOT_RUN = [
 # The situations that a page describes in words. Each runs before the first block under its heading.
 SITUATIONS = {
     ("docs/failures.md", "A group lost all of its disks"): """
-        shardkv put A stale && shardkv put orders/1 deleted && shardkv put orders/2 kept
+        shardkv put A stale && shardkv put orders/1 stale && shardkv put orders/2 kept
         shardkv backup key backup.key && shardkv backup create ./backups --key-file backup.key
         shardkv put A lost && shardkv backup archive ./backups --key-file backup.key --once
         kill -9 $(jq '.processes[] | select(.gid == 1) | .pid' data/cluster.json)
     """,
-    ("docs/failures.md", "Keys were deleted by mistake"): "shardkv delete orders/1",
+    ("docs/failures.md", "Keys were deleted by mistake"): """
+        shardkv backup create ./backups --key-file backup.key && shardkv put orders/1 deleted
+        before=$(date -u +%FT%T.%NZ) && shardkv delete orders/1
+        shardkv backup archive ./backups --key-file backup.key --once
+    """,
     ("docs/security.md", "Users"): "shardkv admin user add root --role admin && shardkv admin access enable",
 }
 # What must hold after all blocks of a page.

@@ -298,6 +298,7 @@ class HostedReplica(Document):
     directory: str = ""
     is_missing: bool = False  # The directory is gone, or has another incarnation.
     failure: str = ""  # Why its process keeps exiting.
+    is_paused: bool = False  # A command such as `recover` has locked its directory, so the node has stopped it.
 
 
 class NodeReport(Document):
@@ -307,6 +308,10 @@ class NodeReport(Document):
     is_member: bool = False  # It is false until a node with an empty directory has joined a cluster.
     generation: int = 0  # The number of times that `init --recover` has replaced the controllers.
     unit: str = ""  # The systemd unit that runs the node, if any.
+    # The Kubernetes pod that runs the node, if any.
+    pod: str = ""
+    namespace: str = ""
+    can_pause: bool = False  # It stops replicas for `recover`. A node before 0.9 must itself be stopped.
     login: list[str] | None = None  # The options with which a command logs in as this node.
     is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
     lacks_space: bool = False  # The free space of its disk is below the reserve.

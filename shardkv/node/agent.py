@@ -210,6 +210,7 @@ class NodeAgent:
         """The report for `node.status`. `data` is the path of the node's directory."""
         return report_of(self._info(), data) | NodeReport(
             is_recovering=self._has_controllers and self._is_recovering,
+            can_pause=True,
             lacks_space=not self._machine.spare_bytes(),
             controllers=list(self._stored.controllers),
             nodes=list(self.nodes or self._join),

@@ -141,7 +141,7 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
     if survivors:
         raise CannotFound(
             f"{survivors[0]} still has or reaches a controller, so not all of their disks are lost. If the "
-            "controllers have lost their majority, stop a node that has one, and run `shardkv recover` on it"
+            "controllers have lost their majority, `shardkv status` prints the `shardkv recover` command"
         )
     known = [info.heartbeat.settings for info in infos.values()] + [last.settings]
     settings = max(known, key=lambda each: each.next_replica)

@@ -46,6 +46,9 @@ class SupervisorOptions:
     group_arguments: tuple[str, ...] = ()
     listen: str = ""  # The host to bind if it differs from `host`, as behind a NAT or in a container.
     listen_offset: int = 0  # The node binds each port this far above the one at which others reach it.
+    # The Kubernetes pod that runs this process, if any.
+    pod: str = ""
+    namespace: str = ""
 
     @property
     def listen_host(self) -> str:

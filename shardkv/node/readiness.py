@@ -21,7 +21,6 @@ from collections.abc import Collection, Sequence
 from google.protobuf.message import DecodeError
 
 from shardkv.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
-from shardkv.observe.nodes import NEW_DISK_ADVICE
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
@@ -134,7 +133,7 @@ def _describe_other_disk(disk: pb.NodeStatus, absent: Sequence[pb.Assignment]) -
         return f"{text}: `shardkv admin node list` shows the progress of the repair"
     # A decommission is rejected while a group has no majority, and only `status` knows about that.
     return (
-        f"{text}. {NEW_DISK_ADVICE}. If the disk is lost for good, run "
+        f"{text}. `shardkv status` says whether to bring it back. If the disk is lost for good, run "
         f"`shardkv admin node decommission {id_of(disk)}`, unless `shardkv status` names another step"
     )
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any, NoReturn
 
@@ -32,7 +33,7 @@ from shardkv.node.readiness import NodeReadiness
 from shardkv.observe.http import http_response, serve_http
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.process.identity import CannotStart
-from shardkv.process.pauses import DirectoryLock
+from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
@@ -247,8 +248,11 @@ class Supervisor:
             return self._agent.redirect()
         if method == "node.status":
             own = NodeReport(unit=self._options.unit, login=self._options.login_arguments())
+            own.pod, own.namespace = self._options.pod, self._options.namespace
             own.dialled_hosts = sorted(self._certificates.dialled_hosts) if self._certificates else []
             report = self._agent.report(str(self._options.data)) | own
+            for replica in report.replicas:
+                replica.is_paused = is_pause_requested(Path(replica.directory))
             return ok_reply(ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked)).encode())
         if method == "node.ready":
             return await self._readiness.handle()

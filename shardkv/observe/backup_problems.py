@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from shardkv.observe.pods import any_pod
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.wire.status import BackupStatus, Statuses, reachable
 from shardkv.wire.util.text import format_duration
@@ -10,20 +13,22 @@ from shardkv.wire.util.text import format_duration
 LATE_PERIODS = {"archive": 3.0, "backup": 1.25}
 GRACE_SECONDS = 30.0  # This covers a restart of the archiver, or an election.
 ADVICE = (
-    "Check that the archiver is running, and read its log (`journalctl -u shardkv-archive`). If you have "
-    "turned {} off for good, run `shardkv backup forget-archiver`"
+    "Check that the archiver is running, and read its log (`{logs}`). If you have "
+    "turned {what} off for good, run `shardkv backup forget-archiver`"
 )
 
 
 def backup_problems(controllers: Statuses) -> list[Problem]:
     """The problems of the archiver, if one has announced itself."""
     found = []
+    pod = any_pod(controllers)
+    advice = partial(ADVICE.format, logs=pod.archiver_logs() if pod else "journalctl -u shardkv-archive")
     if late := _lateness(controllers, "archive"):
         text = f"the archiver has stopped or is failing: it has completed no round {late}"
-        found.append(Problem(ProblemKind.ARCHIVE_STOPPED, f"{text}. {ADVICE.format('it')}"))
+        found.append(Problem(ProblemKind.ARCHIVE_STOPPED, f"{text}. {advice(what='it')}"))
     if late := _lateness(controllers, "backup"):
         text = f"a backup is overdue: none was made {late}"
-        found.append(Problem(ProblemKind.BACKUP_OVERDUE, f"{text}. {ADVICE.format('its schedule')}"))
+        found.append(Problem(ProblemKind.BACKUP_OVERDUE, f"{text}. {advice(what='its schedule')}"))
     return found
 
 

@@ -22,6 +22,7 @@ from shardkv.observe.node_advice import (
     voter_problems,
 )
 from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems, planner_lines
+from shardkv.observe.old_disks import abandoned_replicas
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
@@ -105,7 +106,8 @@ def problems(overview: Overview) -> list[Problem]:
     ]
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
     found += _exposed_processes(overview)
-    found += node_problems(overview.nodes, leaderless, running_replicas(overview), has_revocations(overview))
+    running, abandoned = running_replicas(overview), abandoned_replicas(overview)
+    found += node_problems(overview.nodes, leaderless, running, has_revocations(overview), abandoned)
     found += machine_problems(overview)
     if overview.failure is None:
         found += placement_problems(overview.voters(), overview.nodes)

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import PurePosixPath
 
 from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
 from shardkv.observe.node_reports import UNKNOWN_DATA, node_of
-from shardkv.observe.nodes import NEW_DISK_ADVICE, REVOKED_ADVICE, RUNNING_NODE_ADVICE
+from shardkv.observe.nodes import REVOKED_ADVICE, running_node_advice
+from shardkv.observe.old_disks import OldDisk, any_disk, empty_node_advice, silent_node_advice
 from shardkv.observe.overview import Overview
+from shardkv.observe.pods import any_pod, pod_of
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
     Problem,
@@ -60,8 +62,12 @@ def _hosted(overview: Overview, gid: Gid, address: str) -> tuple[NodeReport | No
     return report, next((each for each in replicas if (each.gid, each.address) == (gid, address)), None)
 
 
-def _run_on(report: NodeReport, command: str) -> str:
-    return f"on {split_address(report.address)[0]}, {'as root, ' if report.unit else ''}run `{command}`"
+def _run_on(report: NodeReport, *commands: str) -> str:
+    """How to run commands on a node's machine, or in its pod."""
+    if pod := pod_of(report.address, report):
+        return f"run `{' && '.join(map(pod.exec, commands))}`"
+    user = "as root, " if report.unit else ""
+    return f"on {split_address(report.address)[0]}, {user}run `{' && '.join(commands)}`"
 
 
 def _run_as_node(overview: Overview, command: str, with_all_nodes: bool = False) -> str:
@@ -71,6 +77,8 @@ def _run_as_node(overview: Overview, command: str, with_all_nodes: bool = False)
     own = next((report for report in members if report.login is not None), None)
     addresses = [report.address for report in (members if with_all_nodes or own is None else [own])]
     command += f" {shlex.join(['--controllers', ','.join(addresses)])}" if addresses else ""
+    if own is None and (pod := any_pod(addresses)):
+        return f"run `{pod.exec(command)}`"  # The pod's variables name its certificate.
     if own is None:
         return f"run `{command}` with a node's certificate or, without TLS, with the secret"
     return _run_on(own, " ".join([command, *map(shlex.quote, own.login or ())]))
@@ -141,24 +149,34 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
 def _silence(overview: Overview, gid: Gid, address: str) -> str:
     """Why a replica does not reply, as far as its node can tell. The text follows "does not answer"."""
     report, hosted = _hosted(overview, gid, address)
+    pod = pod_of(address, report)
     if report is None:
         # A node that the cluster cannot reach either is a problem of its own, which names the remedy.
         leader = overview.leader(gid)
         silent = [leader.members.voters.get(str(each)) for each in leader.silent_followers] if leader else []
         is_listed = overview.failure is not None or address in silent
-        return f", and neither does its node{'' if is_listed else f': {START_NODE}'}"
+        advice = "" if is_listed else f": {silent_node_advice(any_disk(overview), pod, START_NODE)}"
+        return f", and neither does its node{advice}"
     if hosted is None and (report.replicas or report.login is not None or not report.is_member):
         return f": node {report.address} runs, but its disk does not have this replica"
     if hosted and hosted.is_missing:
         return f": its directory {hosted.directory} is gone"
-    log = f"{hosted.directory}/log" if hosted else "its log"
+    if hosted and hosted.is_paused:
+        return (
+            f": a command such as `recover` has locked {hosted.directory}. Its node starts it again when that "
+            "command ends"
+        )
+    log = f"{hosted.directory}/log on that machine" if hosted else "its log"
+    if hosted and pod:
+        log = f"`{pod.exec(shlex.join(['tail', f'{hosted.directory}/log']))}`"
     if hosted and hosted.failure:
-        return f": it keeps exiting ({hosted.failure}). Read {log} on that machine"
+        return f": it keeps exiting ({hosted.failure}). Read {log}"
     if report.lacks_space:
         return f": its node lacks disk space, and a replica stops while its disk is full. {FREE_SPACE}"
+    kill = pod.restart() if pod else "kill -9"
     return (
         ": its node runs, but restarts only replicas that exit. If this lasts, the process is frozen, waits "
-        f"for its disk, or is behind a firewall: read {log} there, and end a frozen process with `kill -9`"
+        f"for its disk, or is behind a firewall: read {log}, and end a frozen process with `{kill}`"
     )
 
 
@@ -197,6 +215,8 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     text, down = f"{name} has no leader that replies", f"{', '.join(lost)} {'are' if lost[1:] else 'is'} down"
     has_machines = bool(lost) and all(_hosted(overview, gid, address)[0] for address in lost)
     first = "First try to bring back their old directories" if has_machines else START_FIRST
+    if any_disk(overview) is OldDisk.IN_DOUBT:
+        first += ", but never start a disk that a recovery has given up"
     if alive and not lost:
         advice = election_advice(overview.replicas(gid))
         return Problem(ProblemKind.NO_LEADER, f"{text}: {advice}")
@@ -209,7 +229,7 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
 
 
 def recovery_problems(overview: Overview) -> list[Problem]:
-    """The last resorts, in the order in which they must run. A node is stopped once for all of its replicas."""
+    """The last resorts, in the order in which they must run. One step covers all replicas of a node."""
     survivors: dict[str, list[tuple[Gid, list[str]]]] = {}
     has_lost_controllers = False
     for gid in (CONTROLLERS, *sorted(overview.groups)):
@@ -238,15 +258,8 @@ def _recover_step(overview: Overview, node: str, groups: Collection[tuple[Gid, l
     report = overview.reports.get(node) or NodeReport(address=node)
     directories = [_directory(overview, gid, alive[0]) for gid, alive in groups]
     # Another live member, which is a learner or one of five voters, has an older log.
-    commands = [
-        f"shardkv recover {shlex.quote(directory)} --writes-may-be-lost{' --force' if alive[1:] else ''}"
-        for directory, (_, alive) in zip(directories, groups, strict=True)
-    ]
-    if report.unit:
-        unit = shlex.quote(report.unit)
-        step = _run_on(report, " && ".join([f"systemctl stop {unit}", *commands, f"systemctl start {unit}"]))
-    else:
-        step = f"stop the node {node}; {_run_on(report, ' && '.join(commands))}; and start the node again"
+    forced = [directory for directory, (_, alive) in zip(directories, groups, strict=True) if alive[1:]]
+    step = _how_to_recover(report, directories, forced)
     if any(PurePosixPath(directory).parts[0] == UNKNOWN_DATA for directory in directories):
         step += f" ({UNKNOWN_DATA} is its --data)"
     names = _names(name_of(gid) for gid, _ in groups)
@@ -256,6 +269,27 @@ def _recover_step(overview: Overview, node: str, groups: Collection[tuple[Gid, l
         f"{step}. This loses the writes that only the other replicas had, and their old disks must never "
         "start again. Then `shardkv status` names the next step",
     )
+
+
+def _how_to_recover(report: NodeReport, directories: Sequence[str], forced: Sequence[str]) -> str:
+    """The commands that recover these directories of one node. Those in `forced` need --force."""
+
+    def command(batch: Sequence[str]) -> str:
+        force = ["--force"] if batch[0] in forced else []
+        return shlex.join(["shardkv", "recover", *batch, "--writes-may-be-lost", *force])
+
+    unforced = [directory for directory in directories if directory not in forced]
+    beside_node = _run_on(report, *(command(batch) for batch in (unforced, forced) if batch))
+    if report.can_pause:
+        return beside_node
+    if pod_of(report.address, report):  # A node cannot be stopped without its pod.
+        return f"if its pod runs a release before 0.9, restart it with a newer image. Then {beside_node}"
+    # Before 0.9, `recover` takes one directory, and needs a stopped node.
+    commands = [command([directory]) for directory in directories]
+    if report.unit:
+        unit = shlex.quote(report.unit)
+        return _run_on(report, f"systemctl stop {unit}", *commands, f"systemctl start {unit}")
+    return f"stop the node {report.address}; {_run_on(report, *commands)}; and start the node again"
 
 
 def _directory(overview: Overview, gid: Gid, address: str) -> str:
@@ -288,6 +322,12 @@ def rebuild_problems(overview: Overview) -> list[Problem]:
     return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
 
 
+def _is_controller_starting(overview: Overview) -> bool:
+    """Whether a controller is meant to run, but none has replied."""
+    alive, lost = _survey(overview, CONTROLLERS)
+    return bool(alive) and not lost and not reachable(overview.controllers)
+
+
 def machine_problems(overview: Overview) -> list[Problem]:
     """Without the controllers' list of the nodes, report those that are down or have an empty directory."""
     if overview.failure is None:
@@ -295,18 +335,22 @@ def machine_problems(overview: Overview) -> list[Problem]:
     found = []
     has_members = any(report and report.is_member for report in overview.reports.values())
     running_nodes = {node_of(overview.reports, replica) for replica in running_replicas(overview)}
+    disk = any_disk(overview)
+    if _is_controller_starting(overview):
+        disk = OldDisk.IN_DOUBT  # `recover` may just have run, and only that controller could tell.
     for address, report in overview.reports.items():
+        pod = pod_of(address, report)
         if report is None and address in overview.rejections:
             text = f"node {address} {describe_rejection(overview.rejections[address])}. {LOGIN_ADVICE}"
             found.append(Problem(ProblemKind.LOGIN, text))
         elif report is None and address in running_nodes:
-            text = f"node {address} does not answer, although it still runs. {RUNNING_NODE_ADVICE}"
+            text = f"node {address} does not answer, although it still runs. {running_node_advice(pod)}"
             found.append(Problem(ProblemKind.NODE, text))
         elif report is None:
-            text = f"node {address} does not answer: {START_NODE}"
+            text = f"node {address} does not answer: {silent_node_advice(disk, pod, START_NODE)}"
             found.append(Problem(ProblemKind.NODE, text))
         elif not report.is_member:
-            text = f"node {address} runs on an empty directory. {NEW_DISK_ADVICE}"
+            text = f"node {address} runs on an empty directory. {empty_node_advice(disk, pod)}"
             if has_members:
                 text += ". Otherwise it joins as a new node once the controllers are back"
             found.append(Problem(ProblemKind.NODE, text))

@@ -5,6 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from shardkv.observe.old_disks import (
+    OldDisk,
+    abandoned_disk_advice,
+    empty_node_advice,
+    listed_disk,
+    silent_node_advice,
+)
+from shardkv.observe.pods import Pod, any_pod, pod_of
 from shardkv.observe.replica_problems import START_IF_STOPPED, Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
@@ -17,8 +25,6 @@ from shardkv.wire.util.text import plural
 STATES = ("active", "unreachable", "dead", "decommissioning")
 STATE_NAMES = {pb.Node.DEAD: "dead", pb.Node.DRAINING: "decommissioning"}
 MAX_NAMED_GROUPS = 5  # A problem names no more than this many groups.
-NEW_DISK_ADVICE = "If its disk has only failed to mount, stop the node, mount the disk, and start the node"
-RUNNING_NODE_ADVICE = "It is frozen, waits for its disk, or is cut off: read its log"
 REVOKED_ADVICE = "If its certificate is revoked (`shardkv admin revoke --list`), give it a new one"
 
 
@@ -127,7 +133,10 @@ def node_notes(listed: pb.NodeList) -> list[str]:
                 what = f"an earlier disk of node {node.address} has no replicas left"
             else:
                 what = f"node {node.address} is {state}, and has no replicas left. If it is gone for good"
-            lines.append(f"{what}{':' if successor else ','} {_decommission(status)} retires it")
+            line = f"{what}{':' if successor else ','} {_decommission(status)} retires it"
+            if successor is None and listed_disk(listed, status, (), ()) is OldDisk.UNUSED:
+                line += f". {abandoned_disk_advice(OldDisk.UNUSED, pod_of(node.address))}"
+            lines.append(line)
         lines += [
             f"{describe_replica(each)} is stopped, and only you may delete its directory: {each.reason}"
             for each in status.replicas
@@ -146,26 +155,29 @@ def node_problems(
     leaderless: Collection[Gid] = (),
     running: Collection[str] = (),
     has_revocations: bool = False,
+    abandoned: Collection[int] = (),
 ) -> list[Problem]:
     """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned.
 
-    `running` has the addresses of the replicas that are known to run.
+    `running` has the addresses of the replicas that are known to run, and `abandoned` the numbers of those that
+    `recover` has given up.
     """
     texts, successors, explained = list[str](), _successors(listed), set[str]()
     for status in _present(listed):
         node, successor = status.node, successors.get(status.node.address)
         texts += status.problems
+        disk, pod = listed_disk(listed, status, abandoned, leaderless), pod_of(node.address)
         if successor and successor.id != node.id and (_blocks(status, successor) or _has_replicas(status)):
-            text = f"node {node.address} has returned without its old disk. {NEW_DISK_ADVICE}"
-            remedy = f"If the disk is lost for good, {_decommission(status)} lets the new one get replicas"
+            text = f"node {node.address} has returned without its old disk. {empty_node_advice(disk, pod)}"
+            condition = "If the disk is lost for good, " if disk.may_help else ""
+            remedy = f"{condition}{_decommission(status)} lets the new one get replicas"
             explained.add(f"node {node.address} {NEW_DISK}")
         elif _is_silent(status) and _has_replicas(status):
-            text = _describe_silence(status, running, listed.is_recovering)
-            if has_revocations:
+            text = _describe_silence(status, running, disk, pod)
+            if has_revocations and disk.may_help:
                 text += f". {REVOKED_ADVICE}"
             usable = sum(each.state == pb.Node.ACTIVE for each in successors.values())
-            first = "add a machine, because no other can take its replicas. Then " if usable < REPLICAS else ""
-            remedy = f"If it is gone for good, {first}{_decommission(status)} replaces its replicas at once"
+            remedy = _replacement_advice(status, disk, pod, needs_machine=usable < REPLICAS)
         else:
             continue
         is_stuck = listed.is_recovering or any(
@@ -175,17 +187,31 @@ def node_problems(
     return [Problem(ProblemKind.NODE, text) for text in texts if text not in explained]
 
 
-def _describe_silence(status: pb.NodeStatus, running: Collection[str], is_recovering: bool) -> str:
+def _describe_silence(status: pb.NodeStatus, running: Collection[str], disk: OldDisk, pod: Pod | None) -> str:
     """Describe a node whose heartbeats have stopped. Replicas exit with their node, so they show if it runs."""
+    if not disk.may_help:  # The node may run on an empty disk, which recovered controllers do not list yet.
+        return f"the old disk of node {status.node.address} is not in use. {abandoned_disk_advice(disk, pod)}"
     text = f"node {status.node.address} has been unreachable for {status.silent_ms / 1000:,.0f} s"
     if any(replica.address in running for replica in status.replicas):
-        return f"{text}, although it still runs. {RUNNING_NODE_ADVICE}"
-    if is_recovering:
-        return (
-            f"{text}: start it if it has stopped, unless the recovery has given up its disk, which must then "
-            "never start again"
-        )
-    return f"{text}: {START_IF_STOPPED}"
+        return f"{text}, although it still runs. {running_node_advice(pod)}"
+    return f"{text}: {silent_node_advice(disk, pod, START_IF_STOPPED)}"
+
+
+def running_node_advice(pod: Pod | None) -> str:
+    log = f"`{pod.logs()}`" if pod else "its log"
+    return f"It is frozen, waits for its disk, or is cut off: read {log}"
+
+
+def _replacement_advice(status: pb.NodeStatus, disk: OldDisk, pod: Pod | None, needs_machine: bool) -> str:
+    """How to rebuild the replicas of a silent node."""
+    steps = f"{_decommission(status)} replaces its replicas at once"
+    if needs_machine and pod is None:
+        steps = f"add a machine, because no other can take its replicas. Then {steps}"
+    if not disk.may_help:
+        return f"Next, {steps}"  # `abandoned_disk_advice` has said how a pod gets a new volume.
+    if needs_machine and pod is not None:
+        steps = f"`{pod.replace_volume()}` gives the pod an empty volume. Then {steps}"
+    return f"If it is gone for good, {steps}"
 
 
 # ---- Placement
@@ -236,8 +262,11 @@ def placement_problems(
         texts.append(f"{domain} has {shares}, so no majority is left if that {kind} fails. {advice}")
     if ZONE in kinds and only is None and (bare := [node.address for node in present if not node.zone]):
         names = ", ".join(bare[:MAX_NAMED_GROUPS]) + (", and so on" if len(bare) > MAX_NAMED_GROUPS else "")
+        advice = "restart each of them with --zone"
+        if any_pod(bare):
+            advice = "label their machines with topology.kubernetes.io/zone, and restart their pods one by one"
         texts.append(
             f"the zone of {plural(len(bare), 'node')} is unknown ({names}), so a majority may be in one zone "
-            "unnoticed. Nodes without a zone count as a single zone: restart each of them with --zone"
+            f"unnoticed. Nodes without a zone count as a single zone: {advice}"
         )
     return [Problem(ProblemKind.PLACEMENT, text) for text in texts]

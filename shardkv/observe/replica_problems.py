@@ -15,6 +15,7 @@ from enum import StrEnum, auto
 from statistics import median
 from typing import Self
 
+from shardkv.observe.pods import any_pod
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
 
@@ -117,7 +118,8 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
         Problem(ProblemKind.CERTIFICATE, f" {text}")
         for text in tls_problems(status.certificates, status.wall_ms / 1000)
     ]
-    found += [problem.with_prefix(" ") for problem in _disk_identity_problems(status, has_leader, has_nodes)]
+    disk_problems = _disk_identity_problems(status, has_leader, has_nodes, bool(any_pod(replicas)))
+    found += [problem.with_prefix(" ") for problem in disk_problems]
     found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
     lag = commit_index - status.applied_index
     # Without a working disk or a leader, the replica does not catch up, and another problem names the cause.
@@ -189,13 +191,16 @@ def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
             yield f"has reached its limit of connections ({kind}: {limit}), and closes idle ones"
 
 
-def _disk_identity_problems(status: ReplicaStatus, has_leader: bool, has_nodes: bool) -> Iterator[Problem]:
+def _disk_identity_problems(
+    status: ReplicaStatus, has_leader: bool, has_nodes: bool, is_in_pods: bool
+) -> Iterator[Problem]:
     """Report that this replica's disk, or a peer's, is not the one that is registered with the group."""
     disks, gid, replica = status.disks, status.gid, status.replica
 
     def given_up(node: int | str) -> str:
+        stop = "delete its pod together with its claim" if is_in_pods else "stop that node"
         return "`shardkv recover` has given it up. " + (
-            "Its node stops it once that reaches the controllers. If this lasts, stop that node, because its "
+            f"Its node stops it once that reaches the controllers. If this lasts, {stop}, because its "
             "old replicas may serve outdated data"
             if has_nodes
             else "Stop it, move its directory away, start it with --join, and add it: "

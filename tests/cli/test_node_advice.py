@@ -37,7 +37,7 @@ async def test_one_node_names_the_survivors_although_the_others_are_silent(world
     assert done.exit_code == UNREACHABLE and asyncio.get_running_loop().time() - began < 6
     lines = problem_lines(done)
     assert "First start their machines" in done.output and "admin join" not in done.output
-    assert lines[-1].count("shardkv recover /data/") == 2 and f"stop the node {survivor.address}" in lines[-1]
+    assert "on n1, run `shardkv recover /data/controller-1 /data/group-1-4 --writes-may-be-lost`" in lines[-1]
     document = json.loads((await status(world, survivor, options=["-o", "json"])).stdout)
     assert document["error"]["status"] == UNREACHABLE and document["config_num"] is None
     assert [address for address, report in document["node_reports"].items() if report] == [survivor.address]
@@ -76,7 +76,7 @@ async def test_each_group_is_recovered_on_the_node_where_it_has_survived(world):
     await asyncio.sleep(5)
     lines = problem_lines(await status(world, world.node_of(survivors[1])))
     for replica in survivors:
-        (line,) = (line for line in lines if f"recover /data/group-{replica.gid}-{replica.replica} " in line)
+        (line,) = (line for line in lines if f" /data/group-{replica.gid}-{replica.replica} " in line)
         assert f"on {replica.address.split(':')[0]}, run" in line
 
 

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 # A command, and the machine on which it must run. Without one, it runs on the admin's machine.
 COMMAND = re.compile(r"(?:on (\S+), as root, run )?`([^`]+)`")
 # An operator runs these. Other commands only show something, or are named as the cause of a state.
-REPAIRS = re.compile(r"systemctl |shardkv (init --recover|admin rebuild-map|admin node (decommission|resume))")
+REPAIRS = re.compile(r"shardkv (recover /|init --recover|admin rebuild-map|admin node (decommission|resume))")
 # None of this fits a cluster of nodes whose credentials are right.
 BAD_ADVICE = re.compile("admin join|member add|member replace|--join|`shardkv init`|DATA|cluster's CA|revoke")
 # The worst severity among the firing alerts, for each verdict of the web page.
@@ -110,9 +110,9 @@ def replace_machine(operator):
 
 def recover(operator):
     operator.follow()
-    assert len(operator.outputs("shardkv recover")) == 1, "the node stops once for both of its replicas"
+    assert len(operator.outputs("shardkv recover")) == 1, "one command recovers both replicas"
     (ran,) = [command for command, _ in operator.history if "shardkv recover" in command]
-    shown = " && ".join(block("A majority is lost").splitlines())
+    shown = block("A majority is lost").strip()
     assert re.sub(r"\d+", "N", ran) == re.sub(r"\d+", "N", shown)
 
 
@@ -182,7 +182,7 @@ CASES = {
             "after recover",
             None,
             "degraded",
-            ("rebuild-map", "unless the recovery has given up its disk", "group 1 has only 1 voter"),
+            ("rebuild-map", "A recovery has given up that disk", "group 1 has only 1 voter"),
             rebuild_map,
         ),
         State("a single copy", None, "degraded", ("group 1 has only 1 voter", "The planner waits"), repair),

@@ -46,6 +46,7 @@ def test_a_schedule_with_keep_1_holds_the_backup_that_put_back_needs(tmp_path):
         commands = block("A majority is lost")
         for example, pattern in (("controller-1", "controller-*"), ("group-1-4", "group-1-*")):
             commands = commands.replace(f"{DATA}/{example}", f"{DATA}/{pattern}")
+        drill.start(0)
         drill.run(0, commands)
         admin(block("Rebuild the map"))
         wait_for_log(" shows 2", count=2)

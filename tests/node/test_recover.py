@@ -50,8 +50,9 @@ class Nodes:
     def start(self, n):
         options = f"--address 127.0.0.1 --port {self._first + n * PORTS} --slots 1 --no-metrics --data data-{n}"
         command = [*SHARDKV, "node", *options.split(), "--join", ",".join(self.addresses)]
+        variables = os.environ | {"POD": f"pod-{n}", "NAMESPACE": "space"}
         prefix = AS_OWNER if n == 0 and os.geteuid() == 0 else []
-        process = self._stack.enter_context(subprocess.Popen([*prefix, *command], cwd=self.top))
+        process = self._stack.enter_context(subprocess.Popen([*prefix, *command], cwd=self.top, env=variables))
         self._stack.callback(process.kill)
         self.processes[n] = process
 
@@ -86,6 +87,10 @@ def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
         for n in (1, 2):
             nodes.kill(n)
         assert_fails(f"{recover} {nodes.top}", "not the data directory of a replica")
+        printed = f"`kubectl exec -n space pod-0 -- shardkv {recover}`"
+        until(
+            lambda: printed in nodes.run("status --timeout 1").stdout
+        )  # A leader takes a moment to step down.
         assert nodes.replicas(0) == before, "a refusal stops no replica"
 
         frozen = stack.enter_context(
@@ -95,6 +100,7 @@ def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
         until(lambda: psutil.Process(frozen.pid).status() == psutil.STATUS_STOPPED)
         assert not nodes.replicas(0)
         assert_fails(recover, "in use by another command")
+        until(lambda: f"has locked {group}" in nodes.run("status --timeout 1").stdout)
         nodes.kill(0)
         capfd.readouterr()
         nodes.start(0)

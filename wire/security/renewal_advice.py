@@ -9,7 +9,7 @@ WARNING_DAYS = 30  # The warnings begin this long before a certificate or one of
 AUTHORITY_DAYS = 3653  # The default lifetime of a CA from `shardkv certs` is ten years.
 
 LIST_ADVICE = "get a current one from your CA, as with `openssl ca -gencrl`, and replace the file"
-_REPLACE = "Then replace the TLS files (under systemd, with `shardkv node --install`)"
+_REPLACE = "Then replace the TLS files (under systemd, with `shardkv node --install`; in pods, in their Secret)"
 
 
 def certificate_advice(expiring_ca: str) -> str:

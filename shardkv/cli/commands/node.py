@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Mapping
 from importlib.util import find_spec
@@ -22,6 +23,7 @@ from shardkv.node.data_directory import HERE
 from shardkv.node.options import SupervisorOptions, default_cache_mb, default_slots, ports_of
 from shardkv.node.supervisor import supervise
 from shardkv.observe.logs import configure
+from shardkv.observe.pods import NAMESPACE_VARIABLE, POD_VARIABLE
 from shardkv.process.file_names import LOG_FILE
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
@@ -126,7 +128,7 @@ def node(install: bool, output: str, **given: Any) -> None:
     The node starts, restarts and stops the replicas that the controllers assign to it. Start at least three
     nodes, and run `shardkv init` once. Later nodes join by themselves. A node that other machines can reach
     needs TLS or a secret. Every option can also be set in a TOML file (--config) or in the environment: --zone
-    as SHARDKV_NODE_ZONE.
+    as SHARDKV_NODE_ZONE. In Kubernetes, set POD and NAMESPACE, so that `status` prints commands for this pod.
 
     --install creates the user shardkv, copies the TLS files and the secret to /etc/shardkv/node/, and writes
     the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate, also after
@@ -167,6 +169,8 @@ def node(install: bool, output: str, **given: Any) -> None:
         has_web=given["web"],
         reserve_bytes=given["reserve_mb"] << 20,
         unit=systemd.own_unit(),
+        pod=os.environ.get(POD_VARIABLE, ""),
+        namespace=os.environ.get(NAMESPACE_VARIABLE, ""),
         controller_arguments=_arguments(settings, FOR_ALL + FOR_CONTROLLER),
         group_arguments=_arguments({"cache-mb": default_cache_mb(slots)} | settings, FOR_ALL + FOR_GROUPS),
     )

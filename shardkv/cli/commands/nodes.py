@@ -18,6 +18,7 @@ from shardkv.cli.output import print_json, print_line, print_result, print_table
 from shardkv.cli.progress import MAX_REASONS, ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.observe.nodes import node_notes, node_problems, node_rows, nodes_json
+from shardkv.observe.pods import pod_of
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
@@ -170,13 +171,16 @@ def decommission(
     is_shared = any(each.node.address == address for each in others)
     done = f"node {host} is decommissioned{'' if is_shared else ', and can be stopped'}"
     print_result(output, document, done if wait else goes_on)
-    print_line(_credentials_advice(host_of(address) if address else host, others), err=output == "json")
+    print_line(_credentials_advice(address, host, others), err=output == "json")
 
 
-def _credentials_advice(host: str, others: Sequence[pb.NodeStatus]) -> str:
+def _credentials_advice(address: str, name: str, others: Sequence[pb.NodeStatus]) -> str:
     """What to do about a retired node's credentials, which the `others` on its host may share."""
+    host = host_of(address) if address else name
     if others:
         return f"keep its machine and its credentials, because its host also has {describe_identities(others)}"
+    if pod_of(address):
+        return "once it is decommissioned, remove its pod and its claim. Revoke no certificate that pods share"
     if find_tls() is not None:
         return (
             f"its certificates work until an admin runs `shardkv admin revoke pki --node {host}`, once it is "

@@ -1,0 +1,105 @@
+"""Decides whether the disk of a node that is down or empty may start again, and words that advice.
+
+Starting the old disk is normally the remedy that loses nothing. But `recover`, `init --recover` and `leave
+--data-is-lost` give disks up, and the replicas on those could form a second majority with outdated data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum, auto
+
+from shardkv.observe.overview import Overview
+from shardkv.observe.pods import Pod
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.state import RUNNING
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.status import reachable
+
+
+class OldDisk(Enum):
+    WANTED = auto()  # Starting it loses nothing.
+    IN_DOUBT = auto()  # A recovery has run, and only the operator knows whether it has given up this disk.
+    UNUSED = auto()  # It has no replica that a group uses. It may have been given up, or be that of a spare.
+    GIVEN_UP = auto()
+
+    @property
+    def may_help(self) -> bool:
+        return self in (OldDisk.WANTED, OldDisk.IN_DOUBT)
+
+
+WARNINGS = {
+    OldDisk.UNUSED: "No group needs that disk. If a recovery has given it up, it must never start again",
+    OldDisk.GIVEN_UP: "A recovery has given up that disk, so it must never start again",
+}
+
+
+def abandoned_replicas(overview: Overview) -> set[int]:
+    """The replicas that `recover` has given up. With nodes, a number is unique in the whole cluster."""
+    return {
+        number
+        for replicas in (overview.controllers, *overview.groups.values())
+        for status in reachable(replicas).values()
+        for number in status.lost_replicas
+    }
+
+
+def listed_disk(
+    listed: pb.NodeList, status: pb.NodeStatus, abandoned: Collection[int], leaderless: Collection[Gid]
+) -> OldDisk:
+    """The verdict on a node that the controllers list."""
+    running = [each for each in status.replicas if each.state in RUNNING]
+    if any(each.replica in abandoned for each in status.replicas):
+        # Another group may have no majority without this disk, and the operator may not have recovered it.
+        is_needed = any(each.gid in leaderless and each.replica not in abandoned for each in running)
+        return OldDisk.IN_DOUBT if is_needed else OldDisk.GIVEN_UP
+    # The planner keeps the directory of a replica that has left its group without the planner's doing.
+    has_dropped_replica = any(
+        each.state == pb.Assignment.KEPT and each.incarnation and not each.is_probe for each in status.replicas
+    )
+    # `rebuild-map` sets `first_gid`, and forgets the replicas of all disks that are not running at that time.
+    was_map_rebuilt = bool(listed.settings.first_gid)
+    if not running and (has_dropped_replica or was_map_rebuilt):
+        return OldDisk.UNUSED
+    return OldDisk.IN_DOUBT if has_dropped_replica or listed.is_recovering else OldDisk.WANTED
+
+
+def any_disk(overview: Overview) -> OldDisk:
+    """The verdict without the controllers' list. Nothing else records where the abandoned replicas were."""
+    reports = [report for report in overview.reports.values() if report]
+    has_new_controllers = any(report.generation or report.is_recovering for report in reports)
+    has_recovered = has_new_controllers or overview.nodes.is_recovering or abandoned_replicas(overview)
+    return OldDisk.IN_DOUBT if has_recovered else OldDisk.WANTED
+
+
+def empty_node_advice(disk: OldDisk, pod: Pod | None) -> str:
+    """A sentence about the old disk of a node that runs on an empty one."""
+    if not disk.may_help:
+        return WARNINGS[disk]
+    if disk is OldDisk.IN_DOUBT:
+        return "Bring back its old disk only if no recovery has given it up"
+    if pod is not None:
+        return f"If its old volume still exists, bind the pod's claim to it again, and run `{pod.restart()}`"
+    return "If its disk has only failed to mount, stop the node, mount the disk, and start the node"
+
+
+def abandoned_disk_advice(disk: OldDisk, pod: Pod | None) -> str:
+    """Sentences about a disk that cannot help. Kubernetes would start it by itself if its machine returned."""
+    if pod is None:
+        return WARNINGS[disk]
+    return f"{WARNINGS[disk]}. If the pod still has it, `{pod.replace_volume()}` gives it an empty one"
+
+
+def silent_node_advice(disk: OldDisk, pod: Pod | None, start: str) -> str:
+    """A clause about a node that does not reply, and whose disk may help. `start` is the usual advice."""
+    assert disk.may_help
+    if disk is OldDisk.IN_DOUBT:
+        return (
+            "start it if it has stopped, unless a recovery has given up its disk, which must never start again"
+        )
+    if pod is not None:
+        return (
+            f"`{pod.describe()}` shows whether its pod runs. If it does, it is frozen or cut off: read "
+            f"`{pod.logs()}`"
+        )
+    return start

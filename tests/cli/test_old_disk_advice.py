@@ -1,0 +1,172 @@
+"""At each stage of a recovery, `status` advises only disks that may start, and commands that work in pods."""
+
+import asyncio
+import re
+from unittest import mock
+
+import pytest
+
+from shardkv.node.agent import NodeAgent
+from shardkv.observe.pods import Pod, pod_of
+from shardkv.wire.status import NodeReport
+from tests.cases import cases
+from tests.cli.test_node_advice import problem_lines, status
+from tests.sim.console import Console
+from tests.sim.node_machine import FIRST_PORT
+from tests.sim.node_world import NodeWorld, with_nodes
+
+STARTS_OLD_DISK = re.compile(r"mount the disk|start (it|the machine)|First (start|try)|[Bb]ring back")
+ONLY_ON_MACHINES = re.compile(r"systemctl|journalctl|pki/|kill -9|stop the node|mount|on that machine|as root")
+
+
+async def lose(world, nodes, return_empty):
+    for node in nodes:
+        (world.wipe_node if return_empty else world.crash_node)(node)
+    await asyncio.sleep(12)
+
+
+async def recover(world, node, gids):
+    replicas = [each for each in node.agent.replicas if each.gid in gids]
+    world.crash_node(node)
+    for replica in replicas:
+        await world.force_single_voter(replica)
+    world.start_node(node)
+    await asyncio.sleep(12)
+
+
+async def shown_by(world, node):
+    return (await status(world, node)).output
+
+
+@pytest.fixture
+def in_pods(monkeypatch):
+    add_node, hosts = NodeWorld.add_node, [f"shardkv-{n}.shardkv.prod.svc" for n in range(3)]
+
+    def add_pod(world, *arguments):
+        world.join_addresses = [f"{host}:{FIRST_PORT}" for host in hosts]
+        return add_node(world, *arguments, host=hosts[len(world.nodes)])
+
+    monkeypatch.setattr(NodeWorld, "add_node", add_pod)
+
+
+@pytest.mark.parametrize("return_empty", cases([True, False], fast=1))
+def test_old_disks_are_advised_only_until_the_recovery(return_empty):
+    @with_nodes()
+    async def scenario(world):
+        survivor, *others = world.nodes
+        await lose(world, others, return_empty)
+        shown = await shown_by(world, survivor)
+        assert STARTS_OLD_DISK.search(shown) and "given" not in shown
+
+        await recover(world, survivor, [1])  # The command was interrupted.
+        lines = problem_lines(await status(world, survivor))
+        assert all("recovery has given" in line for line in lines if STARTS_OLD_DISK.search(line)), lines
+        assert "`shardkv recover /data/controller-1 --writes-may-be-lost`" in lines[-1]
+
+        await recover(world, survivor, [0])
+        shown = await shown_by(world, survivor)
+        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
+
+        await world.rebuild_map()
+        await asyncio.sleep(12)
+        shown = await shown_by(world, survivor)
+        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
+        assert shown.count("shardkv admin node decommission") == 2
+
+    scenario()
+
+
+@pytest.mark.parametrize("return_empty", cases([False, True], fast=0))
+def test_old_disks_are_not_advised_after_the_recovery_of_one_group(return_empty):
+    @with_nodes(slots=(1,) * 6)
+    async def scenario(world):
+        *others, survivor = map(world.node_of, world.running(2))
+        await world.admin(pause=True)  # The planner keeps the assignments, so only the group knows.
+        await lose(world, others, return_empty)
+        await recover(world, survivor, [2])
+        shown = await shown_by(world, survivor)
+        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
+
+    scenario()
+
+
+@pytest.mark.parametrize("return_empty", cases([False, True], fast=0))
+def test_the_disks_of_a_lost_group_are_not_advised(return_empty):
+    @with_nodes(slots=(1,) * 6)
+    async def scenario(world):
+        await lose(world, list(map(world.node_of, world.running(2))), return_empty)
+        world.invariants.forget(2)
+        assert (await Console(world).type("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code == 0
+        await asyncio.sleep(6)
+        shown = await shown_by(world, world.nodes[0])
+        assert not STARTS_OLD_DISK.search(shown), shown
+
+    scenario()
+
+
+@pytest.mark.parametrize("return_empty", cases([False, True], fast=1))
+def test_pods_get_kubectl_commands(in_pods, return_empty):
+    @with_nodes()
+    async def scenario(world):
+        survivor, second, third = world.nodes
+        await lose(world, [third], return_empty)
+        one_lost = await shown_by(world, survivor)
+        new_volume = "`kubectl delete -n prod pvc/data-shardkv-2 pod/shardkv-2 --wait=false`"
+        assert (new_volume in one_lost) != return_empty and "decommission" in one_lost
+
+        await lose(world, [second], return_empty)
+        two_lost = await shown_by(world, survivor)
+        assert "run `kubectl exec -n prod shardkv-0 -- shardkv recover /data/controller-1 /data/g" in two_lost
+
+        await recover(world, survivor, [0, 1])
+        recovered = await shown_by(world, survivor)
+        assert "run `kubectl exec -n prod shardkv-0 -- shardkv admin rebuild-map --yes" in recovered
+        assert not ONLY_ON_MACHINES.search(one_lost + two_lost + recovered)
+
+    scenario()
+
+
+def test_a_pod_starts_the_empty_controllers(in_pods):
+    @with_nodes()
+    async def scenario(world):
+        world.lose_controllers()
+        await asyncio.sleep(5)
+        assert "`kubectl exec -n prod shardkv-0 -- shardkv init --recover" in await shown_by(
+            world, world.nodes[0]
+        )
+
+    scenario()
+
+
+@with_nodes()
+async def test_a_node_of_an_older_release_is_stopped_for_one_command_for_each_directory(world):
+    await lose(world, world.nodes[1:], return_empty=False)
+    report = NodeAgent.report
+
+    async def last_line(**fields):
+        own = NodeReport(can_pause=False, **fields)
+        with mock.patch.object(NodeAgent, "report", lambda *arguments: report(*arguments) | own):
+            return problem_lines(await status(world, world.nodes[0]))[-1]
+
+    steps = r"`systemctl stop unit( && shardkv recover \S+ --writes-may-be-lost){2} && systemctl start unit`"
+    assert re.search(steps, await last_line(unit="unit"))
+    assert "restart it with a newer image" in await last_line(pod="p", namespace="n")
+
+
+@pytest.mark.parametrize(
+    ("address", "pod"),
+    [
+        ("kv-12.nodes.prod.svc:7400", Pod("kv-12", "prod")),
+        ("kv-0.nodes.prod.svc.cluster.local:7404", Pod("kv-0", "prod")),
+        ("kv-0.nodes.prod.svc.example.com:7400", None),
+        ("shardkv.prod.svc:7400", None),
+        ("10.0.0.1:7400", None),
+    ],
+)
+def test_only_the_name_of_a_stateful_sets_pod_counts_as_one(address, pod):
+    assert pod_of(address) == pod_of(address, NodeReport(pod="without a namespace")) == pod
+
+
+def test_a_reported_pod_is_quoted():
+    pod = pod_of("10.0.0.1:7400", NodeReport(pod="a b", namespace="$x"))
+    assert pod.exec("true") == "kubectl exec -n '$x' 'a b' -- true"
