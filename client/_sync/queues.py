@@ -36,6 +36,7 @@ from shardkv.client.queues.jobs import (
     claims_of,
     key_and_version_of,
     stored_payload_of,
+    take_jobs,
 )
 from shardkv.client.queues.keys import JobRange, Part, QueueKeys, new_stamp, stamp_key
 from shardkv.client.queues.options import (
@@ -48,7 +49,7 @@ from shardkv.client.queues.options import (
     make_queue_options,
 )
 from shardkv.client.queues.store import Store
-from shardkv.client.queues.worker import log_burial
+from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
 from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
@@ -226,14 +227,14 @@ class Queue(Generic[ValueT]):
         request_seconds = self._clerk._seconds(timeout)
         worker = self._workers.worker_for(self._clerk._queue_store())
 
-        def take_jobs() -> list[Job[ValueT]]:
-            taken = worker.take(count, wait_seconds, request_seconds)
-            return [Job(each, self._translator, self) for each in taken]
+        def make_job(taken: TakenJob) -> Job[ValueT]:
+            return Job(taken, self._translator, self)
 
         def release_jobs(jobs: list[Job[ValueT]]) -> None:
             worker.release_in_background(list(claims_of(jobs, self._keys.jobs)))
 
-        return self._clerk._run_for_queue(take_jobs, undo=release_jobs)
+        work = partial(take_jobs, worker, make_job, count, wait_seconds, request_seconds)
+        return self._clerk._run_for_queue(work, undo=release_jobs)
 
     def wait(self, timeout: Ttl | None = None) -> bool:
         """Wait until `take` may find a job, and return True, or return False after `timeout` seconds.

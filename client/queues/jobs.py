@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import Any, Generic
 from weakref import ref
@@ -12,7 +12,7 @@ from shardkv.client.generics import ValueT
 from shardkv.client.namespaces import Translator
 from shardkv.client.queues.claims import JobClaim
 from shardkv.client.queues.keys import JobRange, id_of
-from shardkv.client.queues.worker import TakenJob
+from shardkv.client.queues.worker import TakenJob, Worker
 
 
 class StoredJob(Generic[ValueT]):
@@ -80,6 +80,13 @@ class BuriedJob(StoredJob[ValueT]):
 
     def __repr__(self) -> str:
         return f"<BuriedJob {self.id}>"
+
+
+async def take_jobs(
+    worker: Worker, make_job: Callable[[TakenJob], Job[ValueT]], count: int, wait: float, timeout: float
+) -> list[Job[ValueT]]:
+    """Call `Worker.take`, and make the objects on the core's loop, where no signal can interrupt that."""
+    return [make_job(taken) for taken in await worker.take(count, wait, timeout)]
 
 
 def claims_of(jobs: Iterable[Job[Any]], live_jobs: JobRange) -> dict[JobClaim, Job[Any]]:
