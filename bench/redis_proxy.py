@@ -41,6 +41,13 @@ def proxy(groups: int) -> Iterator[int]:
 
 @contextmanager
 def redis() -> Iterator[int]:
+    with redis_process() as (port, _):
+        yield port
+
+
+@contextmanager
+def redis_process() -> Iterator[tuple[int, int]]:
+    """Yields the port and the process id of a server that syncs each write."""
     port = free_port_base(1)
     with tempfile.TemporaryDirectory() as folder:
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", folder, "--save", ""]
@@ -49,7 +56,7 @@ def redis() -> Iterator[int]:
             try:
                 if not any("ready to accept" in line.lower() for line in server.stdout or ()):
                     raise SystemExit("redis-server did not start")
-                yield port
+                yield port, server.pid
             finally:
                 server.kill()
 

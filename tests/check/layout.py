@@ -14,6 +14,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 
+import shardkv
 from shardkv.wire.calls import METHODS, PAGES
 from tests.check.sources import MOUNTED, PACKAGES, Import, Source, dotted
 
@@ -28,6 +29,7 @@ LAYERS: dict[str, set[str]] = {
     "process": {"storage", "state", "server", "observe", "web", "gateway"},
     "node": {"server", "observe", "process"},
     "resp": set(),
+    "celery": set(),
     "load": set(),
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
@@ -51,6 +53,7 @@ OUTSIDE_LAYERS = {"shardkv/__init__.py", "shardkv/__main__.py", "shardkv/frames.
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
     "shardkv/admin/",
+    "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",
     "shardkv/backup/",
@@ -136,6 +139,8 @@ IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "hash", "id", "__impor
 # This maps each third-party package to the files that may import it. Every impure file may import protobuf.
 ALLOWED_IMPORTERS = {
     "aiohttp": ("shardkv/web/",),
+    "billiard": ("shardkv/celery/",),
+    "celery": ("shardkv/celery/", "bench/celery_"),
     "click": ("shardkv/cli/",),
     "cryptography": (
         "wire/security/certificate_chains.py",
@@ -160,6 +165,7 @@ ALLOWED_IMPORTERS = {
     "grpc": ("shardkv/gateway/", "bench/", "shardkv/cli/commands/health.py"),
     "grpc_health": ("shardkv/gateway/health.py", "shardkv/cli/commands/health.py"),
     "grpc_reflection": ("shardkv/gateway/health.py",),
+    "kombu": ("shardkv/celery/",),
     "matplotlib": ("shardkv/load/plot.py",),
     "obstore": ("shardkv/backup/",),
     "prometheus_client": ("shardkv/observe/", "shardkv/process/problem_metrics.py"),
@@ -199,6 +205,7 @@ MAY_SLEEP = (
     "shardkv/admin/",
     "bench/",
     "client/_sync/transactions.py",
+    "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",
     "shardkv/process/",
@@ -252,6 +259,20 @@ def _layer_violations(source: Source, found: Import) -> Iterator[str]:
     layer = file.split("/")[1] if file.startswith("shardkv/") and file.count("/") > 1 else ""
     if source.layer and layer and layer != source.layer and layer not in LAYERS.get(source.layer, set()):
         yield f"{source.layer} must not import {layer} ({file})"
+
+
+def celery_stays_apart(source: Source) -> Iterator[str]:
+    """The Celery package uses only what any application could, and the rest of shardkv does not need it."""
+    for found in source.imports:
+        is_celery = found.file.startswith("shardkv/celery/")
+        if source.layer != "celery":
+            if is_celery and source.package != "bench":
+                yield f"only applications may import {found.file}"
+        elif found.top in PACKAGES and not is_celery:
+            is_public = found.module == "shardkv" and found.name in ("", *shardkv.__all__)
+            # The advice on installing an extra is no part of the clerk.
+            if not is_public and found.file != "wire/util/extras.py":
+                yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
 
 def files_lie_in_known_folders(source: Source) -> Iterator[str]:
@@ -381,7 +402,9 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
         if isinstance(node, ast.Attribute) and re.match(r"_[a-z]", node.attr) and node.attr not in own:
             # Python's ssl reads certificates in no other way, and `os._exit` and `_replace` are public.
             is_from_ssl = dotted(node).startswith("ssl._ssl") or node.attr == "_msg_callback"
-            if not is_from_ssl and node.attr not in ("_exit", "_replace"):
+            # Each of Celery's result backends calls this method of a result.
+            is_from_celery = node.attr == "_maybe_set_cache"
+            if not is_from_ssl and not is_from_celery and node.attr not in ("_exit", "_replace"):
                 yield f"{ast.unparse(node)} is private to another file"
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in PACKAGES:
             for alias in node.names:
@@ -443,6 +466,7 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
+    celery_stays_apart,
     files_lie_in_known_folders,
     dependencies_stay_confined,
     pure_files_are_pure,

@@ -215,6 +215,13 @@ FOR = {
     "fast": """
         python -c "import shardkv, sys, uvloop; shardkv.ShardClerk(sys.argv[1:]).put('a', 'b')" $HERE
     """,
+    # This is the example of docs/queue.md, with a real worker.
+    "celery": r"""
+        sed -n '/^from celery import/,/^result = /p' $DOCS/queue.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
+        python -m celery -A shop worker -c1 --without-mingle &
+        trap "kill $!; wait" EXIT
+        python -c "import shop; assert shop.result.get(timeout=60) == 3"
+    """,
     "certs": "shardkv certs tls && test -s tls/ca.pem",
     "plot": "shardkv --controllers $HERE bench --ops 100 --keys 10 --plot picture.png && test -s picture.png",
     "backup": """
@@ -271,7 +278,7 @@ def test_an_extra_alone_does_what_it_is_for(
                     (there / cache).symlink_to(package.locate_file(cache))
     bare = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     bare["PATH"] = f"{tmp_path}/env/bin:{bare['PATH']}"
-    bare |= {"HERE": shardkv_cluster.controllers[0], "WEB": str(free_port_base(1))}
+    bare |= {"HERE": shardkv_cluster.controllers[0], "WEB": str(free_port_base(1)), "DOCS": str(ROOT / "docs")}
     pip = [sys.executable, "-m", "pip", "--python", tmp_path / "env", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", "--quiet", "--no-deps", "--no-compile", wheel], check=True, env=bare)
     script = ["bash", "-euxo", "pipefail", "-c", FOR[extra]]

@@ -1,0 +1,31 @@
+"""A broker and a result backend for Celery, built on the clerk's public API. docs/queue.md is their manual.
+
+    broker_transport = "shardkv.celery:Transport"
+    broker_url = result_backend = "shardkv://host:7400"
+
+`transport.py` and `channel.py` implement kombu's interfaces, `backend.py` implements Celery's, and `worker.py`
+adds a step to workers. `store.py` lists the keys that they write.
+"""
+
+from __future__ import annotations
+
+try:
+    from celery.signals import worker_init
+    from kombu.transport import TRANSPORT_ALIASES
+except ModuleNotFoundError as error:
+    from shardkv.wire.util.extras import install_advice
+
+    message = f"shardkv.celery needs the package {error.name}: {install_advice('celery')}"
+    raise ModuleNotFoundError(message, name=error.name) from None
+
+from shardkv.celery.backend import Backend
+from shardkv.celery.errors import TaskBuried, TooLarge
+from shardkv.celery.transport import Transport
+from shardkv.celery.worker import prepare_worker
+
+__all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
+
+# kombu has no entry point for transports. `inspect conf` and `report` look ours up by the URL's scheme alone.
+TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
+# A worker loads its transport, and so this package, just before it sends this signal.
+worker_init.connect(prepare_worker)

@@ -1,0 +1,244 @@
+"""kombu's channel: it maps the operations of AMQP to task queues and broadcasts.
+
+An exchange's name and type decide which of the two carries its messages (`ExchangeRole`).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+from typing import Any
+
+from kombu import serialization
+from kombu.transport import virtual
+from kombu.transport.virtual.base import queue_declare_ok_t
+from kombu.utils.uuid import uuid
+
+from shardkv.celery.broadcasts import BackgroundPublisher, Subscription, add_broadcast
+from shardkv.celery.errors import TooLarge
+from shardkv.celery.inbox import Inbox
+from shardkv.celery.messages import Envelope
+from shardkv.celery.options import BrokerOptions
+from shardkv.celery.outages import outlast_outage_in_task
+from shardkv.celery.queues import Outcome, TaskQueues
+from shardkv.celery.revocations import Revocations
+from shardkv.celery.routes import Route, Routes
+from shardkv.celery.store import Store
+
+log = logging.getLogger(__name__)
+
+
+class ExchangeRole(Enum):
+    QUEUES = auto()  # The exchange routes messages into queues. All other roles are broadcasts.
+    FANOUT = auto()
+    COMMANDS = auto()
+    REPLIES = auto()
+    EVENTS = auto()
+
+
+class Channel(virtual.Channel):
+    supports_fanout = True  # The base class then passes each new binding to `_queue_bind`.
+    from_transport_options = ()
+
+    def __init__(self, connection: Any, store: Store, options: BrokerOptions, inbox: Inbox) -> None:
+        super().__init__(connection)
+        self._store = store
+        self._options = options
+        self._inbox = inbox
+        self._pid = os.getpid()
+        self._routes = Routes(store)
+        self._revocations = Revocations(store, options.revocation_ttl)
+        self._tasks = TaskQueues(store, options, self._revocations, inbox)
+        self._background = BackgroundPublisher(store)
+        self._stops: dict[str, list[Callable[[], None]]] = {}  # The functions that end a consumer, by its tag.
+
+    def close(self) -> None:
+        # A forked child has none of the channel's threads, and its parent still holds the tasks.
+        if self.closed or self._is_inherited():
+            return
+        for consumer_tag in list(self._stops):
+            self.basic_cancel(consumer_tag)
+        self._tasks.close()
+        self._background.close()
+        super().close()
+
+    def _is_inherited(self) -> bool:
+        return self._pid != os.getpid()
+
+    # ---- Exchanges and bindings
+
+    def _role(self, exchange: str) -> ExchangeRole:
+        if exchange == self._options.event_exchange:
+            return ExchangeRole.EVENTS
+        # `kombu.pidbox.Mailbox` names its exchanges NAMESPACE.pidbox and reply.NAMESPACE.pidbox.
+        if exchange.startswith("reply.") and exchange.endswith(".pidbox"):
+            return ExchangeRole.REPLIES
+        if self.typeof(exchange).type != "fanout":
+            return ExchangeRole.QUEUES
+        return ExchangeRole.COMMANDS if exchange.endswith(".pidbox") else ExchangeRole.FANOUT
+
+    def _broadcast_folder(self, exchange: str, routing_key: str) -> str:
+        """A reply has one recipient. All subscribers of another exchange watch the same keys."""
+        recipient = routing_key if self._role(exchange) is ExchangeRole.REPLIES else "all"
+        return self._store.folder("broadcasts", exchange, recipient)
+
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
+        role, kind = self._role(exchange), self.typeof(exchange).type
+        try:
+            if role is ExchangeRole.QUEUES:
+                outlast_outage_in_task(partial(self._routes.bind, exchange, (routing_key, pattern, queue)))
+            if role in (ExchangeRole.QUEUES, ExchangeRole.FANOUT) and kind != "direct":
+                outlast_outage_in_task(partial(self._routes.set_type, exchange, kind))
+        except BaseException:
+            # The base class has already noted the binding, and would skip the next attempt to store it.
+            self.state.binding_delete(queue, exchange, routing_key)
+            raise
+
+    def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **kwargs: Any) -> None:
+        self.state.binding_delete(queue, exchange, routing_key)
+        self._routes.unbind(exchange, queue, routing_key)
+
+    def get_table(self, exchange: str) -> list[Route]:
+        return outlast_outage_in_task(partial(self._routes.table, exchange))
+
+    def exchange_delete(self, exchange: str, *args: Any, **kwargs: Any) -> None:
+        self._routes.delete_exchange(exchange)
+        self.state.exchanges.pop(exchange, None)
+
+    # ---- Queues
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
+        """Count the messages only on request, because every producer declares its queue."""
+        name = queue or f"amq.gen-{uuid()}"
+        return queue_declare_ok_t(name, self._size(name) if passive else 0, 0)
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
+        if if_empty and self._size(queue):
+            return
+        self._routes.unbind_queue(queue)
+        self._purge(queue)
+        self.state.queue_bindings_delete(queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete the replies that were collected, or the caller's next command would receive them again."""
+        for exchange, routing_key, _ in self.state.queue_bindings(queue):
+            if self._role(exchange) is ExchangeRole.REPLIES:
+                self._store.clerk.delete_prefix(self._broadcast_folder(exchange, routing_key))
+        self.state.queue_bindings_delete(queue)
+
+    def _size(self, queue: str) -> int:
+        return self._tasks.queue(queue).size()
+
+    def _purge(self, queue: str) -> int:
+        return self._tasks.queue(queue).purge()
+
+    # ---- Publishing
+
+    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        if exchange and exchange not in self.state.exchanges:
+            # Celery's producers do not declare the exchange of a `Broadcast` queue, or one given by name.
+            kind = outlast_outage_in_task(partial(self._routes.type_of, exchange))
+            if kind != "direct":
+                self.exchange_declare(exchange, kind, durable=True)
+        role = self._role(exchange) if exchange else ExchangeRole.QUEUES
+        if role is ExchangeRole.QUEUES:
+            super().basic_publish(message, exchange, routing_key, **kwargs)
+            return
+        command = _decode_command(message) if role is ExchangeRole.COMMANDS else {}
+        self._inplace_augment_message(message, exchange, routing_key)
+        folder = self._broadcast_folder(exchange, routing_key)
+        if role in (ExchangeRole.EVENTS, ExchangeRole.REPLIES) and not self._is_inherited():
+            self._background.publish(folder, message)
+        else:
+            outlast_outage_in_task(partial(self._broadcast, folder, message, command))
+
+    def _put(self, queue: str, message: Envelope, **kwargs: Any) -> None:
+        outlast_outage_in_task(partial(self._tasks.put, queue, message))
+
+    def _broadcast(self, folder: str, message: Envelope, command: dict[str, Any]) -> None:
+        try:
+            with self._store.clerk.batch() as batch:
+                self._revocations.add(command, batch)
+                add_broadcast(batch, folder, message)
+        except TooLarge as error:
+            # A starting worker greets the others with all revocations that it knows. An error would stop it.
+            if command.get("method") != "hello":
+                raise
+            log.warning("this worker starts without synchronizing with the others: %s", error)
+
+    # ---- Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        super().basic_qos(prefetch_size, prefetch_count, apply_global)
+        self._tasks.set_prefetch_limit(prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **kwargs: Any
+    ) -> None:
+        def deliver(envelope: Envelope) -> None:
+            callback(self.Message(envelope, channel=self))
+
+        routing_keys: dict[str, list[str]] = {}
+        for exchange, routing_key, _ in self.state.queue_bindings(queue):
+            routing_keys.setdefault(exchange, []).append(routing_key)
+        roles = {exchange: self._role(exchange) for exchange in routing_keys}
+        stops = self._stops.setdefault(consumer_tag, [])
+        for exchange, role in roles.items():
+            if role is not ExchangeRole.QUEUES:
+                stops.append(self._subscribe(queue, exchange, routing_keys[exchange], deliver))
+        # A task can also be sent to a queue by its name. Only Celery's own broadcasts never are.
+        if not roles or not {ExchangeRole.QUEUES, ExchangeRole.FANOUT}.isdisjoint(roles.values()):
+            stops.append(self._tasks.consume(queue, deliver, no_ack))
+
+    def _subscribe(
+        self, queue: str, exchange: str, routing_keys: list[str], deliver: Callable[[Envelope], None]
+    ) -> Callable[[], None]:
+        kind = self.typeof(exchange)
+        table = [kind.prepare_bind(queue, exchange, routing_key, None) for routing_key in routing_keys]
+
+        def deliver_if_bound(envelope: Envelope) -> None:
+            routing_key = envelope["properties"]["delivery_info"].get("routing_key") or ""
+            if kind.lookup(table, exchange, routing_key, None):
+                deliver(envelope)
+
+        folder = self._broadcast_folder(exchange, routing_keys[0])
+        subscription = Subscription(self._store, folder, self._inbox, deliver_if_bound)
+        # A new worker must not obey an old `shutdown`. But a caller subscribes to replies only after it has
+        # sent its command, when some may have arrived.
+        subscription.start(skip_existing=self._role(exchange) is not ExchangeRole.REPLIES)
+        return subscription.stop
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        """Stop the consumer without waiting, because Celery calls this in a signal handler."""
+        for stop in self._stops.pop(consumer_tag, ()):
+            stop()
+
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
+        envelope = self._tasks.get(queue)
+        if envelope is None:
+            return None
+        message = self.Message(envelope, channel=self)
+        if no_ack:
+            self.basic_ack(message.delivery_tag)
+        return message
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self._tasks.settle(delivery_tag, Outcome.FINISH)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        self._tasks.settle(delivery_tag, Outcome.RETRY if requeue else Outcome.FINISH)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        raise NotImplementedError("shardkv does not support basic_recover: close the channel instead")
+
+
+def _decode_command(message: Envelope) -> dict[str, Any]:
+    """Decode a command that this process has just serialized, so its format can be trusted."""
+    content_type = message["content-type"]
+    command = serialization.loads(
+        message["body"], content_type, message["content-encoding"], accept=[content_type]
+    )
+    return command if isinstance(command, dict) else {}

@@ -1,0 +1,84 @@
+"""The state of a chord: a barrier that counts each member once, however often that member is delivered.
+
+These keys lie below chords/GROUP/:
+
+    size                the number of members, which Celery sets before it sends the last one
+    members/INDEX/TASK  the outcome of a member
+    added/TASK          a member that `add_to_chord` has added later
+    count               the number of keys in members/, minus the number in added/
+    header              the shape of the header, only if that has nested groups
+    done                the callback has been sent or has failed; all other keys are then deleted
+
+A record and its change of `count` are one transaction, which requires that the record is new. So each call here
+is safe to repeat. The chord is complete when `count` equals `size`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from shardkv.celery.options import TUNING
+from shardkv.celery.store import Store
+
+
+@dataclass(frozen=True, slots=True)
+class CompleteChord:
+    outcomes: list[bytes]  # These are in the order of the header.
+    header: bytes | None
+
+
+class Chord:
+    def __init__(self, store: Store, group_id: str, ttl: float) -> None:
+        self._store = store
+        self._clerk = store.clerk
+        self._group_id = str(group_id)
+        self._ttl = ttl
+
+    def begin(self, header: bytes | str | None) -> None:
+        """Forget any earlier run: a frozen chord can be sent again with the same ids."""
+        self._clerk.delete_prefix(self._key(""))
+        if header is not None:
+            self._clerk.put(self._key("header"), header, ttl=self._ttl)
+
+    def set_size(self, size: int) -> None:
+        self._clerk.put(self._key("size"), str(size), ttl=self._ttl)
+
+    def add_member(self, task_id: str) -> None:
+        key = self._key("added", task_id)
+        atomic = self._clerk.atomic().expect_absent(key).put(key, b"", ttl=self._ttl)
+        atomic.add(self._key("count"), -1, ttl=self._ttl).commit()
+
+    def record(self, task_id: str, index: int | None, outcome: bytes | str) -> bool:
+        """Record a member's outcome unless it has one, and return whether the chord is complete."""
+        key = self._key("members", "last" if index is None else f"{index:012}", task_id)
+        count_key, size_key = self._key("count"), self._key("size")
+        atomic = self._clerk.atomic().expect_absent(key).expect_absent(self._key("done"))
+        atomic.put(key, outcome, ttl=self._ttl).add(count_key, 1, ttl=self._ttl)
+        # Adding 0 reads the size in the same transaction. It gives 0 while the size is unknown.
+        results = atomic.add(size_key, 0, ttl=self._ttl).execute()
+        if results is not None:
+            _, count, size = results
+        else:
+            # A repeated member checks again, because its first run may have died before it sent the callback.
+            values = self._clerk.read_atomic([count_key, size_key])
+            count, size = int(values[count_key] or 0), int(values[size_key] or 0)
+        return size > 0 and count == size
+
+    def read(self) -> CompleteChord | None:
+        """Read a complete chord. Return None if another worker has finished it meanwhile."""
+        outcomes = [value for _, value in self._clerk.scan(prefix=self._key("members", ""))]
+        header = self._clerk.get(self._key("header"))
+        # `finish` writes this key before it deletes the others. If it is absent now, nothing was missing.
+        if self._clerk.get(self._key("done")) is not None:
+            return None
+        return CompleteChord(outcomes, header)
+
+    def finish(self) -> None:
+        done = self._key("done")
+        self._clerk.put(done, b"", ttl=TUNING.finished_chord_ttl_seconds)
+        # "0" is the character after "/", so the two ranges hold all keys of the chord except `done`.
+        self._clerk.delete_range(self._key(""), done)
+        self._clerk.delete_range(done + "\0", self._key() + "0")
+
+    def _key(self, *parts: str) -> str:
+        return self._store.key("chords", self._group_id, *parts)

@@ -1,0 +1,23 @@
+"""The errors that the broker and the backend add to those of Celery and the clerk."""
+
+from __future__ import annotations
+
+from kombu.exceptions import EncodeError
+
+from shardkv import ValueTooLarge
+
+
+class TooLarge(ValueTooLarge, EncodeError):
+    """A message or a result exceeds the cluster's limit for a value, and was not stored.
+
+    It is an EncodeError, because Celery then records an ordinary failure of the task that produced the data.
+    """
+
+
+class TaskBuried(Exception):
+    """The result of a task that was delivered `max_attempts` times without being acknowledged."""
+
+
+def too_large(what: str, cause: ValueTooLarge) -> TooLarge:
+    """Return the error for `what`, which is a phrase such as "the result of task 7"."""
+    return TooLarge(f"{what} is too large ({cause}): store the data elsewhere, and pass a reference to it")

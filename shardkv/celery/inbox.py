@@ -1,0 +1,80 @@
+"""The inbox of a connection: background threads put deliveries in, and the consumers' thread runs them.
+
+A worker's event loop waits for file descriptors, so the inbox uses the self-pipe trick to wake it.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from shardkv.celery.options import TUNING
+
+Delivery = Callable[[], None]  # It passes one message to its consumer.
+
+
+class Inbox:
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        # Broadcasts overtake tasks, so that a revocation does not wait behind the task that it revokes.
+        self._broadcasts: deque[Delivery] = deque()
+        self._tasks: deque[Delivery] = deque()  # The prefetch limit bounds their number.
+        # The reading and the writing socket. They hold one byte exactly while a delivery waits.
+        self._sockets: tuple[socket.socket, socket.socket] | None = None
+        self._is_signalled = False
+
+    def put_tasks(self, deliveries: Iterable[Delivery]) -> None:
+        with self._changed:
+            self._tasks.extend(deliveries)
+            self._announce()
+
+    def put_broadcast(self, delivery: Delivery, timeout: float) -> bool:
+        """Add the delivery and return True, or return False if the inbox stays full for `timeout` seconds."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: len(self._broadcasts) < TUNING.max_buffered, timeout):
+                return False
+            self._broadcasts.append(delivery)
+            self._announce()
+            return True
+
+    def deliver_one(self, timeout: float | None) -> bool:
+        """Run the next delivery on this thread, and return whether one arrived within `timeout` seconds."""
+        with self._changed:
+            if not self._changed.wait_for(self._has_deliveries, timeout):
+                return False
+            delivery = (self._broadcasts or self._tasks).popleft()
+            self._announce()
+        delivery()
+        return True
+
+    def readable_socket(self) -> socket.socket:
+        """Return a socket that is readable while a delivery waits."""
+        with self._changed:
+            if self._sockets is None:
+                self._sockets = socket.socketpair()
+                self._announce()
+            return self._sockets[0]
+
+    def close(self) -> None:
+        with self._changed:
+            for each in self._sockets or ():
+                each.close()
+            self._sockets, self._is_signalled = None, False
+            self._broadcasts.clear()
+            self._tasks.clear()
+
+    def _has_deliveries(self) -> bool:
+        return bool(self._broadcasts or self._tasks)
+
+    def _announce(self) -> None:
+        self._changed.notify_all()
+        if self._sockets is None or self._is_signalled == self._has_deliveries():
+            return
+        reader, writer = self._sockets
+        if self._is_signalled:
+            reader.recv(1)
+        else:
+            writer.send(b"!")
+        self._is_signalled = not self._is_signalled

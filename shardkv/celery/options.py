@@ -1,0 +1,101 @@
+"""The options of the broker, which users set in `broker_transport_options`, and its fixed tuning values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+from celery.exceptions import ImproperlyConfigured
+
+DAY = 86_400
+# kombu itself reads these options, which control how it retries a connection.
+KOMBU_OPTIONS = frozenset(
+    {
+        "callback",
+        "connect_retries_timeout",
+        "errback",
+        "interval_max",
+        "interval_start",
+        "interval_step",
+        "max_retries",
+    }
+)
+# The advice for options that an application may bring along from Redis.
+ADVICE = {
+    "global_keyprefix": "add ?prefix=PREFIX to the URL instead",
+    "prefix": "add ?prefix=PREFIX to the URL instead",
+    "visibility_timeout": "remove it, because a task stays with a live worker for any duration",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerOptions:
+    """The contents of `broker_transport_options`."""
+
+    # The tasks of a dead worker return to their queue after about this many seconds.
+    claim_ttl: float = 15
+    # A task fails once it has been delivered this often without an acknowledgement.
+    max_attempts: int = 5
+    # A revocation is stored until this many seconds after its task is due.
+    revocation_ttl: float = 7 * DAY
+    # The same name as in Celery's setting `event_exchange`, which a transport cannot read.
+    event_exchange: str = "celeryev"
+
+    def __post_init__(self) -> None:
+        _check_number("claim_ttl", self.claim_ttl, (int, float), 2, 3600)
+        _check_number("max_attempts", self.max_attempts, (int,), 1, 1_000_000)
+        _check_number("revocation_ttl", self.revocation_ttl, (int, float), 1, 365 * DAY)
+        if not isinstance(self.event_exchange, str) or not self.event_exchange:
+            raise _bad_value("event_exchange", self.event_exchange, "the name of an exchange")
+
+
+@dataclass(frozen=True, slots=True)
+class Tuning:
+    """The values that no setting changes."""
+
+    # The pause after a failed request. The clerk has already retried that request until its timeout.
+    retry_seconds: float = 1.0
+    # The most tasks that one transaction claims.
+    max_batch: int = 64
+    # The most messages of one kind that wait in a process's memory, unless a prefetch limit says otherwise.
+    max_buffered: int = 10_000
+    # A subscriber that is disconnected for longer than this misses commands and events.
+    broadcast_ttl_seconds: float = 60
+    # An unfinished chord is forgotten after this time, unless `result_chord_expires` sets another.
+    chord_ttl_seconds: float = 30 * DAY
+    # A finished chord ignores redelivered members for this long. Later, their records merely expire.
+    finished_chord_ttl_seconds: float = 3600
+
+
+TUNING = Tuning()
+
+
+def broker_options(given: Mapping[str, Any]) -> BrokerOptions:
+    """Parse `broker_transport_options`. Raises ImproperlyConfigured."""
+    names = [field.name for field in fields(BrokerOptions)]
+    own = {name: value for name, value in given.items() if name not in KOMBU_OPTIONS}
+    for name in own:
+        if name not in names:
+            advice = ADVICE.get(name, f"its options are {', '.join(names)}")
+            raise ImproperlyConfigured(f"shardkv has no option {name!r} in broker_transport_options: {advice}")
+    return BrokerOptions(**own)
+
+
+def reject_backend_options(given: Mapping[str, Any]) -> None:
+    """Raise ImproperlyConfigured unless `result_backend_transport_options` is empty."""
+    for name in given:
+        advice = ADVICE.get(name, "remove it")
+        raise ImproperlyConfigured(
+            f"shardkv has no option {name!r} in result_backend_transport_options: {advice}"
+        )
+
+
+def _check_number(name: str, value: Any, types: tuple[type, ...], low: int, high: int) -> None:
+    if type(value) not in types or not low <= value <= high:
+        kind = "a number of seconds" if float in types else "an integer"
+        raise _bad_value(name, value, f"{kind} from {low} to {high}")
+
+
+def _bad_value(name: str, value: object, expected: str) -> ImproperlyConfigured:
+    return ImproperlyConfigured(f"{name} in broker_transport_options must be {expected}, not {value!r}")

@@ -1,0 +1,55 @@
+"""Waiting out an outage of the cluster, where an error would lose work.
+
+Celery records a task as failed, and acknowledges it, if the task cannot store its result, send its retry or
+start the next task of its chain. So in a worker, these calls are repeated until they succeed. Other callers get
+the error after the clerk's timeout.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from math import inf
+from typing import TypeVar
+
+from celery._state import get_current_worker_task
+from celery.worker import state as worker_state
+
+from shardkv import BeingRestored, Busy, DeadlineExceeded, OutOfSpace, Unavailable
+from shardkv.celery.options import TUNING
+
+T = TypeVar("T")
+
+# These errors end without any change to the application or its settings.
+OUTAGE_ERRORS = (Unavailable, DeadlineExceeded, Busy, OutOfSpace, BeingRestored)
+
+log = logging.getLogger(__name__)
+
+
+def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
+    """Repeat `call` until it succeeds, or the worker begins a cold shutdown. It must be safe to repeat."""
+    retries = 0
+    while True:
+        try:
+            return call()
+        except OUTAGE_ERRORS as error:
+            if retries >= max_retries or _is_terminating():
+                raise
+            log.warning("the cluster cannot serve a request, so it will be repeated: %s", error)
+        retries += 1
+        time.sleep(TUNING.retry_seconds)
+
+
+def outlast_outage_in_task(call: Callable[[], T]) -> T:
+    """Like `outlast_outage` while a worker runs a task on this thread. Elsewhere, call `call` once."""
+    task = get_current_worker_task()
+    if task is None or task.request.is_eager:
+        return call()
+    return outlast_outage(call)
+
+
+def _is_terminating() -> bool:
+    # During a cold shutdown, this holds True or an exit code, which may be 0.
+    flag = worker_state.should_terminate
+    return flag is not None and flag is not False

@@ -1,0 +1,64 @@
+"""Write-behind batching: whatever gathers while one batch is being sent becomes the next batch.
+
+So a worker's event loop never waits for the cluster when it acknowledges a task or sends an event.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+from shardkv.celery.options import TUNING
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+
+class Outbox(Generic[T]):
+    """Calls `send` with batches of items, on a thread of its own. `send` returns the items to try again.
+
+    With `max_items`, a full outbox drops its oldest item.
+    """
+
+    def __init__(self, send: Callable[[list[T]], list[T]], max_items: int | None = None) -> None:
+        self._send = send
+        self._items: deque[T] = deque(maxlen=max_items)
+        self._lock = threading.RLock()  # Celery's signal handlers may add an item while their thread adds one.
+        self._is_scheduled = False  # Whether a flush is queued that has not yet taken the items.
+        self._closed = threading.Event()
+        # An executor starts its thread on first use, and finishes its queued work before the program exits.
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="shardkv-celery-outbox")
+
+    def add(self, *items: T) -> None:
+        with self._lock:
+            self._items.extend(items)
+            if self._is_scheduled:
+                return
+            self._is_scheduled = True
+        with suppress(RuntimeError):  # The outbox is closed, or the program is exiting.
+            self._executor.submit(self._flush)
+
+    def close(self) -> None:
+        """Wait until each item has been tried at least once."""
+        self._closed.set()
+        self._executor.shutdown()
+
+    def _flush(self) -> None:
+        with self._lock:
+            items = list(self._items)
+            self._items.clear()
+            self._is_scheduled = False
+        try:
+            unsent = self._send(items)
+        except Exception:  # The executor would hide the error.
+            log.exception("a background write has failed unexpectedly")
+            return
+        if unsent:
+            self._closed.wait(TUNING.retry_seconds)
+            self.add(*unsent)

@@ -1,0 +1,51 @@
+"""Revocations that are stored in the cluster.
+
+Celery keeps a revocation only in the memory of the running workers, and for three hours. A delayed task waits
+in the cluster, so it can outlast both. Therefore the sender of a `revoke` command also writes a key for each
+task, and a worker reads the keys of the tasks that it claims.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kombu.utils.functional import maybe_list
+
+from shardkv import Batch
+from shardkv.celery.messages import MAX_DELAY_SECONDS
+from shardkv.celery.store import Store
+
+REVOKING_COMMANDS = ("revoke", "terminate")
+
+
+class Revocations:
+    def __init__(self, store: Store, ttl: float) -> None:
+        self._store = store
+        self._ttl = ttl
+
+    def note_delay(self, task_id: str, delay: float) -> None:
+        """Record when a task is due, so that a revocation of it can last until then.
+
+        Shorter delays need no record: a revocation outlasts them by at least half of its TTL.
+        """
+        if delay > self._ttl / 2:
+            self._store.clerk.put(self._store.key("delayed", task_id), b"", ttl=delay)
+
+    def add(self, command: dict[str, Any], batch: Batch) -> None:
+        """If the remote control command revokes tasks, add their revocations to the batch."""
+        if command.get("method") not in REVOKING_COMMANDS:
+            return
+        task_ids = [str(each) for each in maybe_list(command["arguments"].get("task_id")) or ()]
+        delay_keys = {task_id: self._store.key("delayed", task_id) for task_id in task_ids}
+        delays = self._store.clerk.get_entries(delay_keys.values())
+        for task_id, key in delay_keys.items():
+            delay = delays[key]
+            seconds_until_due = 0 if delay is None else min(delay.ttl, MAX_DELAY_SECONDS)
+            batch.put(self._store.key("revoked", task_id), b"", ttl=seconds_until_due + self._ttl)
+
+    def among(self, task_ids: Iterable[str]) -> set[str]:
+        """Return those of the tasks that are revoked."""
+        keys = {task_id: self._store.key("revoked", task_id) for task_id in task_ids}
+        found = self._store.clerk.multi_get(keys.values())
+        return {task_id for task_id, key in keys.items() if found[key] is not None}

@@ -1,0 +1,46 @@
+"""The routing table: exchanges and bindings, stored in the cluster so that every producer knows them.
+
+Celery's default routing names the queue directly, and does not read this table.
+"""
+
+from __future__ import annotations
+
+import json
+
+from shardkv.celery.store import Store
+
+Route = tuple[str, str | None, str]  # kombu's row: the routing key, a topic's regular expression, the queue.
+
+
+class Routes:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._clerk = store.clerk
+
+    def set_type(self, exchange: str, kind: str) -> None:
+        self._clerk.put(self._store.key("exchanges", exchange), kind)
+
+    def type_of(self, exchange: str) -> str:
+        return self._clerk.get(self._store.key("exchanges", exchange), b"direct").decode()
+
+    def delete_exchange(self, exchange: str) -> None:
+        self._clerk.delete_prefix(self._store.folder("bindings", exchange))
+        self._clerk.delete(self._store.key("exchanges", exchange))
+
+    def bind(self, exchange: str, route: Route) -> None:
+        routing_key, _, queue = route
+        self._clerk.put(self._store.key("bindings", exchange, queue, routing_key or ""), json.dumps(route))
+
+    def unbind(self, exchange: str, queue: str, routing_key: str) -> None:
+        self._clerk.delete(self._store.key("bindings", exchange, queue, routing_key or ""))
+
+    def unbind_queue(self, queue: str) -> None:
+        """Delete the queue's bindings to all exchanges, whichever process has made them."""
+        for key, value in self._clerk.scan(prefix=self._store.folder("bindings")):
+            _, _, bound_queue = json.loads(value)
+            if bound_queue == queue:
+                self._clerk.delete(key)
+
+    def table(self, exchange: str) -> list[Route]:
+        rows = self._clerk.scan(prefix=self._store.folder("bindings", exchange))
+        return [tuple(json.loads(value)) for _, value in rows]

@@ -1,0 +1,95 @@
+"""kombu's transport: one connection to the broker, with its channels.
+
+It is asynchronous. Background threads talk to the cluster and outlast its outages, so a worker's event loop
+neither waits for a task to be claimed or acknowledged, nor has to reconnect.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Any
+
+from celery.exceptions import ImproperlyConfigured
+from kombu.transport import virtual
+
+import shardkv
+from shardkv.celery.channel import Channel
+from shardkv.celery.inbox import Inbox
+from shardkv.celery.options import broker_options
+from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage_in_task
+from shardkv.celery.store import open_store, without_token
+
+
+class Transport(virtual.Transport):
+    """The value of Celery's setting `broker_transport`. Raises ImproperlyConfigured for invalid settings."""
+
+    can_parse_url = True  # kombu then passes the whole URL as the host name.
+    driver_type = driver_name = "shardkv"
+    connection_errors = (*virtual.Transport.connection_errors, *OUTAGE_ERRORS)
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
+    )
+
+    def __init__(self, client: Any, **kwargs: Any) -> None:
+        _reject_foreign_settings(client)
+        self.options = broker_options(client.transport_options)
+        self.store = open_store(client.hostname, "broker_url")
+        super().__init__(client, **kwargs)
+        self._inbox = Inbox()
+        self._pid = os.getpid()
+        self._loop: Any = None  # The worker's event loop, if this connection is registered with it.
+
+    def driver_version(self) -> str:
+        return shardkv.__version__
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        return uri if include_password else without_token(uri, mask)
+
+    def establish_connection(self) -> Transport:
+        """Read a key, so that a wrong address, login or prefix is an error now, and not an idle worker."""
+        outlast_outage_in_task(partial(self.store.clerk.get, self.store.folder("queues")))
+        return self
+
+    def create_channel(self, connection: Any) -> Channel:
+        channel = Channel(connection, self.store, self.options, self._inbox)
+        self.channels.append(channel)
+        return channel
+
+    def close_connection(self, connection: Any) -> None:
+        if self._pid != os.getpid():  # A forked child shares the event loop's poller with its parent.
+            return
+        super().close_connection(connection)
+        self.unregister_from_event_loop(connection, self._loop)
+        self._inbox.close()
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        # One delivery per iteration lets the loop notice a shutdown between two tasks of the pool `solo`.
+        loop.add_reader(self._inbox.readable_socket(), self._inbox.deliver_one, 0)
+        self._loop = loop
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        if self._loop is not None:
+            self._loop.remove(self._inbox.readable_socket())
+            self._loop = None
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        if not self._inbox.deliver_one(timeout):
+            raise TimeoutError("no message arrived before the timeout")
+
+
+def _reject_foreign_settings(client: Any) -> None:
+    """Reject the settings for other brokers that would otherwise be ignored."""
+    if client.ssl:
+        raise ImproperlyConfigured(
+            "shardkv does not use broker_use_ssl: remove it, and add tls_cert, tls_key and tls_ca to the URL"
+        )
+    if client.userid or client.password:
+        raise ImproperlyConfigured(
+            "shardkv does not use broker_user and broker_password: remove them, and add user and token_file "
+            "to the URL"
+        )
+    if client.alt:
+        raise ImproperlyConfigured(
+            "shardkv takes one URL as broker_url: list the controllers in it, as in shardkv://a:7400,b:7400"
+        )

@@ -1,0 +1,74 @@
+"""The bootstep that a worker gets if shardkv is its broker. It does what a transport alone cannot do."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import Any
+
+from celery import bootsteps
+from celery.exceptions import ImproperlyConfigured
+from celery.worker.consumer.mingle import Mingle
+
+from shardkv.celery.burials import Burials
+from shardkv.celery.transport import Transport
+
+# A buried task fails within this share of `claim_ttl`.
+BURIAL_CHECK_SHARE = 1 / 3
+
+log = logging.getLogger(__name__)
+
+
+def prepare_worker(sender: Any, **_: Any) -> None:
+    """Handle Celery's signal `worker_init`, whose sender is the worker."""
+    if isinstance(sender.app.connection_for_read().transport, Transport):
+        sender.app.steps["consumer"].add(WorkerStep)
+        Mingle.compatible_transports.add(Transport.driver_type)  # Celery has a fixed list of brokers for this.
+
+
+class WorkerStep(bootsteps.StartStopStep):
+    """Fails buried tasks, and hides the token from `inspect stats`. Each method gets the worker's consumer."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **kwargs: Any) -> None:
+        super().__init__(consumer, **kwargs)
+        self._stopped = threading.Event()
+        event_exchange = consumer.app.conf.event_exchange
+        if event_exchange != consumer.conninfo.transport.options.event_exchange:
+            raise ImproperlyConfigured(
+                f"the setting event_exchange is {event_exchange!r}, which shardkv must know too: set "
+                "event_exchange in broker_transport_options to the same name"
+            )
+
+    def start(self, consumer: Any) -> None:
+        self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
+        transport = consumer.connection.transport
+        burials = Burials(transport.store, transport.options, consumer, consumer.task_consumer.channel)
+        interval = transport.options.claim_ttl * BURIAL_CHECK_SHARE
+        arguments = burials, consumer.task_consumer, interval, self._stopped
+        threading.Thread(
+            target=_check_queues, args=arguments, name="shardkv-celery-burials", daemon=True
+        ).start()
+
+    def stop(self, consumer: Any) -> None:
+        self._stopped.set()
+
+    def shutdown(self, consumer: Any) -> None:
+        self._stopped.set()
+
+    def info(self, consumer: Any) -> dict[str, Any]:
+        """Replace the entry of Celery's connection step, whose host name is the whole URL."""
+        broker = consumer.conninfo.info()
+        broker["hostname"] = consumer.conninfo.as_uri()
+        del broker["password"]
+        return {"broker": broker}
+
+
+def _check_queues(burials: Burials, task_consumer: Any, interval: float, stopped: threading.Event) -> None:
+    while not stopped.wait(interval):
+        for queue in task_consumer.queues:
+            try:
+                burials.fail_buried_tasks(queue.name)
+            except Exception as error:  # The next check tries again.
+                log.warning("cannot check queue %r for buried tasks: %r", queue.name, error)

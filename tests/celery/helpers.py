@@ -1,0 +1,50 @@
+"""Small tools of the in-process tests."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+from celery._state import _task_stack
+from kombu import Consumer, Queue
+
+from tests.celery.site import WAIT
+
+
+class Receiver:
+    """A consumer that collects its messages without acknowledging them."""
+
+    def __init__(self, connection, *queues: Queue | str, prefetch: int = 0, no_ack: bool = False) -> None:
+        self.connection = connection
+        self.channel = connection.channel()
+        self.channel.basic_qos(0, prefetch)
+        self._messages = []
+        declared = [Queue(each) if isinstance(each, str) else each for each in queues]
+        self.consumer = Consumer(self.channel, declared, on_message=self._messages.append, no_ack=no_ack)
+        self.consumer.consume()
+
+    def next(self):
+        while not self._messages:
+            self.connection.drain_events(timeout=WAIT)
+        return self._messages.pop(0)
+
+
+def stats(app, name: str = "celery"):
+    transport = app.connection().transport
+    return transport.store.queue(name, transport.options).stats()
+
+
+def keys(clerk, prefix: str = "") -> list[str]:
+    return [key.decode() for key in clerk.scan(prefix=f"celery/{prefix}", keys_only=True)]
+
+
+@contextmanager
+def inside_task(app, **request):
+    """Make this thread look as if a worker ran a task on it."""
+    task = app.tasks["add"]
+    task.push_request(called_directly=False, **request)
+    _task_stack.push(task)
+    try:
+        yield
+    finally:
+        _task_stack.pop()
+        task.pop_request()

@@ -1,0 +1,135 @@
+"""The step that a worker gets: it fails buried tasks, and hides the token."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery, chord, signals
+from celery.exceptions import ChordError, ImproperlyConfigured
+
+import shardkv
+from shardkv import ShardClerk, Unavailable
+from shardkv.celery import TaskBuried, worker
+from shardkv.celery.burials import Burials
+from shardkv.celery.worker import WorkerStep
+from tests.celery.application import runs
+from tests.celery.helpers import Receiver, keys, stats
+from tests.celery.site import WAIT, until
+
+pytestmark = pytest.mark.versions
+
+
+@pytest.fixture
+def consumer(app, connection):
+    """The attributes of Celery's consumer that the step uses."""
+    return SimpleNamespace(
+        app=app,
+        hostname="worker",
+        conninfo=app.connection(),
+        connection=connection,
+        task_consumer=app.amqp.TaskConsumer(connection),
+        event_dispatcher=Mock(),
+    )
+
+
+@pytest.fixture
+def burials(consumer, connection):
+    transport = connection.transport
+    return Burials(transport.store, transport.options, consumer, connection.default_channel)
+
+
+def bury(app):
+    with app.connection() as connection:
+        receiver = Receiver(connection, "celery")
+        receiver.next().requeue()
+        receiver.next().requeue()
+    assert stats(app).buried == 1
+
+
+def test_only_a_worker_with_this_broker_gets_the_step(app):
+    with Celery(broker="memory://", set_as_current=False) as other:
+        for each in (app, other):
+            signals.worker_init.send(SimpleWorker(each))
+        assert app.steps["consumer"] == {WorkerStep} and not other.steps["consumer"]
+    assert "shardkv" in worker.Mingle.compatible_transports
+
+
+class SimpleWorker:
+    def __init__(self, app) -> None:
+        self.app = app
+
+
+def test_the_broker_must_know_another_name_of_the_event_exchange(app, consumer):
+    app.conf.event_exchange = "events"
+    with pytest.raises(ImproperlyConfigured, match="set event_exchange in broker_transport_options"):
+        WorkerStep(consumer)
+    consumer.conninfo = app.connection(transport_options={"event_exchange": "events"})
+    WorkerStep(consumer)
+
+
+def test_the_statistics_have_no_token(app, consumer, url):
+    consumer.conninfo = app.connection(url.replace("//", "//app:s3cret@"))
+    broker = WorkerStep(consumer).info(consumer)["broker"]
+    assert broker["hostname"] == url.replace("//", "//app:**@") and "password" not in broker
+    consumer.conninfo.transport.store.clerk.close()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_buried_task_fails_and_is_deleted(app, burials, consumer, clerk, tmp_path, protocol):
+    app.conf.task_protocol = protocol
+    result = app.tasks["add"].s(1, 2).on_error(app.tasks["on_error"].s()).delay()
+    bury(app)
+    for _ in range(2):
+        burials.fail_buried_tasks("celery")
+    with pytest.raises(TaskBuried, match=f"task {result.id} has used up its deliveries .max_attempts is 2"):
+        result.get(0)
+    assert len(runs(tmp_path / "journal", f"errback-{result.id}")) == 1
+    assert consumer.event_dispatcher.send.call_args.args == ("task-failed",)
+    assert keys(clerk, "queues/") == []
+
+
+def test_a_buried_task_fails_its_chain_and_its_chord(app, burials):
+    echo = app.tasks["echo"]
+    result = chord([echo.s(1) | echo.s()], echo.s(), app=app)()
+    bury(app)
+    burials.fail_buried_tasks("celery")
+    assert isinstance(result.get(0, propagate=False), ChordError | TaskBuried)
+
+
+def test_an_unknown_task_fails_too_and_another_message_is_only_deleted(app, burials, connection, clerk):
+    result = app.send_task("unknown")
+    bury(app)
+    burials.fail_buried_tasks("celery")
+    assert isinstance(result.result, TaskBuried)
+    connection.Producer().publish("no task", routing_key="celery")
+    bury(app)
+    burials.fail_buried_tasks("celery")
+    assert keys(clerk, "queues/") == [] and len(keys(clerk, "results/")) == 1
+
+
+def test_a_buried_task_stays_until_one_worker_has_recorded_its_failure(app, burials, clerk, fail):
+    result = app.tasks["add"].delay(1, 2)
+    bury(app)
+    with ShardClerk(["other:1"]) as other, other.lock("celery/burials/celery"):
+        burials.fail_buried_tasks("celery")
+    app.backend.max_retries = 0
+    fail(ShardClerk, "cas", Unavailable("down"))
+    with pytest.raises(Unavailable):
+        burials.fail_buried_tasks("celery")
+    assert result.state == "PENDING" and stats(app).buried == 1
+
+
+@pytest.mark.parametrize("end", ["stop", "shutdown"])
+def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, monkeypatch, end):
+    monkeypatch.setattr(worker, "BURIAL_CHECK_SHARE", 0.005)
+    result = app.tasks["add"].delay(1, 2)
+    bury(app)
+    fail(shardkv.Queue, "buried", Unavailable("down"))
+    step = WorkerStep(consumer)
+    step.stop(consumer)  # Celery stops and starts its steps when it reconnects.
+    step.start(consumer)
+    assert isinstance(result.get(WAIT, propagate=False), TaskBuried)
+    getattr(step, end)(consumer)
+    until(lambda: "shardkv-celery-burials" not in [thread.name for thread in worker.threading.enumerate()])
