@@ -66,6 +66,7 @@ def _config_value(path: Path, name: str, option: click.Parameter, value: Any) ->
     return [str(item) for item in values] if option.multiple else ",".join(map(str, values))
 
 
+# Each flag of a command with this option needs an opposite, or the command line could not override the file.
 config_option = click.option(
     "--config",
     type=NonEmptyPath(path_type=Path, exists=True, dir_okay=False),
@@ -75,8 +76,7 @@ config_option = click.option(
     help="TOML file with these options. The command line and SHARDKV_… take precedence.",
 )
 read_lease_option = click.option(
-    "--read-lease",
-    is_flag=True,
+    "--read-lease/--no-read-lease",
     help=(
         "Let the leader serve reads under a lease, without contacting the other replicas. Only for "
         "machines that are never suspended and whose clocks run at the same speed, within 20 %. "
@@ -142,7 +142,6 @@ web_host_option = click.option(
     help="Another host name for the web page, besides this machine's. Repeat the option for several.",
 )
 web_open_option = click.option(
-    "--web-open",
-    is_flag=True,
+    "--web-open/--no-web-open",
     help="Show the web page to other machines even while access control is off. Needs TLS.",
 )

@@ -7,6 +7,7 @@ import json
 import click
 import pytest
 
+from shardkv.cli.commands.archive import archive
 from shardkv.cli.commands.node import node
 from shardkv.cli.commands.serve import controller, group
 
@@ -22,7 +23,7 @@ TEXTS = [*BARE, "info", "Warning", "ERROR", "json", "stderr", "dry-run", "a:1", 
 @pytest.fixture
 def parse(tmp_path):
     def parse(command, *arguments, line=None, without=""):
-        required = [f"--{name}={value}" for name, value in REQUIRED[command].items() if name != without]
+        required = [f"--{name}={value}" for name, value in REQUIRED.get(command, {}).items() if name != without]
         if line is not None:
             (tmp_path / "c.toml").write_text(line)
             required.append(f"--config={tmp_path / 'c.toml'}")
@@ -45,6 +46,16 @@ def test_a_value_of_the_command_line_means_the_same_in_the_file(command, parse):
                     continue
                 line = f"{name} = {text if text in BARE else json.dumps(text)}"
                 assert parse(command, line=line, without=name) == expected, line
+
+
+@pytest.mark.parametrize("command", [*REQUIRED, archive], ids=lambda command: command.name)
+def test_the_command_line_can_switch_off_each_flag_of_the_file(command, parse):
+    url = ["backups"] if command is archive else []
+    for flag in (option for option in command.params if getattr(option, "is_flag", False)):
+        line, (opposite,) = f"{flag.opts[0].removeprefix('--')} = true", flag.secondary_opts
+        assert parse(command, *url)[flag.name] is False
+        assert parse(command, *url, line=line)[flag.name] is True
+        assert parse(command, *url, opposite, line=line)[flag.name] is False
 
 
 @pytest.mark.parametrize("command", REQUIRED, ids=lambda command: command.name)

@@ -56,7 +56,7 @@ FULL_STORE_ADVICE = "If this persists, enlarge the store, use a smaller --keep, 
 @click.command()
 @url_argument
 @click.option("--interval", type=Seconds(), default=10.0, show_default=True, help="Seconds between two rounds.")
-@click.option("--once", is_flag=True, help="Stop after one round.")
+@click.option("--once/--no-once", help="Stop after one round.")
 @click.option(
     "--backup-every",
     type=Seconds("duration"),
@@ -74,8 +74,7 @@ FULL_STORE_ADVICE = "If this persists, enlarge the store, use a smaller --keep, 
 @controllers_option
 @config_option
 @click.option(
-    "--install",
-    is_flag=True,
+    "--install/--no-install",
     help="Install and start the systemd service shardkv-archive with these options, and exit. Needs root.",
 )
 @output_option_with("entries, gap_after, gid, last, ok (entries after gap_after are missing)")

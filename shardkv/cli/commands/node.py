@@ -95,8 +95,10 @@ def _parse_listen(value: str) -> tuple[str, int]:
     help="File with the cluster's secret, for a cluster without TLS.",
 )
 @tls_options
-@click.option("--no-metrics", is_flag=True, help="Open no ports for Prometheus.")
-@click.option("--web", is_flag=True, help="Serve the web page at --port + 2 while this node has a controller.")
+@click.option(
+    "--no-metrics/--metrics", help="Open no ports for Prometheus, or for the checks of load balancers."
+)
+@click.option("--web/--no-web", help="Serve the web page at --port + 2 while this node has a controller.")
 @server.web_host_option
 @server.web_open_option
 @server.reserve_mb_option
@@ -115,8 +117,7 @@ def _parse_listen(value: str) -> tuple[str, int]:
 @server.log_level_option
 @server.config_option
 @click.option(
-    "--install",
-    is_flag=True,
+    "--install/--no-install",
     allow_from_autoenv=False,
     help="Install and start the systemd service shardkv-node with these options, and exit. Needs root.",
 )

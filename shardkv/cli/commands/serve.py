@@ -121,7 +121,7 @@ def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
             metavar="HOST:PORT",
             help="Address to listen on, if it differs from the one in --peers.",
         ),
-        click.option("--ephemeral", is_flag=True, help="Keep the data in memory instead of RocksDB."),
+        click.option("--ephemeral/--no-ephemeral", help="Keep the data in memory instead of RocksDB."),
         click.option(
             "--preferred-leader",
             type=click.IntRange(0, 1 << 31),
