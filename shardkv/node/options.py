@@ -19,6 +19,9 @@ DISCOVERY_OFFSET, WEB_OFFSET, REPLICAS_OFFSET = 1, 2, 3
 SPARE_PORTS = 8  # A node has two ports for each slot, and these for its controller and for overcommitment.
 BYTES_PER_SLOT = 10**9  # The default allows one slot for this much memory.
 REPLICA_MIB = 512  # A replica needs up to this much under heavy writes, with the smallest default cache.
+# This much is set aside for all that is no group replica: the supervisor, a controller with a full log, and
+# the probes and commands that run in the same container.
+NODE_MIB = 512
 MIN_CACHE_MIB = 64
 # The cache gets this share of a slot's other memory. The remainder is for the operating system's page cache,
 # for indexes and filters, and for the additional replicas of an overcommitted node.
@@ -102,7 +105,8 @@ def default_slots() -> int:
 def default_cache_mb(slots: int) -> int:
     """The block cache of each replica in MiB. Replicas also inherit the node's limits on virtual memory."""
     limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
-    slot_bytes = min([_memory_bytes() / slots, *(each for each in limits if each != resource.RLIM_INFINITY)])
+    share_bytes = (_memory_bytes() - NODE_MIB * 2**20) / slots
+    slot_bytes = min([share_bytes, *(each for each in limits if each != resource.RLIM_INFINITY)])
     return max(MIN_CACHE_MIB, int(CACHE_SHARE * (slot_bytes / 2**20 - REPLICA_MIB)))
 
 
@@ -112,7 +116,9 @@ def _memory_bytes() -> float:
 
 def slots_for(cores: float, memory_bytes: float) -> int:
     """One slot for each core but one, as far as the memory allows, and at least one."""
-    return max(1, int(min(cores - 1, memory_bytes / BYTES_PER_SLOT)))
+    smallest_slot_mib = REPLICA_MIB + MIN_CACHE_MIB / CACHE_SHARE
+    beside_node = (memory_bytes / 2**20 - NODE_MIB) / smallest_slot_mib
+    return max(1, int(min(cores - 1, memory_bytes / BYTES_PER_SLOT, beside_node)))
 
 
 def cgroup_limits(root: Path = Path("/")) -> tuple[float, float]:

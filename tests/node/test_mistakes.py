@@ -107,7 +107,8 @@ def test_a_node_with_fewer_slots_keeps_the_ports_of_its_replicas():
 
 
 @pytest.mark.parametrize(
-    ("cores", "gb", "slots"), [(16, 64, 15), (16, 4.5, 4), (1, 64, 1), (2.5, 64, 1), (8, 0.5, 1)]
+    ("cores", "gb", "slots"),
+    [(16, 64, 15), (16, 4.5, 4), (8, 2.15, 2), (8, 2.14, 1), (1, 64, 1), (2.5, 64, 1), (8, 0.5, 1)],
 )
 def test_slots_leave_a_core_and_need_a_gigabyte_each(cores, gb, slots):
     assert slots_for(cores, gb * 1e9) == slots
@@ -116,11 +117,12 @@ def test_slots_leave_a_core_and_need_a_gigabyte_each(cores, gb, slots):
 @pytest.mark.parametrize(
     ("options", "cgroup_mib", "ulimit_mib", "cache_mb"),
     [
-        ("--slots 2", math.inf, 0, 1920),
-        ("--slots 2", 2048, 0, 128),
+        ("--slots 2", math.inf, 0, 1856),
+        ("--slots 2", 3072, 0, 192),
+        ("--slots 2", 2048, 0, 64),
         ("--slots 2", 600, 0, 64),
         ("--slots 2", math.inf, 1024, 128),
-        ("", 1536, 0, 256),
+        ("", 1536, 0, 128),
         ("--cache-mb 5", math.inf, 0, 5),
         ("--config node.toml", math.inf, 0, 7),
     ],

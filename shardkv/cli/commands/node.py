@@ -108,8 +108,9 @@ def _parse_listen(value: str) -> tuple[str, int]:
 @click.option(
     "--cache-mb",
     type=server.CACHE_MB,
-    help="Memory in MiB with which each replica caches data from disk. The default divides the machine's "
-    "memory by --slots, subtracts 512 MiB, and takes a quarter of the result, but at least 64.",
+    help="Memory in MiB with which each replica caches data from disk. The default sets 512 MiB of the "
+    "machine's memory aside, divides the remainder by --slots, subtracts 512 MiB, and takes a quarter of the "
+    "result, but at least 64.",
 )
 @server.read_lease_option
 @server.replace_leader_option
