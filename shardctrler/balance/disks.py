@@ -45,6 +45,15 @@ class DiskUsage:
 
     def used_share(self, gid: Gid, arriving_bytes: int = 0) -> float | None:
         """The group's used share once it has that many more bytes. From 1 on, a replica rejects writes."""
+        return max(self._shares(gid, arriving_bytes), default=None)
+
+    def has_majority_with_space(self, gid: Gid) -> bool:
+        """Whether more than half of the group's known disks have space, so that it accepts writes."""
+        shares = self._shares(gid, 0)
+        return 2 * sum(share < 1 for share in shares) > len(shares)
+
+    def _shares(self, gid: Gid, arriving_bytes: int) -> list[float]:
+        """The used share of each of the group's replicas."""
         copies = Counter(disk.id for disk in self._disks[gid])
 
         def share(disk: Disk) -> float:
@@ -52,7 +61,7 @@ class DiskUsage:
             usable = disk.total_bytes - disk.reserve_bytes
             return min(used / usable, MAX_SHARE) if usable > 0 else MAX_SHARE
 
-        return max(map(share, self._disks[gid]), default=None)
+        return [share(disk) for disk in self._disks[gid]]
 
     def capacities(self) -> dict[Gid, int]:
         """How much data each group could hold, if the replicas on a disk divide it equally.

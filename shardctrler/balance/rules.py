@@ -347,7 +347,9 @@ def _relieve_full(view: _View) -> BalanceOperation | None:
         for target in targets:
             if (operation := _move_for_space(view, source, target)) is not None:
                 return operation
-        if view.used[source] >= 1 and view.size[source]:
+        # A minority of full disks stops no write, and `status` names each of them with its own advice.
+        is_out_of_space = view.used[source] >= 1 and not view.disks.has_majority_with_space(source)
+        if is_out_of_space and view.size[source]:
             view.notes.append(
                 f"group {source} is out of disk space, and no move would help: its shards are pinned, or no "
                 "other disk has room for them. Free some space, or add a group"

@@ -74,6 +74,16 @@ def test_no_shard_moves_between_groups_that_share_the_full_disk() -> None:
     )
 
 
+def test_a_group_is_out_of_space_only_without_a_majority_that_has_some() -> None:
+    def notes(*used):
+        disks = [disk(id, each) for id, each in enumerate(used)]
+        return decision(disks, disks).notes
+
+    assert not notes(300, 1010, 300) and not notes(1010, 1010, 300, 300, 300)
+    assert "out of disk space" in notes(300, 1010, 1010)[0]
+    assert "out of disk space" in notes(300, 1010)[0], "the third replica is down"
+
+
 def test_keys_move_to_a_group_whose_smaller_reserve_lets_it_write() -> None:
     assert move_of(decision([disk(1, 300, usable=-100, reserve=1200)], [disk(1, 300)])) == ("move", 3, 2)
 
