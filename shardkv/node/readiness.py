@@ -15,7 +15,6 @@ The controllers' part is only their list of the nodes, which every release with 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from google.protobuf.message import DecodeError
@@ -25,12 +24,10 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.names import id_of
-from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
 from shardkv.shardctrler.nodes.planner import RECOVERING
-from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
-from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
-from shardkv.wire.rpc.status import fetch_status
+from shardkv.shardctrler.nodes.shortages import find_shortages
+from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
+from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
 
@@ -97,19 +94,11 @@ class NodeReadiness:
 
     async def _shortage(self, listed: pb.NodeList) -> str:
         """Name a group that lacks a voter and has none here, as after a recovery. This node may get it."""
-        voters = _voters_by_group(listed)
-        if voters.keys() <= {CONTROLLERS}:
+        if not any(status.used_slots for status in listed.nodes):
             return f"the cluster has no group yet. If this lasts, {NEXT_STEP}"
-        for gid, assigned in sorted(voters.items()):
-            wanted = REPLICAS if gid else listed.settings.controllers
-            if len(assigned) >= wanted or any(each.node == self._agent.node.id for each in assigned):
-                continue
-            # A voter that an operator has started by hand has no assignment, so the group has the last word.
-            method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
-            status = await fetch_status(self._dialer, assigned[0].address, method, CALL_SECONDS, payload)
-            count = len(status.members.voters) if status else len(assigned)
-            if count < wanted:
-                return f"{name_of(gid)} has only {plural(count, 'voter')} instead of {wanted}: {NEXT_STEP}"
+        for shortage in await find_shortages(listed, self._dialer, CALL_SECONDS):
+            if self._agent.node.id not in shortage.nodes:
+                return f"{shortage}: {NEXT_STEP}"
         return ""
 
 
@@ -136,13 +125,3 @@ def _describe_other_disk(disk: pb.NodeStatus, absent: Sequence[pb.Assignment]) -
         f"{text}. `shardkv status` says whether to bring it back. If the disk is lost for good, run "
         f"`shardkv admin node decommission {id_of(disk)}`, unless `shardkv status` names another step"
     )
-
-
-def _voters_by_group(listed: pb.NodeList) -> dict[Gid, list[pb.Assignment]]:
-    """The assignments of the voters. After a recovery of the controllers, these are still UNDECIDED."""
-    voters: dict[Gid, list[pb.Assignment]] = defaultdict(list)
-    for status in listed.nodes:
-        for replica in status.replicas:
-            if replica.state in (pb.Assignment.MEMBER, pb.Assignment.UNDECIDED):
-                voters[replica.gid].append(replica)
-    return voters

@@ -106,3 +106,34 @@ async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_nod
     world.crash_node(world.nodes[hosts.index(leader)])
     result = await Console(world).type("admin", "node", "decommission", leader, "--timeout", "5")
     assert result.exit_code == 0, result.output
+
+
+@with_nodes()
+async def test_a_decommission_waits_for_the_voters_that_a_recovery_has_removed(world):
+    def voters():
+        (leader,) = (each for each in world.of(1) if each.server is not None and each.raft.is_leader)
+        return len(leader.raft.members.voters)
+
+    survivor, *lost = world.running(1)
+    for node in world.nodes:
+        world.crash_node(node)
+    for replica in world.running():
+        if replica.node == survivor.node:
+            await world.force_single_voter(replica)
+    world.start_node(world.node_of(survivor))
+    for replica in lost:
+        world.node_of(replica).start_seconds = 3.0
+    world.wipe_node(world.node_of(lost[0]))
+    await world.until(lambda: world.table.is_recovering)
+    await asyncio.sleep(3)
+    await world.rebuild_map()
+    await world.resume()
+
+    command = Console(world).type
+    first = await command("admin", "node", "decommission", f"{lost[0].node:016x}", "--wait")
+    assert first.exit_code == 0 and voters() == 2
+    assert "group 1 has only 2 voters instead of 3, and the planner adds none" in " ".join(first.stderr.split())
+    world.wipe_node(world.node_of(lost[1]))
+    await world.until(lambda: len(world.table.nodes) == 5)
+    second = await command("admin", "node", "decommission", f"{lost[1].node:016x}", "--wait")
+    assert second.exit_code == 0 and voters() == 3 and "adds none" not in second.stderr

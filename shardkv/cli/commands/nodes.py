@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -14,7 +14,7 @@ from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.common import PrintableText, Seconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.options import controllers_option, find_login, find_tls
-from shardkv.cli.output import print_json, print_line, print_result, print_table
+from shardkv.cli.output import print_json, print_line, print_result, print_table, warn
 from shardkv.cli.progress import MAX_REASONS, ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.observe.nodes import node_notes, node_problems, node_rows, nodes_json
@@ -23,15 +23,19 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
 from shardkv.shardctrler.nodes.names import choose_node, describe_identities, id_of, on_host, stopped_with
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
+from shardkv.shardctrler.nodes.shortages import Shortage, find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.wire.calls import Dialer
 from shardkv.wire.security.auth import Credentials, Login, Member, NodeLogin, node_names_in
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.address import host_of
 from shardkv.wire.util.text import plural
 
 POLL_SECONDS = 1.0
+
+FetchList = Callable[[], Awaitable[pb.NodeList]]
 
 
 def node_login() -> Credentials:
@@ -121,7 +125,12 @@ def list_command(controllers: str | None, timeout: float, output: str) -> None:
 
 @_command("decommission", "id, ok")
 @click.argument("host", type=PrintableText())
-@click.option("--wait", is_flag=True, help="Show the progress, and wait until the node has no replicas.")
+@click.option(
+    "--wait",
+    is_flag=True,
+    help="Show the progress, and wait until the node has no replicas and all groups have all of their voters. "
+    "If the planner cannot add a missing voter, only warn.",
+)
 @click.option("--wait-timeout", type=Seconds(), help="Timeout of --wait in seconds. By default there is none.")
 @click.option("--cancel", is_flag=True, help="Keep the node. It gets its share of the replicas again.")
 def decommission(
@@ -156,15 +165,17 @@ def decommission(
     goes_on = f"node {host} is being decommissioned: `shardkv admin node list` shows the progress"
     if wait:
         try:
-            with_session(
+            shortages = with_session(
                 controllers,
-                lambda session: asyncio.wait_for(_wait_removed(session, id, timeout, output), wait_timeout),
+                lambda session: asyncio.wait_for(_wait_until_done(session, id, timeout, output), wait_timeout),
                 node_login,
             )
         except TimeoutError:
             raise Failed(f"the wait has ended after {wait_timeout:g} s, but {goes_on}", UNREACHABLE) from None
         except KeyboardInterrupt:
             raise Failed(f"interrupted, but {goes_on}", INTERRUPTED, "Interrupted") from None
+        for shortage in shortages:
+            warn(f"shardkv: {shortage}, and the planner adds none: `shardkv status` says why")
     address = next((each.node.address for each in listed.nodes if each.node.id == id), "")
     neighbours = on_host(listed, address) if address else []
     others = [each for each in neighbours if each.node.id != id and each.node.state != pb.Node.REMOVED]
@@ -189,26 +200,56 @@ def _credentials_advice(address: str, name: str, others: Sequence[pb.NodeStatus]
     return "its secret works until you run `shardkv admin access renew-secret`, once it is decommissioned"
 
 
-async def _wait_removed(session: Session, id: int, timeout: float, output: str) -> None:
-    total = 0
+async def _wait_until_done(session: Session, id: int, timeout: float, output: str) -> list[Shortage]:
+    """Wait for a decommission. Returns the shortages of voters that the planner cannot end."""
     with ProgressLine(output) as progress:
-        while True:
-            try:
-                listed = await list_nodes(session.controller, timeout)
-            except ControllerUnavailable as error:  # The node's own controller may be moving.
-                progress.show(f"waiting: {error}")
-                continue
-            status = next((each for each in listed.nodes if each.node.id == id), None)
-            if status is None or status.node.state == pb.Node.REMOVED:
-                return
-            if status.node.state != pb.Node.DRAINING:
-                raise Failed(f"the decommission of {status.node.address} was cancelled")
-            left = sum(replica.state in RUNNING for replica in status.replicas)
-            # The planner's own count also has the replicas that only wait for their deletion.
-            doing = [each for each in listed.doing if not each.startswith("decommissioning ")]
-            total, reasons = max(total, left), [*listed.waits, *doing][:MAX_REASONS]
-            progress.show("; ".join([f"{plural(left, 'replica')} to move", *reasons]), total - left, total + 1)
-            await asyncio.sleep(POLL_SECONDS)
+
+        async def fetch_list() -> pb.NodeList:
+            while True:
+                try:
+                    return await list_nodes(session.controller, timeout)
+                except ControllerUnavailable as error:  # The node's own controller may be moving.
+                    progress.show(f"waiting: {error}")
+
+        await _wait_removed(fetch_list, id, progress)
+        return await _wait_for_voters(fetch_list, session.dialer, progress)
+
+
+async def _wait_for_voters(fetch_list: FetchList, dialer: Dialer, progress: ProgressLine) -> list[Shortage]:
+    """Wait while the planner adds missing voters. Returns the shortages that remain.
+
+    A recovery has removed the voters of a lost disk already. So that disk is retired at once, and only then can
+    its successor get replicas. A shortage may also outlast this wait, as until a second disk is retired.
+    """
+    clock = asyncio.get_running_loop().time
+    busy_at = clock()
+    while True:
+        shortages = await find_shortages(await fetch_list(), dialer, OPTIONS.call_seconds)
+        if any(shortage.has_learner for shortage in shortages):
+            busy_at = clock()
+        # The planner runs a round in this time, even if it is idle and a new leader must wait for the nodes.
+        is_planner_stuck = clock() - busy_at > OPTIONS.unreachable_seconds + OPTIONS.idle_round_seconds
+        if not shortages or is_planner_stuck:
+            return shortages
+        progress.show("; ".join(map(str, shortages[:MAX_REASONS])))
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _wait_removed(fetch_list: FetchList, id: int, progress: ProgressLine) -> None:
+    total = 0
+    while True:
+        listed = await fetch_list()
+        status = next((each for each in listed.nodes if each.node.id == id), None)
+        if status is None or status.node.state == pb.Node.REMOVED:
+            return
+        if status.node.state != pb.Node.DRAINING:
+            raise Failed(f"the decommission of {status.node.address} was cancelled")
+        left = sum(replica.state in RUNNING for replica in status.replicas)
+        # The planner's own count also has the replicas that only wait for their deletion.
+        doing = [each for each in listed.doing if not each.startswith("decommissioning ")]
+        total, reasons = max(total, left), [*listed.waits, *doing][:MAX_REASONS]
+        progress.show("; ".join([f"{plural(left, 'replica')} to move", *reasons]), total - left, total + 1)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 @_command("can-stop", "ok")
