@@ -16,6 +16,7 @@ import traceback
 from collections import Counter
 from random import Random
 
+from shardkv.wire.util.tasks import cancel
 from tests.sim import loop
 from tests.sim.loop import world_time
 from tests.sim.network import NetworkFaults
@@ -29,7 +30,7 @@ LIMIT_SECONDS = 1000.0
 OPERATIONS_PER_SEED = 3
 
 
-async def scenario(seed: int, printing, operations) -> Counter:
+async def scenario(seed: int, printing, operations, has_probes=False) -> Counter:
     rng = Random(seed)
     faults = NetworkFaults(loss=rng.choice((0.0, 0.0, 0.005)), repeat=0.01, long_delay=0.02)
     world = NodeWorld(seed, Settings(network_faults=faults, compact_bytes=rng.choice((2000, 1 << 20))))
@@ -37,6 +38,8 @@ async def scenario(seed: int, printing, operations) -> Counter:
         world.note = lambda text: printing(f"{world_time():8.3f} {text}")
     workload = Workload(seed)
     history = History(world, workload, rng, operations)
+    # The probes' messages change the course of a seed, so they are optional.
+    probes = asyncio.create_task(world.probe_readiness()) if has_probes else None
     try:
         history.start_founders()
         await asyncio.gather(world.init(), world.init())
@@ -53,17 +56,21 @@ async def scenario(seed: int, printing, operations) -> Counter:
         await workload.stop()
         await world.settle()
         await workload.read_all(world.clerk())
+        if probes is not None and probes.done():
+            probes.result()
     finally:
+        cancel(probes)
         await world.close()
     rules = world.rules
     totals = {"operations checked": workload.verify(), "moves": len(rules.moves), "deletions": rules.deletions}
     totals |= {"foreign orders": rules.foreign_orders, "virtual seconds": round(world_time())}
+    totals["times that all nodes were ready"] = world.all_ready_count
     return history.counts + Counter(totals)
 
 
-def run_seed(seed: int, printing=None, operations=OPERATIONS) -> Counter:
+def run_seed(seed: int, printing=None, operations=OPERATIONS, has_probes=False) -> Counter:
     with loop.logging_disabled():
-        return loop.run(scenario(seed, printing, operations), LIMIT_SECONDS)
+        return loop.run(scenario(seed, printing, operations, has_probes), LIMIT_SECONDS)
 
 
 def main() -> None:
@@ -74,13 +81,14 @@ def main() -> None:
     parser.add_argument(
         "--only", nargs="+", choices=OPERATIONS, default=OPERATIONS, help="use only these operations"
     )
+    parser.add_argument("--probes", action="store_true", help="check that a node may stop if all are ready")
     options = parser.parse_args()
     operations = {name: OPERATIONS[name] for name in options.only}
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     totals, failed, began = Counter(), [], time.process_time()
     for seed in seeds:
         try:
-            totals += run_seed(seed, None if options.seed is None else print, operations)
+            totals += run_seed(seed, None if options.seed is None else print, operations, options.probes)
         except Exception:
             failed.append(seed)
             print(f"seed {seed} fails:\n{traceback.format_exc(-3)}", flush=True)

@@ -78,6 +78,7 @@ class NodeWorld(World):
         self.network.may_connect = self._may_connect
         self.rules = NodeRules(self, OPTIONS, REPLACE_AFTER)
         self.network.on_arrival = self.rules.on_arrival
+        self.all_ready_count = 0  # How often `probe_readiness` has found all nodes ready.
         self.on_step = lambda process: None  # It is called when the controllers' leader has committed a step.
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
@@ -370,6 +371,22 @@ class NodeWorld(World):
         except Unreachable:
             return "no reply"
         return "" if code is Code.OK else body.decode()
+
+    async def probe_readiness(self):
+        """Probe all nodes until cancelled. Whenever all are ready, check that any one of them could stop."""
+        while True:
+            await asyncio.sleep(0.5)
+            # A machine that is gone counts, as an unready pod does, for as long as it has replicas.
+            holders = {self.node_of(each) for each in self.running()}
+            nodes = [node for node in self.nodes if node in holders or self._is_in_service(node)]
+            asked_at = world_time()
+            if not any(await asyncio.gather(*map(self.why_unready, nodes))):
+                self.all_ready_count += 1
+                for node in nodes:
+                    self.rules.on_can_stop([node], asked_at)
+
+    def _is_in_service(self, node):
+        return not node.is_gone and not (node.agent is not None and node.agent.is_removed)
 
     async def listing(self) -> pb.NodeList:
         return await list_nodes(self.controller, 60.0)
