@@ -377,6 +377,7 @@ PAGES: dict[tuple[str, str], Permission | None] = {
     ("page", "/heat"): Permission.USER,
     ("page", "/api/heat"): Permission.USER,
     ("metrics", "/metrics"): None,
+    ("metrics", "/serving"): None,  # Only a node has it, for load balancers.
 }
 
 

@@ -3,6 +3,9 @@
 Without a usable replica the connection is closed at once, so that the client tries its next address. The last
 bytes give the reason, which `cli/probe.py` reads. They are a TLS alert, or a GOAWAY frame that no SETTINGS
 frame precedes. So to any gRPC client the attempt to connect has failed, and it sends no call.
+
+A TCP load balancer cannot try another node by then, because it has seen the connection succeed. So it needs a
+check of its own, which is an HTTP page at the node's next port.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
+from shardkv.observe.http import http_response
 from shardkv.wire.rpc.acceptor import OPTIONS, TLS
 from shardkv.wire.rpc.handoff import HandoffSender
 from shardkv.wire.rpc.listener import is_grpc
@@ -43,6 +47,13 @@ class GrpcPort:
                 yield sender.replica_end.fileno()
             finally:
                 self._replicas.remove(sender)
+
+    async def serving_page(self, accept: str) -> bytes:
+        """The response to a load balancer's check. It succeeds if `divert` would pass on a connection."""
+        usable = await asyncio.gather(*(replica.is_usable() for replica in self._replicas))
+        if any(usable):
+            return http_response("200 OK", b"SERVING\n", "text/plain")
+        return http_response("503 Service Unavailable", b"NOT_SERVING\n", "text/plain")
 
     async def divert(self, connection: socket.socket) -> bool:
         """Pass on or refuse a gRPC connection, and return True. Leave any other unread. Raises OSError."""

@@ -201,7 +201,9 @@ class Supervisor:
             stack.push_async_callback(listener.close)
             if options.has_metrics:
                 port += DISCOVERY_OFFSET
-                stack.push_async_callback(await serve_http(self._targets, host, port, budget.pages, audit))
+                pages = {"/serving": machine.grpc_port.serving_page}
+                stop_serving = await serve_http(self._targets, host, port, budget.pages, audit, pages)
+                stack.push_async_callback(stop_serving)
         except OSError as error:
             raise CannotStart(f"cannot listen on port {port}: {error.strerror or error}") from None
 

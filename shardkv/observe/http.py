@@ -1,4 +1,4 @@
-"""A minimal HTTP server for Prometheus. It serves one GET request per connection, whatever its path is.
+"""A minimal HTTP server for Prometheus and load balancers. It serves one GET request per connection.
 
 It runs on the event loop, with the same admission control as the other listeners.
 """
@@ -6,7 +6,7 @@ It runs on the event loop, with the same admission control as the other listener
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import cast
 
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
@@ -21,12 +21,20 @@ Responder = Callable[[str], Awaitable[bytes]]
 
 
 async def serve_http(
-    respond: Responder, host: str, port: int, slots: int, audit: Audit | None = None
+    respond: Responder,
+    host: str,
+    port: int,
+    slots: int,
+    audit: Audit | None = None,
+    pages: Mapping[str, Responder] | None = None,
 ) -> Callable[[], Awaitable[None]]:
-    """Serve up to `slots` connections. Returns a function that stops the server. Raises OSError."""
+    """Serve up to `slots` connections. Returns a function that stops the server. Raises OSError.
+
+    `respond` serves all paths but those of `pages`.
+    """
     acceptor = Acceptor(
         "metrics",
-        lambda inbound: _ScrapeProtocol(respond, inbound),
+        lambda inbound: _ScrapeProtocol(respond, pages or {}, inbound),
         unauthenticated=max(1, slots // 2),
         clients=max(1, slots // 2),
         audit=audit,
@@ -53,8 +61,8 @@ def _accept_header(head: bytes) -> str:
 class _ScrapeProtocol(asyncio.Protocol):
     """Serves one connection: reads the head of a request, responds, and closes."""
 
-    def __init__(self, respond: Responder, inbound: Inbound) -> None:
-        self._responder, self._inbound = respond, inbound
+    def __init__(self, respond: Responder, pages: Mapping[str, Responder], inbound: Inbound) -> None:
+        self._responder, self._pages, self._inbound = respond, pages, inbound
         self._head = b""
         self._response_task: asyncio.Task[None] | None = None
         self._transport: asyncio.Transport | None = None
@@ -74,9 +82,11 @@ class _ScrapeProtocol(asyncio.Protocol):
             self._transport.abort()
 
     async def _respond(self) -> None:
-        method = self._head.partition(b" ")[0]
+        method, _, after_method = self._head.partition(b" ")
+        target = after_method.partition(b" ")[0].decode("latin-1")
+        respond = self._pages.get(target.partition("?")[0], self._responder)
         if method == b"GET":
-            response = await self._responder(_accept_header(self._head))
+            response = await respond(_accept_header(self._head))
         else:
             response = http_response("405 Method Not Allowed", b"", "text/plain")
         if self._transport is not None:

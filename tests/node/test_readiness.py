@@ -2,15 +2,20 @@
 
 import re
 import shutil
+import socket
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+import grpc
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.cli import probe
 from shardkv.process.local_cluster import free_port_base
+from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
+from tests.check.sources import ROOT
 from tests.node.test_loopback import PORTS, run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -70,6 +75,44 @@ def test_the_fast_path_probes_nodes_and_replicas_without_a_login(nodes, capsys):
         assert probe.run([address, "--ready", *NODE_FILES.split()]) == 0
         assert capsys.readouterr().out == "READY\n"
     assert not [path for path in Path().glob("data-*/audit.log") if '"allowed": false' in path.read_text()]
+
+
+def documented_haproxy(nodes, listening, terminates_tls):
+    """The example of the page, with this cluster's addresses. With `terminates_tls`, it follows the text."""
+    section = (ROOT / "docs/grpc.md").read_text().partition("## Load balancers")[2]
+    example = re.search(r"```text\n(.*?)```", section, re.DOTALL)[1]
+    bind = server = ""
+    if terminates_tls:
+        tls = re.search(r"both need `(.*?)`", section)[1]
+        for name, stem in (("server", "pki/127.0.0.1/node"), ("client", "pki/root")):
+            Path(f"{name}.pem").write_text(Path(f"{stem}.pem").read_text() + Path(f"{stem}.key").read_text())
+        bind, server = f"{tls} crt server.pem", f"{tls} crt client.pem ca-file pki/ca.pem"
+    example = example.replace(":7400", f"fd@{listening.fileno()} {bind}", 1)
+    # Each node has other ports here, and the spare is among the three servers.
+    for host, port in zip("123", nodes.ports[1:], strict=True):
+        example = example.replace(f"10.0.0.{host}:7400", f"127.0.0.1:{port} port {port + 1} {server}")
+    return example
+
+
+@pytest.mark.parametrize("terminates_tls", [False, True])
+def test_the_documented_haproxy_sends_no_client_to_a_spare(nodes, terminates_tls):
+    files = [Path("pki", name).read_bytes() for name in ("ca.pem", "root.key", "root.pem")]
+    until(lambda: [nodes.health(n, "").stdout for n in (1, 2, 3)] == ["SERVING\n"] * 2 + ["NO_REPLICAS\n"])
+    with ExitStack() as stack:
+        listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        Path("haproxy.cfg").write_text(documented_haproxy(nodes, listening, terminates_tls))
+        log = stack.enter_context(Path("haproxy.log").open("w"))
+        command = ["haproxy", "-db", "-f", "haproxy.cfg"]
+        haproxy = stack.enter_context(subprocess.Popen(command, pass_fds=[listening.fileno()], stderr=log))
+        stack.callback(haproxy.kill)
+        until(lambda: "shardkv/c is DOWN" in Path("haproxy.log").read_text() or haproxy.poll() is not None)
+        assert "code: 503" in Path("haproxy.log").read_text()
+
+        address, credentials = f"127.0.0.1:{listening.getsockname()[1]}", grpc.ssl_channel_credentials(*files)
+        for _ in range(10):  # The channels stay open, so `leastconn` would prefer a server that closes them.
+            own_connection = [("grpc.use_local_subchannel_pool", 1)]
+            channel = stack.enter_context(grpc.secure_channel(address, credentials, own_connection))
+            assert not KVStub(channel).Get(pb.GetRequest(key=b"absent"), timeout=30).found
 
 
 def test_an_emptied_node_is_ready_only_after_the_command_that_status_names(nodes):

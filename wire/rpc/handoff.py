@@ -38,16 +38,23 @@ class HandoffSender:
     async def send(self, connection: socket.socket) -> bool:
         """Pass a connection to the replica, and return True, unless the replica is unusable."""
         async with self._turns:
-            with suppress(OSError):  # This end was closed meanwhile.
-                if self._replied.done():
-                    self._channel.send(QUERY)
-                    self._replied = self._loop.create_future()
-                    self._reply_deadline = self._loop.time() + REPLY_SECONDS
-                replied = self._replied
-                await asyncio.wait([replied], timeout=max(0.0, self._reply_deadline - self._loop.time()))
-                if replied.done() and replied.result():
+            if await self.is_usable():
+                with suppress(OSError):  # This end was closed meanwhile.
                     return bool(socket.send_fds(self._channel, [CONNECTION], [connection.fileno()]))
         return False
+
+    async def is_usable(self) -> bool:
+        """Ask the replica whether it can serve a connection. Concurrent callers share one query."""
+        if self._replied.done():
+            try:
+                self._channel.send(QUERY)
+            except OSError:  # This end was closed meanwhile.
+                return False
+            self._replied = self._loop.create_future()
+            self._reply_deadline = self._loop.time() + REPLY_SECONDS
+        replied = self._replied
+        await asyncio.wait([replied], timeout=max(0.0, self._reply_deadline - self._loop.time()))
+        return replied.done() and replied.result()
 
     def _on_reply(self) -> None:
         reply = self._channel.recv(1)  # We keep both ends open, so this never fails.
