@@ -97,6 +97,7 @@ sim-soak: venv
 	$(BIN)/python -m tests.sim.soak --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.node_soak --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.version_soak --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.queue_soak --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.

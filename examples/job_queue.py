@@ -5,8 +5,8 @@
     shardkv scan --prefix result/
 
 Pools on any number of machines can share the queue. If a worker dies, its claim expires, and another worker
-takes the job. So a job can run twice, and its effects outside shardkv should be idempotent. Its result is stored
-exactly once. A job that fails five times is buried, and `shardkv queue primes --buried` lists it.
+takes the job. So a job can run twice, and its effects outside shardkv should be idempotent. Its result is
+stored exactly once. A job that fails five times is buried, and `shardkv queue primes --buried` lists it.
 """
 
 import argparse

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from importlib.util import find_spec
@@ -112,43 +111,30 @@ def test_every_report_of_the_bank_has_the_same_total(shardkv_clerk: ShardClerk) 
 @pytest.mark.processes
 def test_the_pool_takes_over_a_job_that_another_worker_has_left(shardkv_clerk: ShardClerk) -> None:
     run("job_queue.py", "add", "10", "100", "1000")
-    job_id = next(shardkv_clerk.namespace("job/").scan(keys_only=True))
-    with shardkv_clerk.lock(f"doing/{job_id}") as lock, running("job_queue.py", "work") as pool:
+    queue = shardkv_clerk.queue("primes")
+    held = queue.take()
+    with running("job_queue.py", "work") as pool:
         try:
             wait_until(lambda: shardkv_clerk.count(prefix="result/") == 2)
-            assert pool.poll() is None and shardkv_clerk.get(f"job/{job_id}")
+            assert pool.poll() is None and held[0].held
         finally:
-            lock.release()
+            queue.close()
         assert pool.communicate()[0] == "jobs done: 3\n"
     results = {value for _, value in shardkv_clerk.scan(prefix="result/")}
     assert results == {b"4 primes below 10", b"25 primes below 100", b"168 primes below 1000"}
 
 
 @pytest.mark.processes
-def test_a_worker_that_has_lost_its_lock_stores_no_result(shardkv_clerk: ShardClerk) -> None:
-    queue = runpy.run_path(str(EXAMPLES / "job_queue.py"))
-    queue["add_job"](shardkv_clerk, "paint")
-    assert not queue["do_job"](shardkv_clerk, lambda job: str(shardkv_clerk.delete_prefix("doing/")))
-    assert (shardkv_clerk.count(prefix="job/"), shardkv_clerk.count(prefix="result/")) == (1, 0)
-
-
-@pytest.mark.processes
-def test_workers_do_each_job_once_and_rarely_want_the_same_one(shardkv_clerk: ShardClerk) -> None:
-    clerk, queue = shardkv_clerk, runpy.run_path(str(EXAMPLES / "job_queue.py"))
-    for number in range(200):
-        queue["add_job"](clerk, str(number))
-    done, tries, lock = list[tuple[int, int]](), list[int](), clerk.lock
-    clerk.lock = lambda *given, **named: tries.append(1) or lock(*given, **named)
-
-    def work(_: int) -> None:
-        while queue["do_job"](clerk, lambda job: done.append((int(job), len(tries))) or job):
-            pass
-
-    with ThreadPoolExecutor(8) as workers:
-        list(workers.map(work, range(8)))
-    assert sorted(job for job, _ in done) == list(range(200))
-    assert done[99][1] < 150, "locks were tried for the first 100 jobs"
-    assert clerk.count(prefix="job/") == clerk.count(prefix="doing/") == 0
+def test_a_job_that_fails_or_was_lost_stores_no_result(shardkv_clerk: ShardClerk) -> None:
+    clerk, example = shardkv_clerk, runpy.run_path(str(EXAMPLES / "job_queue.py"))
+    queue = example["open_queue"](clerk)
+    queue.put("not a number")
+    while jobs := queue.take(wait=0):
+        assert not example["do_job"](clerk, queue, jobs[0], example["count_primes"])
+    assert [job.payload for job in queue.buried()] == ["not a number"]
+    queue.put("paint")
+    assert not example["do_job"](clerk, queue, queue.take()[0], lambda _: str(clerk.delete_prefix("primes/")))
+    assert clerk.count(prefix="result/") == 0
 
 
 @pytest.mark.processes

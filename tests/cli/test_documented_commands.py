@@ -49,6 +49,7 @@ incr n 5
 expire k 100
 ttl k
 holder nobody
+queue jobs
 scan
 ls
 count

@@ -41,7 +41,7 @@ def test_an_escaped_key_is_read_back() -> None:
         assert unescape_key(format_bytes(key).encode()) == key
 
 
-@pytest.mark.parametrize("command", ["watch", "holder", "lock true", "load --under", "dump --prefix"])
+@pytest.mark.parametrize("command", ["watch", "holder", "queue", "lock true", "load --under", "dump --prefix"])
 def test_a_malformed_escape_is_rejected_before_anything_is_done(command: str) -> None:
     name, *rest = command.split()
     arguments = ["\\q", *rest] if name == "lock" else [*rest, "\\q"]

@@ -66,6 +66,7 @@ ARGUMENTS = {
     "lock": "k -- true",
     "put": "k v",
     "put-if-absent": "k v",
+    "queue": "k",
     "top": "--count 1",
     "ttl": "k",
     "tx": "script.txt",

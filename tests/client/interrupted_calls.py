@@ -15,7 +15,7 @@ from shardkv.client import JSON, Claim
 
 LOW, HIGH = b"\x01", b"\xfe"  # With two groups, each has one of these keys.
 KEYS = [LOW, HIGH]
-NOTE, LOCK = b"\x01note", b"\x01lock"
+NOTE, LOCK, QUEUE = b"\x01note", b"\x01lock", b"\x01queue"
 
 
 class Calls:
@@ -169,6 +169,12 @@ class Calls:
         async with self._lock:
             await self._lock.update("there")
 
+    async def queue(self):
+        async with self._clerk.queue(QUEUE, max_attempts=1_000_000) as queue:
+            await queue.put("job")
+            await queue.release(*await queue.take())
+            await queue.finish(*await queue.take(16), atomic=self._clerk.atomic().add(LOW))
+
     async def holder(self):
         await self._clerk.holder(NOTE + b"!")
 
@@ -189,7 +195,7 @@ class Calls:
 
 NAMES = [name for name in vars(Calls) if not name.startswith("_")]
 AT_MOST_ONCE = ({0}, {1})  # The results of `take_counters` that are right.
-ADD_TO_LOW = {"append", "batch", "cas", "incr", "put_if"}
+ADD_TO_LOW = {"append", "batch", "cas", "incr", "put_if", "queue"}
 ADD_TO_BOTH = {"atomic", "atomic_execute", "transaction", "transact", "transactional", "namespace"}
 
 

@@ -97,12 +97,13 @@ def until(condition, message):
 
 
 def holds_nothing(clerk):
-    """Whether the clerk renews no lease and no snapshot, and has no turn."""
+    """Whether the clerk renews no lease, claim or snapshot, and has no turn."""
     core = clerk._core
     # The clerk's thread may finish a coroutine while its frame is being read, so this list keeps them alive.
     coroutines = [task.get_coro() for task in list(core.snapshots._kept_alive.values())]
     is_pinned = any((frame := each.cr_frame) and frame.f_locals["pins"]() for each in coroutines)
-    return not (core.keep_alive._leases or core.reservations.active or is_pinned)
+    has_jobs = any(getattr(holder, "claims", None) for holder in list(core.renewals._holders))
+    return not (core.keep_alive._leases or core.reservations.active or is_pinned or has_jobs)
 
 
 def interrupt_everywhere(clerk, other, name, make_error, places):

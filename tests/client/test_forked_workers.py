@@ -122,6 +122,24 @@ SCENARIOS = {
             assert lock.held and clerk.holder(key + "/lock").fence == lock.fence
         assert clerk.get(key) == b"3"
     """,
+    "jobs stay with the parent, and a child renews its own": """
+        queue, other = clerk.queue(key, ttl=2), clerk.queue(key, ttl=2)
+        queue.put("the parent's")
+        queue.put("the child's")
+        (inherited,) = queue.take()
+        def work():
+            assert not inherited.held
+            raises(ForkedClerk, queue.finish, inherited)
+            (own,) = queue.take()
+            assert other.take(wait=3) == [] and own.held
+            queue.finish(own, atomic=clerk.atomic().add(key))
+            queue.close()
+            clerk.close()
+        join(in_child(work))
+        assert inherited.held and queue.stats().running == 1
+        queue.finish(inherited, atomic=clerk.atomic().add(key))
+        assert clerk.get(key) == b"2"
+    """,
     "a signal handler forks during a direct call": """
         while not clerk._direct.completed:
             clerk.put(key + "/other", "")

@@ -116,6 +116,7 @@ WITH_TIMEOUT_PER_PAGE: dict[str, Call] = {
     "clerk.history": lambda c, t: first(c.history(LOW, since=0, allow_gaps=True, timeout=t)),
     "clerk.undo": lambda c, t: c.undo(LOW, since=0, partial=True, timeout=t),
     "clerk.mirror": lambda c, t: c.mirror(LOW, timeout=t),
+    "clerk.queue": lambda c, t: c.queue("jobs").take(timeout=t),
 }
 WITH_CLERKS_TIMEOUT: dict[str, Call] = {
     "clerk.lock": lambda c, t: enter(c.lock("lock")),

@@ -206,8 +206,9 @@ COMMAND = (
     (WRITE, "lock", KEY, "true"),
     (WRITE, "load", KEY),
 )
-# Commands that name no key.
+# Commands that name no key, and `queue`, which only calls the clerk's method.
 AT_LARGE = {
+    "queue",
     "bench",
     "certs",
     "down",
@@ -250,8 +251,9 @@ REDIS = (
 )
 # These name no key, or run a function with a `transaction`. A semaphore is a set of locks with longer names.
 # Snapshots need a log, so `cluster/test_read_snapshots.py` tests their permissions.
-# A namespace only calls the methods of its clerk.
+# A namespace only calls the methods of its clerk. `client/test_queues_in_programs.py` tests those of a queue.
 WITHOUT = {
+    "queue",
     "namespace",
     "snapshot",
     "semaphore",

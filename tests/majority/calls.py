@@ -105,6 +105,14 @@ def find_holder(clerk, _) -> bool:
         return clerk.holder("job").text == "here"
 
 
+def work_off_a_job(clerk, cluster) -> bool:
+    with clerk.queue("jobs") as queue:
+        queue.put(cluster.value)
+        (job,) = queue.take()
+        queue.finish(job)
+        return job.payload == cluster.value and queue.size() == 0
+
+
 def read_with(clerk: ShardClerk) -> bool:
     with clerk:
         return clerk.get(LOW) is not None
@@ -161,6 +169,7 @@ ROWS = [
     call("lock", ALWAYS, lambda clerk, _: holds(clerk.lock("lock"))),
     call("semaphore", ALWAYS, lambda clerk, _: holds(clerk.semaphore("slots", 2))),
     call("register", ALWAYS, lambda clerk, _: holds(clerk.register("service", "here"))),
+    call("queue", ALWAYS, work_off_a_job),
     call("holder", ALWAYS, find_holder),
     call("limits", ALWAYS, lambda clerk, c: clerk.limits().value_bytes >= len(c.value)),
     call("answered_by_group", ALWAYS, lambda clerk, _: clerk.get(LOW) and clerk.answered_by_group()),

@@ -124,6 +124,7 @@ DATA = [
     ),
     command("load data.jsonl", WITH_CONTROLLERS, ALL_NODES, shows=str(len(KEYS))),
     command("admin retain --clear", WITH_CONTROLLERS, ALL_NODES),
+    command("queue jobs", WITH_CONTROLLERS, shows="0 waiting"),
     command("holder job", WITH_CONTROLLERS, shows="mine", before=[hold_lock]),
 ]
 

@@ -36,6 +36,9 @@ class Open:
         self.lock, self.registration = clerk.lock("held", ttl=600), clerk.register("service", "", ttl=600)
         self.lock.acquire()
         self.registration.acquire()
+        self.queue = clerk.queue("jobs", ttl=600)
+        self.queue.put("job")
+        (self.job,) = self.queue.take()
 
 
 def use(manager, call=lambda _: None):
@@ -89,6 +92,7 @@ COMMANDS = [
     *("put c 1", "get c", "append c 1", "cas c 11 2", "put-if-absent d 1", "incr c", "expire c 600", "ttl c"),
     *("delete d", "scan c", "ls", "count", "delete-range x y", "holder held", "dump --prefix c dump.jsonl"),
     *("load keys.jsonl", "tx script", "watch c --limit 1", "top --count 1 -o json", "status", "admin query"),
+    "queue jobs",
 ]
 CALLS = {
     "put": lambda: clerk.put("k", "1"),
@@ -138,6 +142,10 @@ CALLS = {
     "Mirror.put_if": lambda: objects.mirror.put_if("mirrored/own", "1", ANY_VERSION),
     "Mirror.delete_if": lambda: objects.mirror.delete_if("mirrored/own", ANY_VERSION),
     "Mirror.wait": wait_for_a_change,
+    "queue": lambda: clerk.queue("jobs").put("job"),
+    "Queue.take": lambda: objects.queue.take(),
+    "Queue.stats": lambda: objects.queue.stats(),
+    "Queue.finish": lambda: objects.queue.finish(objects.job),
     "Lock.update": lambda: objects.registration.update("new"),
     **{f"shardkv {line}": command(line) for line in COMMANDS},
     "Lock.release": lambda: objects.lock.release(),

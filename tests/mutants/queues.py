@@ -1,0 +1,45 @@
+"""Bugs in work queues."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.client._async.queues import AsyncQueue
+from shardkv.client.queues import claims, worker
+from shardkv.client.queues.claims import ClaimKeeper, JobClaim
+from shardkv.client.queues.keys import stamp_key
+
+
+def a_claim_ignores_other_claims(patch: pytest.MonkeyPatch) -> None:
+    def expect_in(self, transaction) -> None:
+        transaction.expect_version(self.job, self.payload_version)
+
+    patch.setattr(worker.Candidate, "expect_in", expect_in)
+
+
+def a_claim_counts_as_valid_beyond_its_ttl(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(JobClaim, "is_valid", property(lambda self: not self.has_ended))
+
+
+def finishing_ignores_the_stamp(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(JobClaim, "expect_in", lambda self, transaction: None)
+    patch.setattr(ClaimKeeper, "_extend", lambda self, claim, sent_at: None)  # Otherwise rule 3 fails first.
+
+
+def finishing_expects_the_value_of_the_stamp(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(JobClaim, "expect_in", lambda self, atomic: atomic.expect(stamp_key(self.job), self.stamp))
+
+
+def finishing_leaves_the_job(patch: pytest.MonkeyPatch) -> None:
+    finish, finished = claims.finish_writes, set()
+
+    def finish_only_repeats(transaction, claim) -> None:
+        if claim.job in finished:
+            finish(transaction, claim)
+        finished.add(claim.job)
+
+    patch.setattr(claims, "finish_writes", finish_only_repeats)
+
+
+def a_retry_drops_the_job(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AsyncQueue, "retry", lambda self, job, delay: self.finish(job))

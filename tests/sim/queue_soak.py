@@ -1,0 +1,142 @@
+"""Simulates a work queue under faults: `python -m tests.sim.queue_soak`.
+
+Workers are killed and paused, and stamps are written back, while the cluster has the faults of `faults.py`. The
+queue's shard is split, also between the keys of one job, and its parts move. `queueing.py` has the checks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+from shardkv.client import AsyncShardClerk, ShardKVError
+from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
+from tests.sim import loop
+from tests.sim.faults import ADMIN_SECONDS, Faults
+from tests.sim.queueing import JOBS, Queueing
+from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty, settings_of
+from tests.sim.world import World
+
+STEPS = 30
+
+
+class Scenario:
+    def __init__(self, seed: int) -> None:
+        self.rng = Random(seed)
+        drawn = settings_of(self.rng)
+        # `soak.py` covers the tiny Raft limits and the short sessions, which cost much CPU.
+        settings = replace(
+            type(drawn)(),
+            controllers=1,
+            replicas=3,
+            shards=2,
+            drift=drawn.drift,
+            process_death=drawn.process_death,
+        )
+        self.network_faults = drawn.network_faults
+        self.world = World(seed, settings)
+        self.work = Queueing(self.world, self.rng)
+        self.counts = self.work.counts
+
+    async def run(self) -> Counter[str]:
+        try:
+            return await self._run()
+        except Exception:
+            self.world.check_failures()  # A failure inside a replica is the better explanation.
+            raise
+
+    async def _run(self) -> Counter[str]:
+        world, work = self.world, self.work
+        await world.start_all()
+        await world.join(1, 2)
+        await world.settle()
+        for _ in range(2):
+            work.start_producer()
+        for _ in range(self.rng.randint(2, 5)):
+            work.start_worker()
+        await self.disturb(world.clerk(5.0))
+        auditor = world.clerk()
+        await work.drain(auditor, SETTLE_SECONDS)
+        await work.verify(auditor)
+        await world.close()
+        return self.counts
+
+    async def disturb(self, clerk: AsyncShardClerk) -> None:
+        world, work, rng = self.world, self.work, self.rng
+        faults = Faults(world, rng, without={"join", "leave"}, change_rate=0.3)
+        world.network.faults = self.network_faults
+        admins = []
+        for _ in range(STEPS):
+            await asyncio.sleep(rng.uniform(0, 1.0))
+            match rng.choice(["cluster"] * 3 + ["kill", "pause", "pause", "reshard", "write back"]):
+                case "cluster":
+                    await faults.step()
+                case "kill":
+                    await work.kill_worker()
+                case "pause":
+                    work.pause_worker()
+                case "reshard":
+                    admins.append(asyncio.create_task(self.split_and_move(clerk)))
+                case "write back":
+                    admins.append(asyncio.create_task(work.write_back_a_stamp(clerk)))
+            world.check_failures()
+            work.check_failures()
+        await faults.stop()
+        await asyncio.gather(*admins)
+        await join_if_empty(world, 1)
+        await world.settle(SETTLE_SECONDS)
+        self.counts += faults.counts
+
+    async def split_and_move(self, clerk: AsyncShardClerk) -> None:
+        """Split the queue at one of its keys, and move the upper part to the other group."""
+        world = self.world
+        with suppress(ShardKVError, AdminRefused, BadQuery, ControllerUnavailable):
+            keys = [key async for key in clerk.scan(prefix=JOBS, keys_only=True)]
+            boundary = self.rng.choice(keys or [JOBS]) + self.rng.choice([b"", b"/c", b"/n"])
+            shard = (await world.controller.query(None, ADMIN_SECONDS)).lookup(boundary)
+            await world.split(shard.id, boundary, ADMIN_SECONDS, force=True)
+            self.counts["splits within the queue"] += 1
+            upper = (await world.controller.query(None, ADMIN_SECONDS)).lookup(boundary)
+            await world.move(upper.id, 1 if upper.gid == 2 else 2, ADMIN_SECONDS)
+            self.counts["moves of a part of the queue"] += 1
+
+
+def run_seed(seed: int) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+
+    async def run() -> Counter[str]:
+        return await Scenario(seed).run()
+
+    with loop.logging_disabled():
+        return loop.run(run(), limit=LIMIT_SECONDS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=300)
+    parser.add_argument("--first", type=int, default=0)
+    options = parser.parse_args()
+    totals, failed = Counter[str](), 0
+    for seed in range(options.first, options.first + options.seeds):
+        try:
+            totals += run_seed(seed)
+            print(f"seed {seed} passed, after {time.process_time():.0f} s of CPU", flush=True)
+        except Exception as error:
+            if options.seeds == 1:
+                raise
+            failed += 1
+            print(f"seed {seed} failed: {type(error).__name__}: {str(error)[:1000]}")
+            print(f"replay it: python -m tests.sim.queue_soak --first {seed} --seeds 1", flush=True)
+    print(f"{options.seeds} seeds, {failed} failures")
+    for name, number in totals.most_common():
+        print(f"{number:>10,}  {name}")
+    raise SystemExit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()
