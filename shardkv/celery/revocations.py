@@ -41,7 +41,7 @@ class Revocations:
         delays = self._store.clerk.get_entries(delay_keys.values())
         for task_id, key in delay_keys.items():
             delay = delays[key]
-            seconds_until_due = 0 if delay is None else min(delay.ttl, MAX_DELAY_SECONDS)
+            seconds_until_due = 0 if delay is None else min(delay.ttl or 0, MAX_DELAY_SECONDS)
             batch.put(self._store.key("revoked", task_id), b"", ttl=seconds_until_due + self._ttl)
 
     def among(self, task_ids: Iterable[str]) -> set[str]:
