@@ -129,20 +129,22 @@ class ReplicaDisk(_message.Message):
     def __init__(self, id: _Optional[int] = ..., total_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., reserve_bytes: _Optional[int] = ...) -> None: ...
 
 class ShardLoad(_message.Message):
-    __slots__ = ("shard", "work", "size", "middle", "keys", "waits")
+    __slots__ = ("shard", "work", "size", "middle", "keys", "waits", "loses_keys")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     MIDDLE_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
+    LOSES_KEYS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     work: int
     size: int
     middle: bytes
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     waits: bool
-    def __init__(self, shard: _Optional[int] = ..., work: _Optional[int] = ..., size: _Optional[int] = ..., middle: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., waits: bool = ...) -> None: ...
+    loses_keys: bool
+    def __init__(self, shard: _Optional[int] = ..., work: _Optional[int] = ..., size: _Optional[int] = ..., middle: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., waits: bool = ..., loses_keys: bool = ...) -> None: ...
 
 class HeatReply(_message.Message):
     __slots__ = ("rows", "columns")

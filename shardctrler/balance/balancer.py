@@ -265,6 +265,7 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
                 tuple(key[:MAX_KEY_BYTES] for key in load.keys[:MAX_SAMPLED_KEYS]),
                 load.middle[:MAX_KEY_BYTES],
                 load.waits,
+                load.loses_keys,
             )
             for load in own
         },

@@ -8,8 +8,10 @@ are excluded (`liveness.py`). The rules run in this order:
                  Cooldowns and the limit on moves do not apply, because the group will soon reject writes.
     tail         Sequential keys: split above the largest key, and move the new, empty tail to the group with
                  the least data. One group at a time still takes all inserts, unless the keys are redesigned.
+                 Keys that are soon deleted again, as in a queue, leave no data to spread, and get no split.
     slow         Drain a group with a slow disk or too little CPU, one shard at a time (`detect_slow_groups`).
     load         Move a shard, or its upper part, away from a group with more than 1.2 times the mean load.
+                 `split_keys.py` finds a key that will keep dividing the load.
     too large    Split a shard of 256 MiB in the middle. Both halves stay in their group.
     size         Move a shard away from a group with more than 1.2 times its share of the data, unless that
                  unbalances the load. The shares are proportional to the capacities of the groups' disks.
@@ -44,6 +46,7 @@ from shardkv.shardctrler.balance.liveness import (
 )
 from shardkv.shardctrler.balance.loads import Peak, ShardLoad, Window
 from shardkv.shardctrler.balance.options import OPTIONS
+from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequential_keys, hot_key
 from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import (
@@ -52,7 +55,6 @@ from shardkv.shardctrler.shard_map import (
     Shard,
     ShardId,
     quote_key,
-    shortest_separator,
     successor_key,
 )
 
@@ -247,6 +249,11 @@ class _View:
         )
         return [[key for key in load.keys if shard.contains(key)] if load else [] for load in sampled]
 
+    def loses_keys(self, shard: Shard) -> bool:
+        """Whether one of the newest windows reports that the shard's ascending keys do not stay."""
+        newest = self.windows[shard.gid][: OPTIONS.decision_windows]
+        return any(window.shards[shard.id].loses_keys for window in newest if shard.id in window.shards)
+
     def has_more_cpu(self, target: Gid, source: Gid) -> bool:
         """Whether moving load from the source to the target gives that load more CPU.
 
@@ -409,6 +416,8 @@ def _split_tail(view: _View) -> BalanceOperation | None:
         for shard, load in view.shards(source):
             if load.work < OPTIONS.min_load or not has_sequential_keys(keys := view.keys(shard)):
                 continue
+            if view.loses_keys(shard):
+                continue
             view.notes.append(
                 f"shard {shard.id} of group {source} gets sequential keys, so all inserts go to one group at a "
                 "time. To spread them, begin the keys with a part that varies, such as a hash"
@@ -493,6 +502,7 @@ def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
         )
         return None
     targets = [target for target in targets if view.has_more_cpu(target, source)]
+    indivisible: set[ShardId] = set()  # A search that fails takes longest, and fails for each target alike.
     for target in targets[: OPTIONS.max_targets]:
         target_load, weight_ratio = view.work[target], view.load_weights[target] / view.load_weights[source]
         for shard, load in view.shards(source):
@@ -511,8 +521,12 @@ def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
                     key=lambda each: each[0],
                 )
             wanted = (source_load - target_load) / (1 + weight_ratio) / load.work if load.work else 1.0
-            split = find_split_key(shard, view.keys(shard), wanted) if wanted < 1 and view.may_split else None
-            if split is not None and view.helps(source, target, shard.id, split[1]):
+            if wanted >= 1 or not view.may_split or shard.id in indivisible:
+                continue
+            split = find_split_key(shard, view.keys(shard), wanted)
+            if split is None:
+                indivisible.add(shard.id)
+            elif view.helps(source, target, shard.id, split[1]):
                 key, fraction = split
                 after = max(
                     source_load - fraction * load.work, target_load + weight_ratio * fraction * load.work
@@ -647,65 +661,6 @@ def _merge_cold(view: _View) -> BalanceOperation | None:
 
 def _format_mib(size: int) -> str:
     return f"{size / (1 << 20):,.0f} MiB"
-
-
-# ---- Sampled keys
-#
-# A shard's sampled keys show whether its keys are sequential, whether one key is hot, and where a split divides
-# the load. Every sample stands for the same amount of work (`shardkv/state/shard_load.py`). The functions take
-# one list of keys per window, newest first.
-
-
-def has_sequential_keys(windows: Sequence[Sequence[bytes]]) -> bool:
-    """Whether the keys are sequential: most keys of each window are above most keys of the previous window.
-
-    Not all of them need to be: under load, consecutive writes arrive up to a second apart.
-    """
-    if len(windows) < OPTIONS.decision_windows or min(map(len, windows)) < OPTIONS.min_sampled_keys // 2:
-        return False
-    for after, before in pairwise(windows):
-        quantile = sorted(before)[int(OPTIONS.sequential_fraction * len(before))]
-        if sum(key > quantile for key in after) <= OPTIONS.sequential_fraction * len(after):
-            return False
-    return True
-
-
-def hot_key(windows: Sequence[Sequence[bytes]]) -> bytes | None:
-    """The key that has most of the load, if there is one."""
-    keys = Counter(key for window in windows for key in window)
-    if keys.total() < OPTIONS.min_sampled_keys:
-        return None
-    key, count = keys.most_common(1)[0]
-    return key if count > OPTIONS.hot_key_fraction * keys.total() else None
-
-
-def find_split_key(
-    shard: Shard, windows: Sequence[Sequence[bytes]], wanted: float
-) -> tuple[bytes, float] | None:
-    """A split key that has about the `wanted` fraction of the load above it, and the actual fraction.
-
-    Returns None unless the key divides the load in every window.
-    """
-    keys = sorted(key for window in windows for key in window)
-    if len(keys) < OPTIONS.min_sampled_keys or has_sequential_keys(windows) or hot_key(windows) is not None:
-        return None
-    boundaries = [at for at in range(1, len(keys)) if keys[at - 1] < keys[at]]
-    wanted = min(max(wanted, OPTIONS.min_split_fraction), 1 - OPTIONS.min_split_fraction)
-    if not boundaries:
-        return None
-    at = min(boundaries, key=lambda at: abs(1 - at / len(keys) - wanted))
-    fraction, key = 1 - at / len(keys), shortest_separator(keys[at - 1], keys[at])
-    if not OPTIONS.min_split_fraction <= fraction <= 1 - OPTIONS.min_split_fraction or key == shard.start:
-        return None
-    for window in windows:
-        above = sum(each >= key for each in window)
-        if (
-            not OPTIONS.min_window_split_fraction * len(window)
-            <= above
-            <= (1 - OPTIONS.min_window_split_fraction) * len(window)
-        ):
-            return None  # The load is wandering, so past samples do not predict it.
-    return key, fraction
 
 
 # ---- Cooldowns

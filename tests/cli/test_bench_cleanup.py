@@ -15,7 +15,7 @@ from shardkv.cli.commands.bench import LiveView
 from shardkv.load.driver import _async_operations, _blocking_operations, clear
 from shardkv.load.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.balance.rules import has_sequential_keys
+from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient
 from tests.sim.console import Console
 from tests.sim.network import SimDialer

@@ -19,6 +19,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
+from shardkv.server.reports.key_survival import KeySurvival
 from shardkv.server.reports.sizes import ShardSizes
 from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -94,6 +95,7 @@ class _ShardStats:
     bytes_in: int = 0  # The count of written bytes when the shard got its current boundaries.
     sst_bytes: int = -1  # The estimated bytes in SST files, or -1 before the first measurement.
     median_key: bytes = b""
+    survival: KeySurvival = field(default_factory=KeySurvival)
 
 
 @dataclass(slots=True)
@@ -306,8 +308,12 @@ class LoadReporter:
                 middle=stats.median_key,
                 keys=keys,
                 waits=bool(descriptors[shard].queue),
+                loses_keys=stats.survival.on_window(keys, self._exists),
             )
         return report
+
+    def _exists(self, key: bytes) -> bool:
+        return self._machine.engine.get(layout.data_key(key)) is not None
 
     def _measure(self, descriptor: ShardDescriptor, stats: _ShardStats) -> None:
         """Estimate a shard's size and, if it is large, its median key."""

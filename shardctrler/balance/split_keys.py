@@ -1,0 +1,182 @@
+"""Load-based splitting: what a shard's sampled keys say about where a split divides its load. Pure.
+
+Every sample stands for the same amount of work (`shardkv/state/shard_load.py`). The functions take one list of
+keys per window, newest first.
+
+As in CockroachDB's split finder, a key is a good split key only if requests keep arriving on both of its sides,
+and do not span it. Otherwise the split leaves an empty shard, which every scan then has to cross. So:
+
+1. The key must divide the load of each single window.
+2. It must also divide the load of its *neighbourhood* in each window. Those are the keys that share the common
+   prefix of the two samples around it. With two queues, a key in the past of one passes the first rule, because
+   the other queue supplies the load on one side. The bounds of scans do not count here: a scan continues across
+   the split key.
+3. The load must not be about to leave it behind. A split between the consumers and the producers of a queue
+   helps only until the consumers have caught up with it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from math import ceil
+from os.path import commonprefix
+
+from shardkv.shardctrler.balance.options import OPTIONS
+from shardkv.shardctrler.shard_map import Shard, shortest_separator
+from shardkv.wire.kv.frames import after_prefix
+
+Samples = Sequence[Sequence[bytes]]
+
+
+def has_sequential_keys(windows: Samples) -> bool:
+    """Whether the keys are sequential: most keys of each window are above most keys of the previous window.
+
+    Not all of them need to be: under load, consecutive writes arrive up to a second apart.
+    """
+    if len(windows) < OPTIONS.decision_windows or min(map(len, windows)) < OPTIONS.min_sampled_keys // 2:
+        return False
+    for after, before in pairwise(windows):
+        quantile = high_quantile(before)
+        if sum(key > quantile for key in after) <= OPTIONS.sequential_fraction * len(after):
+            return False
+    return True
+
+
+def high_quantile(keys: Sequence[bytes]) -> bytes:
+    """The key that most keys of the next window exceed, if the keys are sequential."""
+    return sorted(keys)[int(OPTIONS.sequential_fraction * len(keys))]
+
+
+def hot_key(windows: Samples) -> bytes | None:
+    """The key that has most of the load, if there is one."""
+    keys = Counter(key for window in windows for key in window)
+    if keys.total() < OPTIONS.min_sampled_keys:
+        return None
+    key, count = keys.most_common(1)[0]
+    return key if count > OPTIONS.hot_key_fraction * keys.total() else None
+
+
+def find_split_key(shard: Shard, windows: Samples, wanted: float) -> tuple[bytes, float] | None:
+    """A split key that has about the `wanted` fraction of the load above it, and the actual fraction.
+
+    Returns None if no key would keep dividing the load.
+    """
+    keys = sorted(key for window in windows for key in window)
+    if len(keys) < OPTIONS.min_sampled_keys or has_sequential_keys(windows) or hot_key(windows) is not None:
+        return None
+    sorted_windows = [sorted(window) for window in windows]
+    bounds = _scan_bounds(shard, keys)
+    without_bounds = [[key for key in window if key not in bounds] for window in sorted_windows]
+    # Each candidate is the fraction of the load above a gap between two samples, and those samples.
+    gaps = [(1 - at / len(keys), low, high) for at, (low, high) in enumerate(pairwise(keys), 1) if low < high]
+    for fraction, low, high in sorted(gaps, key=lambda gap: abs(gap[0] - wanted)):
+        is_balanced = OPTIONS.min_split_fraction <= fraction <= 1 - OPTIONS.min_split_fraction
+        if not is_balanced or not _divides_each(sorted_windows, high):
+            continue
+        prefix, split_key = _common_prefix(low, high), shortest_separator(low, high)
+        if not _divides_each(_with_prefix(without_bounds, prefix), split_key):
+            continue
+        # A prefix may cut off a part of a queue, so the wider neighbourhoods have to be checked too.
+        if not any(_will_be_left_behind(each, split_key) for each in _neighbourhoods(without_bounds, prefix)):
+            return split_key, fraction
+    return None
+
+
+def _scan_bounds(shard: Shard, keys: Sequence[bytes]) -> set[bytes]:
+    """The sorted samples that look like the bounds of scans: the shard's start, and the ends of prefixes.
+
+    A report does not say which samples are from scans. A wrong guess only rules out the gap next to that key.
+    """
+    bounds = {shard.start}
+    for low, high in pairwise(keys):
+        if low < high and high.startswith(low):
+            bounds.add(low)
+        elif len(low) > len(high) and high == after_prefix(low[: len(high)]):
+            bounds.add(high)  # A reverse scan is sampled by its end.
+    return bounds
+
+
+def _prefix_range(window: Sequence[bytes], prefix: bytes) -> slice:
+    """The part of a sorted window that begins with `prefix`."""
+    end = after_prefix(prefix)
+    return slice(bisect_left(window, prefix), bisect_left(window, end) if end else len(window))
+
+
+def _with_prefix(windows: Samples, prefix: bytes) -> Samples:
+    return [window[_prefix_range(window, prefix)] for window in windows]
+
+
+def _min_side(window: Sequence[bytes]) -> int:
+    """The number of a window's samples that each side of a split must get."""
+    return max(1, ceil(OPTIONS.min_window_split_fraction * len(window)))
+
+
+def _divides_each(windows: Samples, key: bytes) -> bool:
+    """Whether each sorted window has enough samples below `key`, and enough others."""
+    return all(
+        _min_side(window) <= bisect_left(window, key) <= len(window) - _min_side(window) for window in windows
+    )
+
+
+def _neighbourhoods(windows: Samples, prefix: bytes) -> Iterator[Samples]:
+    """The sorted samples that begin with `prefix`, and then those of each shorter prefix that has more."""
+    while True:
+        yield _with_prefix(windows, prefix)
+        adjacent = list[bytes]()
+        for window in windows:
+            inside = _prefix_range(window, prefix)
+            adjacent += [*window[: inside.start][-1:], *window[inside.stop :][:1]]
+        if not adjacent:
+            return
+        prefix = max((_common_prefix(prefix, key) for key in adjacent), key=len)
+
+
+def _will_be_left_behind(windows: Samples, split_key: bytes) -> bool:
+    """Whether the load moves, and its trailing edge would pass `split_key` before a merge could undo the split.
+
+    The windows are sorted, and not empty. An edge is a quantile, to ignore stragglers. It has moved if it has
+    left twice that share of each previous window behind, which rarely happens by chance.
+    """
+    ascends = descends = True
+    for after, before in pairwise(windows):
+        low, high = _edges(after)
+        ascends &= bisect_left(before, low) >= 2 * _min_side(before)
+        descends &= len(before) - bisect_right(before, high) >= 2 * _min_side(before)
+    (new_low, new_high), (old_low, old_high) = _edges(windows[0]), _edges(windows[-1])
+    if ascends and _arrives_soon(windows, old_low, new_low, split_key):
+        return True
+    return descends and _arrives_soon(windows, old_high, new_high, split_key)
+
+
+def _edges(window: Sequence[bytes]) -> tuple[bytes, bytes]:
+    share = _min_side(window)
+    return window[share - 1], window[-share]
+
+
+def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bool:
+    """Whether load that has moved from `old` to `new` in these windows reaches `target` before a merge is due.
+
+    The keys are read as numbers. Their digits are the bytes that the samples have in the positions that matter,
+    so that distances are right for decimal and hexadecimal keys alike.
+    """
+    first = len(_common_prefix(old, new, target))
+    # The digit after the first one that has changed runs through all its values.
+    positions = slice(first, len(_common_prefix(old, new)) + 2)
+    digits = sorted({digit for window in windows for key in window for digit in key[positions]})
+
+    def to_number(key: bytes) -> int:
+        number = 0
+        for digit in key[positions].ljust(positions.stop - first, b"\0"):
+            number = number * len(digits) + bisect_left(digits, digit)
+        return number
+
+    moved, remaining = abs(to_number(new) - to_number(old)), abs(to_number(target) - to_number(new))
+    elapsed_ms = (len(windows) - 1) * OPTIONS.min_window_ms
+    return remaining * elapsed_ms < moved * OPTIONS.merge_warmup_ms
+
+
+def _common_prefix(*keys: bytes) -> bytes:
+    return commonprefix(keys)  # noqa: RUF071 (these are keys, not paths)
