@@ -16,6 +16,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from shardkv.cli import probe
 from shardkv.cli.probe import DATA, END_STREAM, HEADERS, RST_STREAM, SETTINGS
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.util import ready_probe
 
 pytestmark = pytest.mark.versions
 
@@ -48,6 +50,42 @@ def test_every_status_of_a_grpc_server_is_understood(
         assert probe.run([address, "--alive", "--timeout", "5"]) == 0
     captured = capsys.readouterr()
     assert f"shardkv: {address} says NOT_SERVING\n" in captured.err and "SERVING\n" in captured.out
+
+
+def test_a_server_that_cannot_report_its_readiness_is_not_ready(
+    servicer: tuple[health.HealthServicer, str],
+) -> None:
+    assert probe.check_ready(servicer[1], 5.0) == probe.NO_READINESS
+
+
+@pytest.mark.parametrize(
+    ("reply", "status", "printed"),
+    [
+        (ok_reply(b""), 0, "READY\n"),
+        (reject(Code.RETRY, "it is \x1bbehind"), 1, "is not ready: it is behind\n"),
+        (reject(Code.RETRY), 1, "is not ready: it gives no reason\n"),
+    ],
+)
+def test_a_readiness_probe_prints_the_reason(
+    reply: bytes,
+    status: int,
+    printed: str,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def serve() -> None:
+        with server.accept()[0] as connection:
+            assert connection.recv(100) == ready_probe.REQUEST
+            connection.sendall(reply)
+
+    monkeypatch.chdir(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as threads:
+        address, serving = f"127.0.0.1:{server.getsockname()[1]}", threads.submit(serve)
+        assert probe.run([address, "--ready"]) == status
+        serving.result()
+    assert "".join(capsys.readouterr()).endswith(printed)
+    assert probe.run([address, "--ready"]) == 3, "nothing listens any more"
 
 
 def test_a_server_without_a_health_service_is_unhealthy() -> None:
@@ -93,6 +131,7 @@ def test_a_status_may_come_in_pieces_and_padded() -> None:
         ["a:1", "-o", "json"],
         ["a:1", "--timeout", "soon"],
         ["a:1", "--tls-key"],
+        ["a:1", "--alive", "--ready"],
     ],
 )
 def test_other_arguments_fall_through_to_the_full_command(arguments: list[str]) -> None:

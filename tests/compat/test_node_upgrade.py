@@ -69,6 +69,9 @@ class Nodes:
         self.start(n, version)
         self.wait_for_writes()
 
+    def readiness(self, version, n):
+        return self.run(version, "health", self.addresses[n], "--ready", check=False)
+
     def start_workload(self, name, version):
         (progress := self._directory / name).touch()
         command = [sys.executable, "-P", ROOT / "tests/node/workload.py", progress, name]
@@ -123,8 +126,12 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
         nodes.start_workload("new", new)
         before = placement(nodes.settled_status(new, 3))
 
+        refused = nodes.readiness(new, 0)
+        assert refused.returncode == 1 and "needs release 0.9" in refused.stderr
         for n in range(3):
             nodes.restart(n, new, commands=new if n % 2 else old)
+            # At first, the leaders of the group and of the controllers still run the old release.
+            until(lambda n=n: not nodes.readiness(new, n).returncode)
         assert placement(nodes.settled_status(old, 3)) == before, "the upgrade has replaced a replica"
         assert placement(nodes.settled_status(new, 3)) == before
 

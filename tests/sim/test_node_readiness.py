@@ -9,6 +9,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.cases import cases
 from tests.sim import loop
+from tests.sim.node_soak import run_seed
 from tests.sim.node_world import NodeWorld, with_nodes
 from tests.sim.processes import CONTROLLER
 
@@ -35,7 +36,7 @@ async def all_ready_means_whole(world):
 
     async def probe():
         while any(await reasons(world)):
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.1)
         for gid in (CONTROLLER, *world.rules.joined):
             running = [each for each in world.of(gid) if each.server is not None]
             (leader,) = (each.raft for each in running if each.raft.is_leader)
@@ -166,7 +167,7 @@ async def test_a_spare_stays_ready_as_it_takes_over_and_a_decommissioned_node_is
     await world.admin(decommission=leaving.address)
     while not leaving.agent.is_removed:
         assert not await world.why_unready(spare)
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.1)
     assert len(spare.agent.replicas) == 2
     assert "is decommissioned" in await world.why_unready(leaving)
 
@@ -242,3 +243,8 @@ async def test_new_machines_are_no_spares_while_a_group_lacks_voters(world):
     await until_ready(world, new[1:])
     assert len(world.of(1)[0].raft.core.membership.voters) == 2
     assert "group 1 has only 2 voters" in await world.why_unready(new[0])
+
+
+@pytest.mark.parametrize("seed", cases(range(2), fast=0))
+def test_in_random_histories_any_node_may_stop_while_all_are_ready(seed):
+    assert run_seed(seed, has_probes=True)["times that all nodes were ready"]
