@@ -156,6 +156,7 @@ def test_callers_see_no_error_during_a_decommission_and_a_rolling_restart(tmp_pa
         nodes.append(start(3))
         until(lambda: [status(n) for n in range(4)] == ["SERVING"] * 3 + ["NO_REPLICAS"])
         assert run(f"health {addresses[3]}").exit_code == 0
+        until(lambda: not any(probe.check_ready(address, 10) for address in addresses))
 
         channel = stack.enter_context(grpc.insecure_channel(f"ipv4:{','.join(addresses)}", OPTIONS))
         kv, controller = KVStub(channel), ControllerStub(channel)

@@ -90,6 +90,7 @@ def test_an_emptied_node_is_ready_once_its_replicas_are_rebuilt(nodes):
     scenario()
 
 
+@pytest.mark.more_cases
 @with_nodes()
 async def test_a_late_mount_makes_the_node_ready_without_a_command(world):
     node = world.nodes[0]
@@ -151,6 +152,7 @@ async def test_a_ready_node_becomes_unready_while_a_voter_cannot_count(world):
     await until_unready(world, world.node_of(follower), "the disk has not replied")
 
 
+@pytest.mark.more_cases
 @with_nodes()
 async def test_a_lost_directory_makes_its_node_unready_until_the_successor_votes(world):
     await until_ready(world)
@@ -187,6 +189,7 @@ async def test_a_spare_needs_the_controllers_once_after_each_start(world):
     await until_ready(world)
 
 
+@pytest.mark.more_cases
 @with_nodes()
 async def test_an_emptied_spare_is_ready_at_once(world):
     spare = world.add_node()

@@ -4,7 +4,7 @@ The first bytes of a connection identify the protocol: HTTP/2 begins with "PRI",
 connection is proxied to the process's gRPC server, which listens on a private Unix socket. So clients of both
 kinds need only one address. `is_grpc` tells them apart before a TLS handshake, for a node's port.
 
-A readiness probe begins with "RDY" (`ready_connection.py`).
+A readiness probe begins with "READY?" (`ready_connection.py`).
 """
 
 from __future__ import annotations
@@ -376,7 +376,7 @@ class _PendingConnection(asyncio.Protocol):
             )
             self._listener.proxy_tasks.add(task)
             task.add_done_callback(self._listener.proxy_tasks.discard)
-        elif self._first.startswith(READY_PROBE.magic):
+        elif READY_PROBE.matches(self._first):
             self._switch_protocol(ReadyConnection(self._listener.handler, self._inbound))
         else:
             stream = self._listener.new_stream(self._inbound)

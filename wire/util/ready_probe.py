@@ -7,7 +7,8 @@ The gRPC health check cannot serve this purpose, because a node without replicas
 status carries no reason.
 """
 
-REQUEST = b"RDY"  # It is as long as the magic bytes of the port's other protocols.
+# The request must have at least `HEAD_BYTES` (`rpc/acceptor.py`), because a listener wakes up for no fewer.
+REQUEST = b"READY?\n"
 READY = b"\0"  # This is the whole reply of a server that is ready: `Code.OK` of `wire/calls.py`.
 NOT_READY = b"\3"  # This is `Code.RETRY`. The reason follows as text.
 MAX_REPLY_BYTES = 4096  # A longer reason is truncated.

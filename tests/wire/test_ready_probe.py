@@ -1,0 +1,29 @@
+"""A readiness probe against a real listener without TLS. `tests/node/test_readiness.py` has one with TLS."""
+
+import asyncio
+
+from shardkv.cli import probe
+from shardkv.process.local_cluster import free_port_base
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.listener import Listener
+from shardkv.wire.security.auth import Member
+from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
+
+
+def test_a_listener_passes_a_probe_to_its_handler_and_bounds_the_reason():
+    replies = [ok_reply(b""), reject(Code.RETRY, "it is behind"), reject(Code.RETRY, "x" * MAX_REPLY_BYTES)]
+
+    async def handle(method, payload):
+        assert method == "node.ready"
+        return replies.pop(0)
+
+    async def main():
+        listener, port = Listener(Authenticator(Member("c", 1, 1)), handle, None, None), free_port_base(1)
+        await listener.open("127.0.0.1", port)
+        try:
+            return [await asyncio.to_thread(probe.check_ready, f"127.0.0.1:{port}", 10.0) for _ in range(3)]
+        finally:
+            await listener.close()
+
+    assert asyncio.run(main()) == ["", "it is behind", "x" * (MAX_REPLY_BYTES - 1)]
