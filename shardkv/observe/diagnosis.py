@@ -218,9 +218,12 @@ def _login_problem(overview: Overview, address: str, text: str) -> str:
 def _exposed_processes(overview: Overview) -> list[Problem]:
     """One problem for each protection that some processes lack: TLS, access control, or a strong secret."""
     lacking: dict[str, list[str]] = {}
-    for _, _, replicas in _named_groups(overview):
+    awaits_rebuild = overview.has_nodes and bool(rebuild_problems(overview))
+    for gid, _, replicas in _named_groups(overview):
         for address, status in reachable(replicas).items():
             for protection in status.lacks:
+                if protection == "access control" and not gid and awaits_rebuild:
+                    continue  # `rebuild-map` brings back the users, so nobody should create an admin now.
                 lacking.setdefault(protection, []).append(address)
     return [
         EXPOSURES[protection].with_prefix(f"{first} (and {len(others)} more) " if others else f"{first} ")

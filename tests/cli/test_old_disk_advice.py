@@ -7,8 +7,12 @@ from unittest import mock
 import pytest
 
 from shardkv.node.agent import NodeAgent
+from shardkv.observe.diagnosis import problems
+from shardkv.observe.overview import Overview
 from shardkv.observe.pods import Pod, pod_of
-from shardkv.wire.status import NodeReport
+from shardkv.shardctrler.nodes_pb2 import NodeList
+from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.status import NodeReport, ReplicaStatus
 from tests.cases import cases
 from tests.cli.test_node_advice import problem_lines, status
 from tests.sim.console import Console
@@ -151,6 +155,13 @@ async def test_a_node_of_an_older_release_is_stopped_for_one_command_for_each_di
     steps = r"`systemctl stop unit( && shardkv recover \S+ --writes-may-be-lost){2} && systemctl start unit`"
     assert re.search(steps, await last_line(unit="unit"))
     assert "restart it with a newer image" in await last_line(pod="p", namespace="n")
+
+
+@pytest.mark.parametrize("is_recovering", [False, True])
+def test_empty_controllers_get_their_users_from_the_rebuild_and_need_no_new_admin(is_recovering):
+    controller = ReplicaStatus(has_nodes=True, lacks=["access control"])
+    overview = Overview(Config(), {"a:1": controller}, nodes=NodeList(is_recovering=is_recovering))
+    assert ("create an admin" in "".join(problems(overview))) != is_recovering
 
 
 @pytest.mark.parametrize(
