@@ -179,4 +179,4 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
 
 
 def _common_prefix(*keys: bytes) -> bytes:
-    return commonprefix(keys)  # noqa: RUF071 (these are keys, not paths)
+    return commonprefix(keys) or b""  # noqa: RUF071 (these are keys, not paths)
