@@ -2,11 +2,25 @@
 # Builds are reproducible: a digest pins the base image, and `deploy/requirements.txt` pins each package by hash.
 # `docker buildx imagetools inspect python:3.12.13-slim-bookworm` shows the digest.
 ARG PYTHON=docker.io/library/python:3.12.13-slim-bookworm@sha256:d50fb7611f86d04a3b0471b46d7557818d88983fc3136726336b2a4c657aa30b
-FROM ${PYTHON} AS build
+# A read-only container cannot cache bytecode, so each probe would compile whatever the image has left uncompiled.
+# The base image has no bytecode. Ours is validated by hash, because some builders round the times of files.
+ARG COMPILE="python3 -m compileall -q -f -j 0 --invalidation-mode checked-hash"
+
+FROM ${PYTHON} AS base
+ARG COMPILE
+RUN $COMPILE -x '/(site-packages|tests?)/' "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+
+FROM base AS dependencies
+ARG COMPILE
 WORKDIR /src
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY deploy/requirements.txt deploy/requirements.txt
-RUN python3 -m venv /opt/shardkv && /opt/shardkv/bin/pip install --quiet --require-hashes -r deploy/requirements.txt
+RUN python3 -m venv /opt/shardkv \
+ && /opt/shardkv/bin/pip install --quiet --no-compile --require-hashes -r deploy/requirements.txt \
+ && $COMPILE /opt/shardkv/lib
+
+FROM dependencies AS build
+ARG COMPILE
 COPY pyproject.toml README.md LICENSE ./
 COPY deploy/alerts.yml deploy/grafana.json deploy/prometheus-nodes.yml deploy/
 COPY wire wire
@@ -14,10 +28,11 @@ COPY raft raft
 COPY shardctrler shardctrler
 COPY shardkv shardkv
 COPY client client
-RUN /opt/shardkv/bin/pip install --quiet --no-deps --no-build-isolation . \
+RUN /opt/shardkv/bin/pip install --quiet --no-compile --no-deps --no-build-isolation . \
+ && $COMPILE /opt/shardkv/lib/*/site-packages/shardkv \
  && /opt/shardkv/bin/pip check && /opt/shardkv/bin/pip uninstall --yes --quiet setuptools
 
-FROM ${PYTHON}
+FROM base
 COPY --from=build /opt/shardkv /opt/shardkv
 ENV PATH=/opt/shardkv/bin:$PATH PYTHONUNBUFFERED=1
 # The image runs as the user shardkv, not as root. A volume that you mount must belong to that user. Docker
