@@ -8,7 +8,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 SEEDS ?= 200
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -54,7 +54,7 @@ test: venv
 # It also runs long simulations, further cases of costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
 test-slow: $(VENV)/.compiled
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not soak"
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not (soak or containers)"
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
@@ -67,7 +67,7 @@ lint: venv
 	$(BIN)/mypy
 
 unit: $(VENV)/.compiled
-	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak)"
+	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak or containers)"
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files.
 reference: venv
@@ -119,6 +119,12 @@ tests-for: venv
 # the history for linearizability and strict serializability.
 chaos: venv
 	$(BIN)/python -m tests.chaos.run --seconds $(CHAOS_SECONDS)
+
+# Builds the image, and follows docs/containers.md against a real Kubernetes control plane. It needs root and
+# micromamba, and installs the rest. PROCEDURE=majority runs only the tests with that word in their names.
+containers: venv
+	$(BIN)/python -m tests.containers.kubernetes --build-only
+	$(BIN)/python -m pytest --exitfirst -vv --durations 0 -m containers -k "$(PROCEDURE)" tests/containers
 
 # Runs the acceptance scenarios of bench/acceptance.py with real processes and real input. It takes minutes.
 acceptance: venv

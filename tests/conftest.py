@@ -53,7 +53,7 @@ nursery.REAL_POPEN.__init__ = _start_process_if_marked
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item):
-    is_marked = any(item.get_closest_marker(name) for name in ("processes", "smoke", "soak"))
+    is_marked = any(item.get_closest_marker(name) for name in ("processes", "smoke", "soak", "containers"))
     _UnmarkedTest.name = "" if is_marked else item.name
     try:
         return (yield)

@@ -22,7 +22,7 @@ NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
     ("docs/tutorial.md", "", "tests/test_tutorial.py runs it, together with its Python blocks."),
     ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
-    ("docs/containers.md", "", "The tests in tests/containers/ run it in namespaces."),
+    ("docs/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
     ("docs/deploy.md", "^(?!One machine)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill|^Restore\n", GUIDE),
     ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),

@@ -2,10 +2,6 @@
 # The pod has an admin's certificate, so `kubectl exec` can run any command in it.
 #
 # This is a StatefulSet so that the claim with the backups outlives `kubectl delete -k`.
-#
-# After a loss of the cluster, the archiver exits, because its location has the archive of another cluster. So
-# give it a new one in `args`, apply this file, and found the new cluster. Then restore from the old location:
-#   kubectl exec shardkv-archiver-0 -- shardkv restore /var/lib/shardkv/backups --merge-users
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: shardkv-archiver}
@@ -30,10 +26,9 @@ spec:
       containers:
         - name: shardkv
           image: shardkv
-          # A volume may be lost together with the Kubernetes cluster. To avoid that, replace the directory with
-          # s3://bucket/prefix, and put the store's AWS_* variables into a Secret named shardkv-s3.
-          args: [backup, archive, /var/lib/shardkv/backups, --backup-every=24h, --keep=30]
+          args: [backup, archive, $(LOCATION), --backup-every=24h, --keep=30]
           envFrom:
+            - configMapRef: {name: shardkv-archiver}  # kustomization.yaml generates it.
             - secretRef: {name: shardkv-s3, optional: true}
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -42,9 +37,10 @@ spec:
             - {name: SHARDKV_TLS_KEY, value: /run/shardkv/root.key}
             - {name: SHARDKV_TLS_CA, value: /run/shardkv/ca.pem}
             - {name: SHARDKV_BACKUP_KEY_FILE, value: /run/shardkv/backup.key}
+          # The limit leaves room for a restore drill, which runs a cluster in this pod.
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            limits: {memory: 1Gi}
+            limits: {memory: 3Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -54,7 +50,6 @@ spec:
             - {name: admin, mountPath: /run/shardkv, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        # After you have renewed the certificate in this Secret, delete the pod.
         - {name: admin, secret: {secretName: shardkv-admin, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:

@@ -10,3 +10,9 @@ kind: Kustomization
 resources: [nodes.yaml, archiver.yaml]
 images:
   - {name: shardkv, newName: registry.example/shardkv, newTag: 0.9.0}
+configMapGenerator:
+  - name: shardkv-archiver
+    literals:
+      # The archiver writes here: to a directory on its volume, or to s3://bucket/prefix. Each cluster needs a
+      # location of its own. If you change it, `kubectl apply` restarts the archiver.
+      - LOCATION=/var/lib/shardkv/backups

@@ -102,6 +102,8 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 60
+          # A pod is ready once the replicas that belong on it have caught up, or have been rebuilt elsewhere.
+          # Until then, the disruption budget lets no other pod be evicted.
           readinessProbe:
             exec: {command: [shardkv, health, "localhost:7400", --ready]}
             periodSeconds: 5
@@ -112,8 +114,8 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 6
           lifecycle:
-            # A pod is ready once one of its replicas serves, so the disruption budget alone would let a drain
-            # evict the next one too early. Deleting the whole set may take these two minutes too.
+            # The disruption budget covers only evictions, and readiness is a few seconds old. So a pod that is
+            # deleted waits for `can-stop` too. Deleting the whole set may take these two minutes.
             preStop:
               exec:
                 command:
@@ -122,8 +124,9 @@ spec:
                   - sh
                   - -c
                   - until shardkv admin node can-stop "$ADDRESS"; do sleep 2; done
-          # Each slot needs a core and 1 GB, and the caches grow with the memory limit. There is no CPU limit,
-          # because throttling delays heartbeats. Without --slots, the node would count the machine's cores.
+          # Each slot needs a core and at least 768 MiB. The controller, the supervisor and the probes need
+          # 512 MiB besides, and the caches grow with the rest. There is no CPU limit, because throttling delays
+          # heartbeats. Without --slots, the node would count the machine's cores.
           resources:
             requests: {cpu: "2", memory: 3Gi}
             limits: {memory: 3Gi}
@@ -136,12 +139,12 @@ spec:
             - {name: tls, mountPath: /run/shardkv, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        # The files belong to root and to the fsGroup. To renew the certificate, which expires after 365 days,
-        # repeat `shardkv certs` and replace the Secret. The processes load it without a restart.
+        # The files belong to root and to the fsGroup.
         - {name: tls, secret: {secretName: shardkv-node, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
+        # `kubectl apply` cannot change this size. docs/containers.md says how to enlarge the volumes.
         resources: {requests: {storage: 20Gi}}

@@ -24,7 +24,7 @@ from scripts.unasync import MADE, as_blocking
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("wire/", "raft/", "shardctrler/", "client/", "shardkv/")
 GENERATED = re.compile(r"_pb2(_grpc)?\.py$")
-QUICK_SUITE = ["--hypothesis-profile", "quick", "-m", "not (processes or more_cases or soak)"]
+QUICK_SUITE = ["--hypothesis-profile", "quick", "-m", "not (processes or more_cases or soak or containers)"]
 
 
 class Module:
