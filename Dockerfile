@@ -8,7 +8,8 @@ ARG COMPILE="python3 -m compileall -q -f -j 0 --invalidation-mode checked-hash"
 
 FROM ${PYTHON} AS base
 ARG COMPILE
-RUN $COMPILE -x '/(site-packages|tests?)/' "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+RUN $COMPILE -x '/(site-packages|tests?)/' \
+    "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 
 FROM base AS dependencies
 ARG COMPILE

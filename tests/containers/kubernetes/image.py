@@ -26,6 +26,7 @@ from tests.containers.kubernetes import tools
 
 BASE = re.search(r"(?m)^ARG PYTHON=(\S+)$", (ROOT / "Dockerfile").read_text())[1]
 PYTHON_VERSION, DEBIAN_RELEASE = re.search(r":(\d+\.\d+)\.\d+-slim-(\w+)@", BASE).groups()
+BASE_PACKAGES = "ca-certificates,netbase,tzdata"  # The base image adds these to Debian.
 STAND_IN = f"localhost/stand-in:{PYTHON_VERSION}-{DEBIAN_RELEASE}"
 STORE, UNPACKED = tools.CACHE / "buildah", tools.CACHE / "unpacked"
 # The driver vfs and the isolation chroot also work on a machine that cannot start containers.
@@ -74,7 +75,8 @@ def _context_files():
 
 
 def _digest(base, files):
-    digest = hashlib.sha256(base.encode())
+    base_id = _buildah("inspect", "--type=image", "--format={{.FromImageID}}", base)
+    digest = hashlib.sha256(base_id.encode())
     for file in (ROOT / "Dockerfile", *files):
         digest.update(bytes(file.relative_to(ROOT)) + hashlib.sha256(file.read_bytes()).digest())
     return digest.hexdigest()[:16]
@@ -143,7 +145,7 @@ def _make_stand_in():
     print("Making the stand-in for the base image, which takes a few minutes.", flush=True)
     with tempfile.TemporaryDirectory(dir=tools.CACHE) as directory:
         debian, python = Path(directory, "debian"), Path(directory, "python")
-        bootstrap = ["debootstrap", "--variant=minbase", DEBIAN_RELEASE, debian]
+        bootstrap = ["debootstrap", "--variant=minbase", f"--include={BASE_PACKAGES}", DEBIAN_RELEASE, debian]
         subprocess.run(bootstrap, check=True, stdout=subprocess.DEVNULL)
         tools.install_from_conda_forge(python, "--relocate-prefix=/usr/local", f"python={PYTHON_VERSION}")
         # vfs copies all files in each step of a build, so the stand-in omits what the slim image omits.

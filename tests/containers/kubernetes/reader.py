@@ -120,8 +120,9 @@ class Reader:
         now = time.strftime("%FT%T", time.gmtime(time.time() + 1))
 
         def is_archived():
-            listed = self.attempt(f"kv backup list {self.location} -o json").stdout
-            return any((backup["archived_until"] or "") >= now for backup in json.loads(listed or "[]"))
+            listed = self.attempt(f"kv backup list {self.location} -o json")
+            backups = json.loads(listed.stdout) if listed.returncode == 0 else []
+            return any((backup["archived_until"] or "") >= now for backup in backups)
 
         self.wait_for(is_archived)
 
