@@ -56,12 +56,16 @@ def cost(jobs: int = 1600) -> None:
             for number in range(jobs):
                 clerk.put(f"key/{number}", PAYLOAD)
 
+        def single_jobs() -> None:
+            for _ in range(jobs):
+                queue.put(PAYLOAD)
+
         # The steps of a round run in this order, so that each drains what the one before has put.
         steps: dict[str, Callable[[], None]] = {
             "a plain put": plain_puts,
             f"putting a job, in batches of {BATCH}": lambda: fill(clerk, queue, jobs, BATCH),
             f"taking and finishing it, in batches of {BATCH}": lambda: drain(queue, jobs, BATCH),
-            "putting a single job": lambda: fill(clerk, queue, jobs, 1),
+            "putting a single job": single_jobs,
             "taking and finishing it alone": lambda: drain(queue, jobs, 1),
         }
         seconds: dict[str, list[float]] = {name: [] for name in steps}
