@@ -30,6 +30,7 @@ from typing import NamedTuple, Protocol
 
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
+from shardkv.storage.database import ROCKSDICT_CONFIG
 from shardkv.storage.tables import Interrupted, Throttle, no_throttle
 from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
@@ -51,7 +52,7 @@ MANIFEST = re.compile(r"MANIFEST-(\d{6,12})")
 OTHER_FILES = re.compile(r"CURRENT|IDENTITY|OPTIONS-\d{6,12}|rocksdict-config\.json")
 
 # RocksDB never deletes these files, so a missing one is corruption.
-PERMANENT_FILES = ("CURRENT", "IDENTITY", "rocksdict-config.json")
+PERMANENT_FILES = ("CURRENT", "IDENTITY", ROCKSDICT_CONFIG)
 
 
 class FileChecksum(NamedTuple):
@@ -245,6 +246,8 @@ class Checksums:
                 raise CorruptState(str(path), "the file's last bytes have changed since they were written")
         elif name == "CURRENT":
             self._check_current(self._newest_manifest())
+        elif name == ROCKSDICT_CONFIG and path.exists() and path.stat().st_size < known.size:
+            pass  # A crash has interrupted its rewriting. Opening the database writes all of it again.
         elif path.exists():
             self.check(name)
         elif name in PERMANENT_FILES:

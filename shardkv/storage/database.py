@@ -29,6 +29,8 @@ MAX_LOG_BYTES = 4 << 20  # RocksDB's file LOG is rotated at this size.
 MERGED_MEMTABLES = 16  # This many memtables are merged in one flush.
 SYNC_BYTES = 1 << 20  # A table or a received file is synced whenever this many bytes are unsynced.
 OPTIONS = Path(__file__).with_name("rocksdb")  # A directory with a RocksDB options file.
+# rocksdict truncates and rewrites this file whenever it opens a database, even read-only, and does not sync it.
+ROCKSDICT_CONFIG = "rocksdict-config.json"
 # Pinned, because RocksDB raises its default from time to time. Snapshots are copies of tables, so a replica
 # with a newer RocksDB would write tables that its peers, and its own previous version, cannot read.
 TABLE_FORMAT_VERSION = 6

@@ -19,6 +19,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from math import inf
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ from shardkv.raft.disk import UNREADABLE_ERRNOS
 from shardkv.raft.errors import CorruptState, NewerFormat, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.database import (
+    ROCKSDICT_CONFIG,
     TABLE_FORMAT_VERSION,
     RocksOptions,
     open_database,
@@ -111,20 +113,29 @@ def verify_blocks(path: Path, options: RocksOptions, throttle: Throttle = no_thr
 def read_durable_value(directory: Path, key: bytes) -> tuple[SnapshotMeta, bytes]:
     """The applied entry of the engine in `directory`, and a key's value or b"", as of the last flush.
 
-    Another process may have the engine open. Raises CorruptState, OSError.
+    It writes none of the files, so another process may have the engine open. Raises CorruptState, OSError.
     """
     name = read_current(directory)
     if not name:
         return SnapshotMeta(0, 0), b""
-    path = directory / name
-    try:
-        database = open_database(path, rocks_options(RocksOptions(), None), is_read_only=True)
+    path = (directory / name).absolute()
+    # rocksdict would rewrite its file in `path`, which the engine's scrub could take for corruption. So it gets
+    # a directory of its own, with links to all other files.
+    with TemporaryDirectory(prefix="shardkv-") as links:
+        for file in path.iterdir():
+            if file.name != ROCKSDICT_CONFIG:
+                Path(links, file.name).symlink_to(file)
         try:
-            return read_applied(database), database.get(key) or b""
-        finally:
-            database.close()
-    except Exception as error:
-        raise classify_error(error, path) from None
+            database = open_database(Path(links), rocks_options(RocksOptions(), None), is_read_only=True)
+            try:
+                return read_applied(database), database.get(key) or b""
+            finally:
+                database.close()
+        except Exception as error:
+            fault = classify_error(error, path)
+            if isinstance(fault, CorruptState):  # It must name the file, and not the link.
+                raise CorruptState(fault.file.replace(links, str(path)), fault.reason) from None
+            raise fault from None
 
 
 def verify_range(database: Rdict, start: bytes, end: bytes | None, throttle: Throttle = no_throttle) -> None:

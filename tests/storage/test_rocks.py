@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +16,7 @@ from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage import rocks
 from shardkv.storage.checksums import Checksums, Scrub, is_covered
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.tables import live_tables
+from shardkv.storage.tables import live_tables, read_durable_value
 from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import (
     check_all,
@@ -299,4 +300,22 @@ def test_a_missing_live_table_is_detected_while_the_replica_runs(tmp_path: Path)
     with pytest.raises(CorruptState, match=f"{table.name}: corrupt: the file is missing"):
         asyncio.run(engine.flush())
     assert reported
+    engine.close()
+
+
+def test_reading_beside_an_open_engine_writes_none_of_its_files(tmp_path: Path) -> None:
+    engine = filled(tmp_path)
+    for path in tmp_path.glob("db-1/*"):
+        os.utime(path, (0, 0))
+    assert read_durable_value(tmp_path, b"absent") == (engine.applied, b"")
+    assert not [path.name for path in tmp_path.glob("db-1/*") if is_covered(path.name) and path.stat().st_mtime]
+    engine.close()
+
+
+@pytest.mark.parametrize("size", [0, 10])
+def test_a_crash_while_rocksdict_rewrites_its_settings_is_no_corruption(tmp_path: Path, size: int) -> None:
+    filled(tmp_path).close()
+    os.truncate(tmp_path / "db-1/rocksdict-config.json", size)
+    engine = RocksEngine(tmp_path)
+    check_all(engine)
     engine.close()
