@@ -76,11 +76,12 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
     with ExitStack() as locks:
         directories = {each.data: _lock_stopped(each, locks) for each in survivors if not each.has_running_node}
         for survivor in survivors:
-            _check(survivor, address, is_listening)
+            directory = directories.get(survivor.data) or UnlockedDirectory(survivor.data)
+            _check(survivor, directory, address, is_listening)
         running = [each for each in survivors if each.has_running_node]
         directories |= await _pause(running, locks)
-        for survivor in running:  # They may have changed until they stopped.
-            _check(survivor, address, is_listening)
+        for survivor in running:  # They may have changed until they stopped, and now allow a full check.
+            _check(survivor, directories[survivor.data], address, is_listening)
         lines = []
         for survivor in survivors:
             with as_owner_of(survivor.data):
@@ -125,10 +126,12 @@ def _check_distinct_groups(survivors: Sequence[_Survivor]) -> None:
             )
 
 
-def _check(survivor: _Survivor, address: str, is_listening: Callable[[str], bool]) -> None:
+def _check(
+    survivor: _Survivor, directory: RealDirectory, address: str, is_listening: Callable[[str], bool]
+) -> None:
     """Raise Failed unless the replica may be recovered. It may be running."""
     data, own_id = survivor.data, survivor.identity.replica
-    membership = _read_intact_membership(survivor)
+    membership = _read_intact_membership(survivor, directory)
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
     for node in membership.members():
         other = membership.addresses.get(node, "")
@@ -141,8 +144,8 @@ def _check(survivor: _Survivor, address: str, is_listening: Callable[[str], bool
         raise Failed(f"{data}: the log does not have this replica's address: give --address")
 
 
-def _read_intact_membership(survivor: _Survivor) -> Membership:
-    data, directory = survivor.data, UnlockedDirectory(survivor.data)
+def _read_intact_membership(survivor: _Survivor, directory: RealDirectory) -> Membership:
+    data = survivor.data
     try:
         with as_owner_of(data):
             if CorruptionHistory.load(directory).unrepaired is not None:
@@ -151,9 +154,8 @@ def _read_intact_membership(survivor: _Survivor) -> Membership:
                 )
             return read_membership(directory, survivor.identity)
     except (StorageError, OSError) as error:
-        advice = (
-            ". If its replica was writing meanwhile, repeat the command" if survivor.has_running_node else ""
-        )
+        may_be_running = isinstance(directory, UnlockedDirectory)
+        advice = ". If its replica was writing meanwhile, repeat the command" if may_be_running else ""
         raise Failed(f"{data}: {error}{advice}") from error
 
 

@@ -1,4 +1,4 @@
-"""Reads a group's membership from a replica's directory without locking it, so the replica may be running."""
+"""Reads a group's membership from a replica's directory, even while that replica is running."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ class UnlockedDirectory(RealDirectory):
         self.path = path
 
 
-def read_membership(directory: UnlockedDirectory, identity: Identity) -> Membership:
+def read_membership(directory: RealDirectory, identity: Identity) -> Membership:
     """The newest membership in the log, or else in the state. Raises StorageError, OSError.
 
-    A replica that writes meanwhile can cause such an error too.
+    The state in a locked directory gets all checks of a start. An `UnlockedDirectory` is only read, and a
+    replica that writes to it meanwhile can cause an error too.
     """
     # The log comes first. If the state did, the replica could compact the entries that follow it meanwhile.
     log = read_log(directory)
@@ -36,12 +37,13 @@ def read_membership(directory: UnlockedDirectory, identity: Identity) -> Members
     return MembershipHistory(applied.index, known, log.entries).current
 
 
-def _read_state(directory: UnlockedDirectory, identity: Identity) -> tuple[SnapshotMeta, bytes]:
+def _read_state(directory: RealDirectory, identity: Identity) -> tuple[SnapshotMeta, bytes]:
     """The last entry that the stored state has applied, and its encoded membership, which may be empty."""
     is_in_memory = identity.engine == "memory"
-    if identity.gid != CONTROLLER_GROUP and not is_in_memory:
+    has_rocksdb = identity.gid != CONTROLLER_GROUP and not is_in_memory
+    if has_rocksdb and isinstance(directory, UnlockedDirectory):
         return read_durable_value(directory.path / ROCKS, layout.MEMBERSHIP)
-    machine = store_of(directory, identity.gid, is_in_memory).open()  # This only reads the state file.
+    machine = store_of(directory, identity.gid, is_in_memory).open()  # A state file is only read.
     try:
         return machine.applied, machine.membership
     finally:

@@ -15,8 +15,10 @@ from shardkv.cli.main import main
 from shardkv.process.file_names import NODE_FILE
 from shardkv.process.identity import Identity, claim_directory, read_identity
 from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
+from shardkv.process.wiring import ROCKS
 from shardkv.raft.corruption import CORRUPTION_FILE
 from shardkv.raft.disk import RealDirectory
+from shardkv.storage.rocks import RocksEngine
 
 
 @pytest.fixture
@@ -134,3 +136,15 @@ def test_root_works_on_a_directory_that_its_owner_cannot_reach(tmp_path):
     with as_owner_of(data):
         (data / "new").touch()
     assert (data / "new").stat().st_uid == 12345 and (os.geteuid(), os.getegid()) == (0, 0)
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+def test_a_corrupt_file_of_one_database_changes_no_directory(replica, tmp_path, stack, has_node):
+    good, bad = replica(0), replica(1)
+    RocksEngine(bad / ROCKS).close()
+    (bad / ROCKS / "db-1/SUMS").write_text("garbage")
+    if has_node:
+        run_node(stack, tmp_path)
+    done = recover(good, bad)
+    assert done.exit_code == 1 and "SUMS" in done.stderr, done.output
+    assert not is_recovered(good) and not is_pause_requested(good)
