@@ -116,9 +116,8 @@ def _memory_bytes() -> float:
 
 def slots_for(cores: float, memory_bytes: float) -> int:
     """One slot for each core but one, as far as the memory allows, and at least one."""
-    smallest_slot_mib = REPLICA_MIB + MIN_CACHE_MIB / CACHE_SHARE
-    beside_node = (memory_bytes / 2**20 - NODE_MIB) / smallest_slot_mib
-    return max(1, int(min(cores - 1, memory_bytes / BYTES_PER_SLOT, beside_node)))
+    # A node computes this at each start, so a change of the rule would move replicas after an upgrade.
+    return max(1, int(min(cores - 1, memory_bytes / BYTES_PER_SLOT)))
 
 
 def cgroup_limits(root: Path = Path("/")) -> tuple[float, float]:

@@ -108,7 +108,7 @@ def test_a_node_with_fewer_slots_keeps_the_ports_of_its_replicas():
 
 @pytest.mark.parametrize(
     ("cores", "gb", "slots"),
-    [(16, 64, 15), (16, 4.5, 4), (8, 2.15, 2), (8, 2.14, 1), (1, 64, 1), (2.5, 64, 1), (8, 0.5, 1)],
+    [(16, 64, 15), (16, 4.5, 4), (8, 2, 2), (8, 1.99, 1), (1, 64, 1), (2.5, 64, 1), (8, 0.5, 1)],
 )
 def test_slots_leave_a_core_and_need_a_gigabyte_each(cores, gb, slots):
     assert slots_for(cores, gb * 1e9) == slots
