@@ -20,7 +20,9 @@ from shardkv.wire.status import reachable
 class OldDisk(Enum):
     WANTED = auto()  # Starting it loses nothing.
     IN_DOUBT = auto()  # A recovery has run, and only the operator knows whether it has given up this disk.
-    UNUSED = auto()  # It has no replica that a group uses. It may have been given up, or be that of a spare.
+    # The controllers list no running replica on it. It may have been given up, or be that of a spare. It may
+    # also have voters that the controllers do not know, because it was down during `rebuild-map`.
+    UNUSED = auto()
     GIVEN_UP = auto()
 
     @property
@@ -29,7 +31,7 @@ class OldDisk(Enum):
 
 
 WARNINGS = {
-    OldDisk.UNUSED: "No group needs that disk. If a recovery has given it up, it must never start again",
+    OldDisk.UNUSED: "If a recovery has given up that disk, it must never start again",
     OldDisk.GIVEN_UP: "A recovery has given up that disk, so it must never start again",
 }
 
@@ -87,7 +89,8 @@ def abandoned_disk_advice(disk: OldDisk, pod: Pod | None) -> str:
     """Sentences about a disk that cannot help. Kubernetes would start it by itself if its machine returned."""
     if pod is None:
         return WARNINGS[disk]
-    return f"{WARNINGS[disk]}. If the pod still has it, `{pod.replace_volume()}` gives it an empty one"
+    which = "it" if disk is OldDisk.GIVEN_UP else "a disk that was given up"
+    return f"{WARNINGS[disk]}. If the pod still has {which}, `{pod.replace_volume()}` gives it an empty one"
 
 
 def silent_node_advice(disk: OldDisk, pod: Pod | None, start: str) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from shardkv.node.agent import NodeAgent
 from shardkv.observe.diagnosis import problems
+from shardkv.observe.nodes import node_notes
 from shardkv.observe.overview import Overview
 from shardkv.observe.pods import Pod, pod_of
 from shardkv.shardctrler.nodes_pb2 import NodeList
@@ -181,3 +182,10 @@ def test_only_the_name_of_a_stateful_sets_pod_counts_as_one(address, pod):
 def test_a_reported_pod_is_quoted():
     pod = pod_of("10.0.0.1:7400", NodeReport(pod="a b", namespace="$x"))
     assert pod.exec("true") == "kubectl exec -n '$x' 'a b' -- true"
+
+
+def test_a_volume_that_was_only_down_during_rebuild_map_is_not_called_useless():
+    listed = NodeList(settings={"first_gid": 1002})
+    listed.nodes.add(node={"id": 1, "address": "shardkv-3.shardkv.prod.svc:7400"}, silent_ms=60_000)
+    (note,) = node_notes(listed)
+    assert "If the pod still has a disk that was given up, `kubectl delete" in note and "needs" not in note
