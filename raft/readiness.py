@@ -59,7 +59,7 @@ class ReplicaReadiness:
         """Why a replica that has caught up still cannot stand in for another voter."""
         replica, core = self._replica, self._replica.core
         if not replica.is_voter:
-            return "it does not vote"
+            return "it does not vote. If this lasts, see `shardkv status`"
         if core.low_on_space:
             return "its disk is nearly full: free some space"
         # A disk that is merely slow only causes lag. It counts as hung once an election would not wait for it.

@@ -142,9 +142,8 @@ class Supervisor:
         machine, dialer = RealMachine(options, node, directory), _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
         self._agent.is_exposed = self._is_exposed
-        own_lock = stack.enter_context(
-            closing(DirectoryLock(HERE))
-        )  # It is held until all replicas have stopped.
+        # The stack closes this lock, so it is held until all replicas have stopped.
+        own_lock = stack.enter_context(closing(DirectoryLock(HERE)))
         self._jobs += [partial(machine.offer_pauses, own_lock), self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)

@@ -251,3 +251,17 @@ async def test_new_machines_are_no_spares_while_a_group_lacks_voters(world):
 @pytest.mark.parametrize("seed", cases(range(2), fast=0))
 def test_in_random_histories_any_node_may_stop_while_all_are_ready(seed):
     assert run_seed(seed, has_probes=True)["times that all nodes were ready"]
+
+
+@pytest.mark.more_cases
+@with_nodes(slots=(1,) * 4)
+async def test_all_nodes_become_ready_after_a_full_restart_and_stay_so_while_idle(world):
+    for node in world.nodes:
+        world.crash_node(node)
+    for node in world.nodes:
+        world.start_node(node)
+    await until_ready(world)
+    await asyncio.sleep(15)  # The groups become quiescent.
+    for _ in range(100):
+        assert not any(await reasons(world))
+        await asyncio.sleep(0.13)
