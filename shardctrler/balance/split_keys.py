@@ -22,7 +22,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from math import ceil
-from os.path import commonprefix
 
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Shard, shortest_separator
@@ -179,4 +178,9 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
 
 
 def _common_prefix(*keys: bytes) -> bytes:
-    return commonprefix(keys) or b""  # noqa: RUF071 (these are keys, not paths)
+    # Whatever the lowest and the highest key share, all keys between them share too.
+    low, high = min(keys), max(keys)
+    for length, byte in enumerate(low):
+        if byte != high[length]:
+            return low[:length]
+    return low

@@ -87,6 +87,7 @@ PURE = {
     "shardctrler/balance/disks.py",
     "shardctrler/balance/heat.py",
     "shardctrler/balance/loads.py",
+    "shardctrler/balance/split_keys.py",
     "shardctrler/planner.py",
     "shardctrler/balance/liveness.py",
     "shardctrler/rejections.py",
