@@ -7,7 +7,7 @@ import pytest
 from shardkv.client._async.queues import AsyncQueue
 from shardkv.client.queues import claims, worker
 from shardkv.client.queues.claims import ClaimKeeper, JobClaim
-from shardkv.client.queues.keys import stamp_key
+from shardkv.client.queues.keys import id_of, stamp_key
 
 
 def a_claim_ignores_other_claims(patch: pytest.MonkeyPatch) -> None:
@@ -34,9 +34,9 @@ def finishing_leaves_the_job(patch: pytest.MonkeyPatch) -> None:
     finish, finished = claims.finish_writes, set()
 
     def finish_only_repeats(transaction, claim) -> None:
-        if claim.job in finished:
+        if id_of(claim.job) in finished:
             finish(transaction, claim)
-        finished.add(claim.job)
+        finished.add(id_of(claim.job))
 
     patch.setattr(claims, "finish_writes", finish_only_repeats)
 

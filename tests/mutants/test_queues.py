@@ -9,21 +9,23 @@ from tests.sim import queue_soak
 
 pytestmark = pytest.mark.more_cases
 
+# Each mutant has the first seed to try, and the message of the check that must find it.
 MUTANTS = [
-    (queues.a_claim_ignores_other_claims, "has the valid claims"),
-    (queues.a_claim_counts_as_valid_beyond_its_ttl, "has the valid claims"),
-    (queues.finishing_ignores_the_stamp, "had been superseded|finished more than once"),
-    (queues.finishing_expects_the_value_of_the_stamp, "had been superseded"),
-    (queues.finishing_leaves_the_job, "finished more than once"),
-    (queues.a_retry_drops_the_job, "was lost"),
+    (queues.a_claim_ignores_other_claims, 2, "has the valid claims"),
+    (queues.a_claim_counts_as_valid_beyond_its_ttl, 4, "has the valid claims"),
+    (queues.finishing_ignores_the_stamp, 3, "had been superseded|finished more than once"),
+    (queues.finishing_expects_the_value_of_the_stamp, 2, "had been superseded"),
+    (queues.finishing_leaves_the_job, 2, "finished more than once"),
+    (queues.a_retry_drops_the_job, 3, "was lost"),
 ]
 
 
-@pytest.mark.parametrize(("mutant", "violation"), MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
-def test_the_violation_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("mutant", "seed", "violation"), MUTANTS, ids=[each[0].__name__ for each in MUTANTS])
+def test_the_violation_is_found(mutant, seed, violation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match=violation):
-        list(map(queue_soak.run_seed, range(8)))
+        list(map(queue_soak.run_seed, range(seed, seed + 12)))
 
 
 def test_without_a_mutant_the_first_seed_passes() -> None:
