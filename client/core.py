@@ -181,7 +181,7 @@ class ClerkCore:
         self._closing: asyncio.Task[None] | None = None
         self._forks = forks.generation
         self._closed = False
-        self._is_giving_up = False  # Whether `close` is releasing the leases and the claims right now.
+        self._is_giving_up = False  # Whether `close` has begun, and is not done with the leases and the claims.
 
     @property
     def rng(self) -> Random:
@@ -276,7 +276,7 @@ class ClerkCore:
         """End the outstanding operations, then close the connections."""
         if self._closed or forks.generation != self._forks:  # A parent's connections stay open.
             return
-        self._closed = True
+        self._closed = self._is_giving_up = True
         # If the caller's cancellation stopped this halfway, the leases would be renewed for ever.
         self._closing = self.loop.create_task(self._close())
         await shielded(self._closing)
@@ -311,7 +311,6 @@ class ClerkCore:
     async def _give_up_leases_and_claims(self) -> None:
         # The keep-alive may have waiters and releases under way, even if it holds no lease.
         holders = dict.fromkeys([self.keep_alive, *self.renewals.stop()])
-        self._is_giving_up = True
         try:
             await asyncio.gather(*[holder.close(CLOSE_SECONDS) for holder in holders])
         finally:

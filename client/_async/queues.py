@@ -36,13 +36,14 @@ from shardkv.client.queues.jobs import (
     stored_payload_of,
     take_jobs,
 )
-from shardkv.client.queues.keys import JobRange, Part, QueueKeys, new_stamp, stamp_key
+from shardkv.client.queues.keys import JobRange, Part, QueueKeys
 from shardkv.client.queues.options import (
     DEFAULT_MAX_ATTEMPTS,
     MAX_TAKE,
     QueueOptions,
     check_count,
     check_duration,
+    check_payload,
     check_wait,
     make_queue_options,
 )
@@ -87,7 +88,8 @@ class AsyncQueues(AsyncKeys):
 
         - `ttl`: the length of a claim in seconds, from 2 seconds to 1 hour. If a worker dies or is partitioned
           away, others get its jobs after at most about 1.2 times that.
-        - `max_attempts`: a job is buried once this many attempts have failed.
+        - `max_attempts`: a job is buried once this many attempts have failed. With 1, a worker's death buries
+          all its jobs.
         - `max_duration`: the seconds for which a worker may keep a job, counted from `take`. After that, the
           attempt has failed, and others may take the job. The clerk does not stop your code. With None, a
           worker keeps its jobs for as long as it lives.
@@ -154,7 +156,7 @@ class AsyncQueue(Generic[ValueT]):
         """Release this worker's jobs. Waiting and later calls of `take` and `wait` raise ClerkClosed.
 
         The end of a `with` block does the same. If an error ends the block, the attempts count as failed. They
-        also do if the clerk is closed before the queue.
+        also do if the clerk is closed before the queue. If the program just ends, it counts as a dead worker.
         """
         await self._close(counts_attempts=False)
 
@@ -190,13 +192,15 @@ class AsyncQueue(Generic[ValueT]):
     ) -> str:
         """Add a job that is due after `delay` seconds, and return its id.
 
+        A payload may be as large as a value, but has at most 7 MiB.
+
         `within` is a transaction, an atomic builder or a batch, or a namespace's view of one. The job is then
         one of its writes, and exists only once that is committed.
 
         Due times come from the producer's clock, and workers compare them with their own. If you repeat the
         call after OutcomeUnknown, the job may be added twice.
         """
-        data = self._translator.encode(payload)
+        data = check_payload(self._translator.encode(payload))
         clock = self._clerk._job_clock
         job_id = clock.new_id()
         key = self._keys.jobs.key(clock.due_ns(check_duration("delay", delay)), job_id)
@@ -253,8 +257,9 @@ class AsyncQueue(Generic[ValueT]):
         jobs are finished and all writes applied, or none. If one of your own expectations does not hold, it
         raises TransactionConflict. Without `atomic`, a lost job does not keep the others from being finished.
 
-        After any other error, you still have the jobs, and may call it again. If the error was OutcomeUnknown
-        and the first call has succeeded, the second one raises ClaimLost, and applies nothing.
+        After any other error, you still have the unfinished jobs, and may call it again, with a new builder.
+        The second call raises ClaimLost for the jobs that the first one has finished, and then applies no
+        writes. That can happen after OutcomeUnknown, and if a call without `atomic` has more than 51 jobs.
         """
         by_claim = claims_of(jobs, self._keys.jobs)
         if atomic is not None:
@@ -269,19 +274,16 @@ class AsyncQueue(Generic[ValueT]):
 
         If that was its last attempt, the job is buried instead. Raises ClaimLost, like `finish`.
         """
-        by_claim = claims_of([job], self._keys.jobs)
-        (claim,) = by_claim
+        (claim,) = claims_of([job], self._keys.jobs)
         due_ns = self._clerk._job_clock.due_ns(check_duration("delay", delay))
         is_buried = claim.attempt >= self._options.max_attempts
-        atomic = self._clerk.atomic()
         if is_buried:
-            atomic.put(self._keys.buried_key(claim.job), stored_payload_of(job))
+            writes = claims.burial_writes(self._keys.buried_key(claim.job), stored_payload_of(job))
         else:
-            new_key = self._keys.jobs.key(due_ns, job.id)
-            atomic.put(new_key, stored_payload_of(job))
             rng = self._clerk._queue_store().clerk_core.rng
-            atomic.put(stamp_key(new_key), new_stamp(claim.attempt, rng))
-        await self._finish_with(atomic, by_claim, timeout)
+            writes = claims.retry_writes(self._keys.jobs.key(due_ns, job.id), stored_payload_of(job), rng)
+        if await self._end_claims([claim], writes, timeout):
+            raise claim_lost_error([job])
         if is_buried:
             log_burial(self._keys.name, job.id, claim.attempt)
 
@@ -332,12 +334,14 @@ class AsyncQueue(Generic[ValueT]):
         A job is skipped if another caller has put it back or discarded it. `timeout` applies to each job.
         """
         found = [(job, *key_and_version_of(job, self._keys.buried)) for job in jobs]
+        store, seconds = self._clerk._queue_store(), self._clerk._seconds(timeout)
         moved = 0
         for job, key, version in found:
             new_key = self._keys.jobs.key(self._clerk._job_clock.now_ns(), job.id)
-            atomic = self._clerk.atomic().expect_version(key, version).delete(key)
-            atomic.put(new_key, stored_payload_of(job))
-            moved += await atomic.commit(timeout=timeout)
+            # The clerk's own builder would reject a payload above the size limits that it has learned so far.
+            transaction = store.transaction().expect_version(key, version).delete(key)
+            transaction.put(new_key, stored_payload_of(job))
+            moved += await self._clerk._run_for_queue(partial(transaction.commit, seconds))
         return moved
 
     async def discard(self, *jobs: BuriedJob[ValueT], timeout: float | None = None) -> int:

@@ -7,6 +7,7 @@ has asked for. It runs only while something is held.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Protocol
 
 from shardkv.wire.util import platform
@@ -59,10 +60,21 @@ class RenewalScheduler:
             now = platform.boot_time()
             next_call = now + CHECK_SECONDS
             for holder in list(self._holders):
-                wanted = holder.renew_due(now)
+                wanted = _renew_due(holder, now)
                 if wanted is None:
                     del self._holders[holder]
                 else:
                     next_call = min(next_call, wanted)
             if self._holders:
                 await asyncio.sleep(max(MIN_SLEEP_SECONDS, next_call - now))
+
+
+def _renew_due(holder: Renewable, now: float) -> float | None:
+    """Call one holder. Its exception, as from a program's log handler, must not end all renewals."""
+    try:
+        return holder.renew_due(now)
+    except Exception as error:
+        context = {"message": "a clerk could not start its renewals, and will try again", "exception": error}
+        with suppress(Exception):  # The report may go to the same log handler.
+            asyncio.get_running_loop().call_exception_handler(context)
+        return now

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from math import inf
 from random import Random
 from typing import Any
+from weakref import ref
 
 from shardkv.client import forks
 from shardkv.client.coordination.leases import OPTIONS as LEASES
@@ -51,8 +52,7 @@ class JobClaim:
     stamp: bytes
     keeper: ClaimKeeper
     version: int | None = None  # The version of the stamp. It is None while the claim is unconfirmed.
-    # Whether the program can still finish the job, because it has a reference to it.
-    is_wanted: Callable[[], bool] = lambda: True
+    job_object: ref[Any] | None = None  # The program's `Job`. It is None until `take` returns one.
     has_ended: bool = False  # Any thread may set this. The claim is not renewed afterwards.
     valid_until: float = -inf
     renew_at: float = inf  # It is `inf` while the claim is unconfirmed, and during a renewal.
@@ -61,6 +61,12 @@ class JobClaim:
     @property
     def is_valid(self) -> bool:
         return not self.has_ended and platform.boot_time() < min(self.valid_until, self.time_limit)
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the program has dropped the job without ending the claim, so that it never will."""
+        # The program marks a finished job before it drops it, so the reference has to be read first.
+        return self.job_object is not None and self.job_object() is None and not self.has_ended
 
     def expect_in(self, transaction: AtomicBuilder) -> None:
         """Let the transaction commit only if this is still the latest claim on the job."""
@@ -101,6 +107,28 @@ def release_writes(rng: Random) -> ClaimWrites:
         transaction.put(stamp_key(claim.job), new_stamp(claim.attempt - 1, rng))
 
     return release
+
+
+def retry_writes(new_key: bytes, payload: bytes, rng: Random) -> ClaimWrites:
+    """Return the writes that move a job to `new_key`, and count the attempt."""
+
+    def retry(transaction: AtomicBuilder, claim: JobClaim) -> None:
+        # The deletes must come first: if the clock has not advanced, the new key is the old one.
+        delete_job(transaction, claim.job)
+        transaction.put(new_key, payload)
+        transaction.put(stamp_key(new_key), new_stamp(claim.attempt, rng))
+
+    return retry
+
+
+def burial_writes(buried_key: bytes, payload: bytes) -> ClaimWrites:
+    """Return the writes that move a job to the list of buried jobs."""
+
+    def bury(transaction: AtomicBuilder, claim: JobClaim) -> None:
+        delete_job(transaction, claim.job)
+        transaction.put(buried_key, payload)
+
+    return bury
 
 
 async def write_if_held(
@@ -195,10 +223,6 @@ class ClaimKeeper:
         forks.detect()
         return self._generation != forks.generation
 
-    @property
-    def claims(self) -> list[JobClaim]:
-        return list(self._claims.values())
-
     def has_claim_on(self, job: bytes) -> bool:
         return job in self._claims
 
@@ -227,15 +251,17 @@ class ClaimKeeper:
         with suppress(RuntimeError):  # The loop is closed.
             self._store.loop.call_soon_threadsafe(self.forget, claims)
 
-    def end_in_background(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
-        """Stop renewing these claims, and start to commit `writes`. If that fails, the claims expire."""
-        if claims:
-            self.forget(claims)
-            self._start(self._try_to_end(claims, writes), self._endings)
+    def release_in_background(self, claims: Sequence[JobClaim]) -> None:
+        """Give these jobs back without counting their attempts."""
+        self._end_in_background(claims, release_writes(self._store.clerk_core.rng))
 
-    async def end_all(self, writes: ClaimWrites, timeout: float) -> None:
-        """End every claim with `writes`, and wait up to `timeout` seconds for the replies."""
-        self.end_in_background([claim for claim in self.claims if not claim.has_ended], writes)
+    async def end_all(self, counts_attempts: bool, timeout: float) -> None:
+        """Give all jobs back, and wait up to `timeout` seconds for the replies."""
+        held = [claim for claim in self._claims.values() if not claim.has_ended]
+        # A job that `take` has not returned yet cannot have failed.
+        failed = [claim for claim in held if counts_attempts and claim.job_object is not None]
+        self._end_in_background(failed, abandon_writes)
+        self.release_in_background([claim for claim in held if not claim.has_ended])  # These are the others.
         if self._endings:
             await asyncio.wait(self._endings, timeout=timeout)
 
@@ -258,14 +284,16 @@ class ClaimKeeper:
     async def close(self, timeout: float) -> None:
         """Give up all jobs. Their attempts count, because an error in one of them may be ending the program."""
         cancel(*self._renewals)
-        await self.end_all(abandon_writes, timeout)
+        await self.end_all(counts_attempts=True, timeout=timeout)
 
     # ---- Internals
 
     def _drop_ended_and_unwanted(self) -> None:
         """Let the claims expire whose jobs the program has dropped, as after an exception in its loop."""
-        # The program marks a finished job before it drops it, so `is_wanted` has to be read first.
-        dropped = [claim for claim in self._claims.values() if not claim.is_wanted() and not claim.has_ended]
+        dropped = [claim for claim in self._claims.values() if claim.is_dropped]
+        self.forget(dropped)
+        # A signal may have interrupted `forget_claims` before it could notify this loop.
+        self.forget([claim for claim in self._claims.values() if claim.has_ended])
         if dropped:
             log.warning(
                 "queue %s: the program has dropped %s without calling finish, retry or release, so the clerk "
@@ -273,12 +301,10 @@ class ClaimKeeper:
                 quoted(self._name),
                 plural(len(dropped), "job"),
             )
-        self.forget(dropped)
-        # A signal may have interrupted `forget_claims` before it could notify this loop.
-        self.forget([claim for claim in self._claims.values() if claim.has_ended])
 
     def _abandon_overdue(self, now: float) -> None:
         overdue = [claim for claim in self._claims.values() if claim.time_limit <= now]
+        self._end_in_background(overdue, abandon_writes)
         for claim in overdue:
             log.warning(
                 "queue %s: job %s has run for its max_duration of %g s, so other workers may take it now",
@@ -286,21 +312,22 @@ class ClaimKeeper:
                 id_of(claim.job),
                 self._options.max_duration,
             )
-        self.end_in_background(overdue, abandon_writes)
 
     async def _renew(self, claims: list[JobClaim]) -> None:
         ttl = self._options.ttl
 
         def renewal_writes(transaction: AtomicBuilder, claim: JobClaim) -> None:
-            transaction.put(claim_key(claim.job), b"", ttl=ttl)
+            # An abandoned job keeps its stamp, so a repeated commit would bring its claim back.
+            if not claim.has_ended:
+                transaction.put(claim_key(claim.job), b"", ttl=ttl)
 
         sent_at = platform.boot_time()
         try:
             lost = await write_if_held(self._store, claims, renewal_writes, timeout=ttl)
         except ShardKVError as error:
-            log.info("queue %s: cannot renew the claims, and will try again: %s", quoted(self._name), error)
             for claim in claims:
                 claim.renew_at = platform.boot_time() + LEASES.retry_seconds(ttl)
+            log.info("queue %s: cannot renew the claims, and will try again: %s", quoted(self._name), error)
             return
         self.forget(lost)
         for claim in claims:
@@ -309,6 +336,12 @@ class ClaimKeeper:
     def _extend(self, claim: JobClaim, sent_at: float) -> None:
         claim.valid_until = sent_at + self._options.ttl * LEASES.lease_valid_fraction
         claim.renew_at = sent_at + self._options.ttl / LEASES.renewals_per_ttl
+
+    def _end_in_background(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
+        """Stop renewing these claims, and start to commit `writes`. If that fails, the claims expire."""
+        if claims:
+            self.forget(claims)
+            self._start(self._try_to_end(claims, writes), self._endings)
 
     async def _try_to_end(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
         try:

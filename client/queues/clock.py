@@ -42,6 +42,12 @@ class JobClock:
         """Return the due time of a job that is put now with a delay in seconds."""
         return self.now_ns() + int(delay * NS_PER_SECOND)
 
+    def seconds_until(self, due_ns: int) -> float:
+        """Return the seconds until `now_ns` reaches a due time, including those for which it stands still."""
+        if due_ns <= self.now_ns():
+            return 0.0
+        return (due_ns - wall_time_ns()) / NS_PER_SECOND
+
     def new_id(self) -> str:
         sequence = next(self._sequence) % (1 << 32)
         return f"{sequence:08x}{self._rng.getrandbits(48):012x}"

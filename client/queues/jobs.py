@@ -48,8 +48,7 @@ class Job(StoredJob[ValueT]):
         self._attempt = taken.claim.attempt
         self._claim: JobClaim | None = taken.claim
         self._queue = queue  # This keeps the clerk open, even if the program has no other reference to it.
-        job = ref(self)
-        taken.claim.is_wanted = lambda: job() is not None
+        taken.claim.job_object = ref(self)
 
     def __repr__(self) -> str:
         return f"<Job {self.id}, attempt {self.attempt}>"

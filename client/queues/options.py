@@ -7,6 +7,7 @@ from datetime import timedelta
 from math import inf
 
 from shardkv.client.coordination.leases import check_lease_ttl
+from shardkv.client.errors import ValueTooLarge
 from shardkv.client.requests import Ttl
 from shardkv.wire.kv.transactions import MAX_PART_KEYS
 from shardkv.wire.kv.ttl import MAX_TTL_MS
@@ -16,6 +17,9 @@ MAX_ATTEMPTS = 1_000_000
 MAX_TAKE = 1000  # One call of `take` returns at most this many jobs.
 # A claim has three expectations and two writes. A transaction with this many is still a single operation.
 JOBS_PER_COMMIT = MAX_PART_KEYS // 5
+# Retrying or burying a large job moves its payload by two-phase commit, in which a participant has at most
+# 8 MiB, including the keys. A job that could not be buried would make every `take` fail.
+MAX_PAYLOAD_BYTES = 7 << 20
 
 
 @dataclass(frozen=True)
@@ -80,6 +84,16 @@ def check_duration(name: str, duration: Ttl) -> float:
     if not 0 <= seconds <= MAX_TTL_MS / 1000:
         raise ValueError(f"{name} must be from 0 seconds to 10 years, not {seconds}")
     return seconds
+
+
+def check_payload(payload: bytes) -> bytes:
+    """Raises ValueTooLarge. The servers' limit for values applies too."""
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise ValueTooLarge(
+            f"the payload has {len(payload)} bytes, but a job may have at most {MAX_PAYLOAD_BYTES}: store the "
+            "data under a key of its own, and put that key into the job"
+        )
+    return payload
 
 
 def check_wait(wait: Ttl | None) -> float:

@@ -86,6 +86,10 @@ class Search:
         if is_rewind:
             self._claims_at_head = result.claimed
             self._uses_cursor = result.claimed > SEARCH.few_claims or scan.has_crossed_empty_shard
+            is_rewind_requested = self._rewind_at == -inf
+            if self._uses_cursor and not is_rewind_requested:
+                # A costly scan may outlast the interval. Without a pause after it, every scan would rewind.
+                self._rewind_at = self._loop.time() + self._rewind_seconds
         self._record(result, now_ns)
         return result.free
 
@@ -152,7 +156,7 @@ class Search:
             resolve(woken)
 
     def _loop_time_of(self, due_ns: int) -> float:
-        return self._loop.time() + (due_ns - self._clock.now_ns()) / NS_PER_SECOND
+        return self._loop.time() + self._clock.seconds_until(due_ns)
 
     # ---- Watching
 

@@ -10,7 +10,7 @@
 If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background.
 
 A job that kills its worker uses up an attempt of every job in that worker's batch. So a worker holds only one
-job that is on its last attempt, and *postpones* the others. Then only the guilty job is buried.
+job that is on its last attempt, and *postpones* the others. Then each death buries at most one job.
 """
 
 from __future__ import annotations
@@ -23,14 +23,7 @@ from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import ClerkClosed, ShardKVError
-from shardkv.client.queues.claims import (
-    ClaimKeeper,
-    ClaimWrites,
-    JobClaim,
-    abandon_writes,
-    delete_job,
-    release_writes,
-)
+from shardkv.client.queues.claims import ClaimKeeper, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
 from shardkv.client.queues.search import Search
@@ -118,7 +111,7 @@ class Worker:
         return may_be_free
 
     def release_in_background(self, claims: Sequence[JobClaim]) -> None:
-        self._keeper.end_in_background(claims, release_writes(self._rng))
+        self._keeper.release_in_background(claims)
 
     def rewind(self) -> None:
         """Look for jobs at the head of the queue again, because this worker has just freed some."""
@@ -131,8 +124,7 @@ class Worker:
         """End the waiting calls, and give back all jobs. Wait up to `timeout` seconds for the replies."""
         self._is_closed = True
         self._search.close()
-        writes: ClaimWrites = abandon_writes if counts_attempts else release_writes(self._rng)
-        await self._keeper.end_all(writes, timeout)
+        await self._keeper.end_all(counts_attempts, timeout)
 
     # ---- Step 1: picking
 
@@ -294,7 +286,7 @@ def closed_queue_error(name: bytes) -> ShardKVError:
 
 def log_burial(name: bytes, job_id: str, attempts: int) -> None:
     log.warning(
-        "queue %s: job %s is buried after %s: `shardkv queue --buried` lists such jobs",
+        "queue %s: job %s is buried after %s: `shardkv queue NAME --buried` lists such jobs",
         quoted(name),
         job_id,
         plural(attempts, "attempt"),

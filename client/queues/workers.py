@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from typing import Any
+from weakref import finalize
 
 from shardkv.client import forks
 from shardkv.client.core import ClerkCore
-from shardkv.client.finalizers import call_when_collected
 from shardkv.client.queues.keys import QueueKeys
 from shardkv.client.queues.options import QueueOptions
 from shardkv.client.queues.store import Store
@@ -22,6 +22,8 @@ class Workers:
         self._keys, self._options = keys, options
         self._by_core: dict[ClerkCore, Worker] = {}
         self._is_closed = False
+        # Jobs refer to their queue, so the program has none left when this object is collected.
+        finalize(self, _stop_watching, self._by_core).atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A pickled copy starts without workers."""
@@ -31,17 +33,15 @@ class Workers:
         """Return the worker on the store's event loop. Raises ClerkClosed if the queue is closed."""
         worker = self._by_core.get(store.clerk_core)
         if worker is None:
-            self._drop_unusable()
+            _drop_unusable(self._by_core)
             worker = self._by_core.setdefault(store.clerk_core, Worker(store, self._keys, self._options))
-            # Jobs refer to their queue, so the worker has no claims left when this object is collected.
-            call_when_collected(self, store.loop, worker.stop_watching, is_needed=lambda: True)
         # `close` sets the flag before it lists the workers. So it closes this one, or the flag is seen here.
         if self._is_closed:
             raise closed_queue_error(self._keys.name)
         return worker
 
     def rewind(self) -> None:
-        for worker in self._usable():
+        for worker in _usable(self._by_core):
             with suppress(RuntimeError):  # The loop has just been closed.
                 worker.loop.call_soon_threadsafe(worker.rewind)
 
@@ -51,19 +51,28 @@ class Workers:
     async def close(self, store: Store, counts_attempts: bool, timeout: float) -> None:
         """Close all workers, and wait for the one on the store's event loop, on which this runs."""
         own = self._by_core.get(store.clerk_core)
-        for worker in self._usable():
+        for worker in _usable(self._by_core):
             if worker is not own:
                 asyncio.run_coroutine_threadsafe(worker.close(counts_attempts, timeout), worker.loop)
         if own is not None:
             await own.close(counts_attempts, timeout)
 
-    def _usable(self) -> list[Worker]:
-        self._drop_unusable()
-        return list(self._by_core.values())
 
-    def _drop_unusable(self) -> None:
-        for clerk_core, worker in list(self._by_core.items()):
-            if worker.is_inherited:
-                forks.abandon(worker)
-            if worker.is_inherited or worker.loop.is_closed():
-                self._by_core.pop(clerk_core, None)
+def _stop_watching(by_core: dict[ClerkCore, Worker]) -> None:
+    for worker in _usable(by_core):
+        with suppress(RuntimeError):  # The loop has just been closed.
+            worker.loop.call_soon_threadsafe(worker.stop_watching)
+
+
+def _usable(by_core: dict[ClerkCore, Worker]) -> list[Worker]:
+    _drop_unusable(by_core)
+    return list(by_core.values())
+
+
+def _drop_unusable(by_core: dict[ClerkCore, Worker]) -> None:
+    """Remove the workers of the parent process, and those whose event loops have ended."""
+    for clerk_core, worker in list(by_core.items()):
+        if worker.is_inherited:
+            forks.abandon(worker)
+        if worker.is_inherited or worker.loop.is_closed():
+            by_core.pop(clerk_core, None)

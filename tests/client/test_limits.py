@@ -17,6 +17,7 @@ import redis
 from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
 from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.limits import FRESH_SECONDS
+from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.kv.frames import Limits
@@ -68,6 +69,36 @@ def test_a_blocking_clerk_learns_raised_limits_in_any_call(raised: ThrowawayClus
         assert unused() is None, "no reference cycle keeps the sockets of a clerk open"
     finally:
         gc.enable()
+
+
+@pytest.mark.processes
+def test_an_async_worker_moves_jobs_above_the_limits_that_it_knows(raised: ThrowawayCluster) -> None:
+    payload = bytes(MAX_PAYLOAD_BYTES)
+
+    async def call_with_a_new_clerk(call):
+        async with AsyncShardClerk(raised.controllers) as clerk:
+            return await call(clerk.queue("large", max_attempts=2))
+
+    async def retry(queue):
+        await queue.retry(*await queue.take(wait=0))
+
+    async def fail(queue):
+        return await queue.take(wait=0)  # Closing the clerk counts the attempt.
+
+    async def bury_and_put_back(queue):
+        assert await queue.take(wait=0) == []
+        assert await queue.put_back(*[job async for job in queue.buried()]) == 1
+
+    with ShardClerk(raised.controllers) as clerk:
+        queue = clerk.queue("large")
+        with pytest.raises(ValueTooLarge, match="a job may have at most"):
+            queue.put(payload + b"!")
+        queue.put(payload)
+        for call in (retry, fail, bury_and_put_back):
+            asyncio.run(call_with_a_new_clerk(call))
+        (job,) = queue.take(wait=0)
+        assert job.payload == payload
+        queue.finish(job)
 
 
 def test_learning_the_limits_uses_the_timeout_of_the_call() -> None:

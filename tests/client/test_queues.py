@@ -23,7 +23,7 @@ from shardkv.client import (
     QueueStats,
     TransactionConflict,
 )
-from shardkv.client.queues import clock, store, worker
+from shardkv.client.queues import claims, clock, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
 from tests.sim.loop import world_time
 from tests.sim.node_machine import older_release
@@ -121,6 +121,32 @@ async def test_a_corrected_clock_does_not_delay_later_jobs(world: World) -> None
         await queue.put("early")
     await queue.put("correct")
     assert payloads(await world.clerk().queue("q").take(16, wait=0)) == [b"correct"]
+
+
+@in_small_world
+async def test_a_retry_in_the_same_tick_of_the_clock_keeps_the_job(world: World) -> None:
+    """The job's new key is then its old one."""
+    queue = world.clerk().queue("q")
+    with mock.patch.object(clock, "wall_time_ns", return_value=clock.wall_time_ns()):
+        await queue.put("job")
+        (first,) = await queue.take()
+        await queue.retry(first)
+        assert [(job.payload, job.attempt) for job in await queue.take(wait=0)] == [(b"job", 2)]
+    with pytest.raises(ClaimLost):
+        await queue.finish(first)
+
+
+@in_small_world
+async def test_a_worker_sleeps_while_its_clock_catches_up(world: World) -> None:
+    queue, wall_time_ns = world.clerk().queue("q", ttl=600), clock.wall_time_ns
+    await queue.put("job", delay=0.1)
+    step_back_ns = 5 * clock.NS_PER_SECOND
+    with (
+        mock.patch.object(clock, "wall_time_ns", side_effect=lambda: wall_time_ns() - step_back_ns),
+        count_scans() as scans,
+    ):
+        took, jobs = await seconds_for(queue.take())
+    assert len(jobs) == 1 and took < 5.3 and scans.call_count <= 3
 
 
 @in_small_world
@@ -385,22 +411,22 @@ async def test_an_outage_ends_a_wait_only_at_its_start_or_its_end(world: World) 
     assert payloads(await patient) == [b"job"]
 
 
-@pytest.mark.parametrize("claims", [SEARCH.few_claims, SEARCH.few_claims + 1])
-def test_scans_skip_claimed_jobs_if_there_are_many(claims: int) -> None:
+@pytest.mark.parametrize("claimed", [SEARCH.few_claims, SEARCH.few_claims + 1])
+def test_scans_skip_claimed_jobs_if_there_are_many(claimed: int) -> None:
     @in_small_world
     async def scenario(world: World) -> None:
         clerk = world.clerk()
         busy, queue = clerk.queue("q", ttl=20), world.clerk().queue("q", ttl=20)
         async with clerk.batch() as batch:
-            await put_numbers(busy, claims, within=batch)
-        held = await busy.take(claims)
+            await put_numbers(busy, claimed, within=batch)
+        held = await busy.take(claimed)
         await asyncio.sleep(1)
         assert await queue.take(wait=0) == []
         await queue.put("new")
         with count_scans() as scans:
             new = await queue.take(wait=0)
         begins_at_head = scans.call_args_list[0].args[1] == b"q/jobs/"
-        assert payloads(new) == [b"new"] and begins_at_head == (claims == SEARCH.few_claims)
+        assert payloads(new) == [b"new"] and begins_at_head == (claimed == SEARCH.few_claims)
 
         await busy.release(held[0])
         took, behind_the_cursor = await seconds_for(queue.take())
@@ -409,6 +435,27 @@ def test_scans_skip_claimed_jobs_if_there_are_many(claims: int) -> None:
         assert payloads(await queue.take(wait=0)) == [b"0"]
 
     scenario()
+
+
+@in_small_world
+async def test_an_idle_worker_pauses_between_slow_scans_over_many_claims(world: World) -> None:
+    clerk = world.clerk()
+    busy, queue = clerk.queue("q", ttl=600), world.clerk().queue("q", ttl=SEARCH.rewinds_per_ttl)
+    async with clerk.batch() as batch:
+        await put_numbers(busy, SEARCH.few_claims + 1, within=batch)
+    held = await busy.take(MAX_TAKE)
+    read_keys, began, ended = store.Store.read_keys, [], []
+
+    async def slow_at_the_head(self, start, *arguments):
+        if start == b"q/jobs/":
+            began.append(world_time())
+            await asyncio.sleep(1.5)  # That is longer than the interval between two rewinds.
+            ended.append(world_time())
+        return await read_keys(self, start, *arguments)
+
+    with mock.patch.object(store.Store, "read_keys", slow_at_the_head):
+        assert await queue.take(wait=6) == [] and held[0].held
+    assert len(began) > 1 and all(start - end > 0.9 for start, end in zip(began[1:], ended, strict=False))
 
 
 @in_small_world
@@ -550,6 +597,67 @@ async def test_a_cancelled_take_releases_its_jobs_at_any_step(world: World) -> N
         await asyncio.sleep(0.5)
         assert await other.size() == len(jobs)
     assert cancelled >= 10 and {job.attempt for job in await other.take(MAX_TAKE)} == {1}
+
+
+@pytest.mark.parametrize("ending", ["clerk", "cancellation and clerk", "error"])
+def test_closing_does_not_count_the_attempt_of_a_job_that_take_has_not_returned(ending: str) -> None:
+    """With one attempt, the job would be buried although it has never run."""
+
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk, other = world.clerk(), world.clerk().queue("q", max_attempts=1)
+        queue, is_claimed = clerk.queue("q", ttl=600, max_attempts=1), asyncio.Event()
+        await queue.take(wait=1)  # It opens a watch, so closing the clerk takes several steps.
+        await queue.put("job")
+
+        async def confirm_late(*arguments):
+            is_claimed.set()
+            await asyncio.sleep(5)
+
+        with mock.patch.object(worker.Worker, "_confirm", confirm_late):
+            taking = asyncio.create_task(queue.take())
+            await is_claimed.wait()
+        if ending == "cancellation and clerk":
+            taking.cancel()
+        await (queue.__aexit__(ZeroDivisionError) if ending == "error" else clerk.close())
+        await asyncio.gather(taking, return_exceptions=True)
+        assert [job.attempt for job in await other.take(wait=0)] == [1]
+
+    scenario()
+
+
+@in_small_world
+async def test_a_repeated_renewal_does_not_bring_back_a_claim_that_has_ended(world: World) -> None:
+    clerk, find_lost = world.clerk(), claims.find_lost
+    queue = clerk.queue("q", ttl=30, max_duration=12)
+    await put_numbers(queue, 2)
+    held = await queue.take(2)
+    await clerk.delete_prefix(await anext(clerk.scan(prefix="q/", keys_only=True)))
+
+    async def find_lost_late(*arguments):
+        await asyncio.sleep(6)  # The second job reaches its `max_duration` meanwhile.
+        return await find_lost(*arguments)
+
+    with mock.patch.object(claims, "find_lost", find_lost_late):
+        await asyncio.sleep(11)
+    await asyncio.sleep(9)
+    assert not held[1].held and await queue.size() == 1
+
+
+@in_small_world
+async def test_a_log_handler_that_raises_stops_no_renewals(world: World) -> None:
+    clerk, errors = world.clerk(), []
+    queue = clerk.queue("q", ttl=TTL)
+    await put_numbers(queue, 2)
+    async with clerk.lock("lock", ttl=TTL) as lock:
+        with (
+            mock.patch.object(claims.log, "warning", side_effect=ZeroDivisionError),
+            mock.patch.object(asyncio.get_running_loop(), "call_exception_handler", errors.append),
+        ):
+            kept = (await queue.take(2))[0]  # The other job is dropped, which the clerk logs.
+            await asyncio.sleep(2 * TTL)
+        assert lock.held and kept.held
+    assert [type(error["exception"]) for error in errors] == [ZeroDivisionError]
 
 
 @in_small_world

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
+from weakref import WeakSet
 
 import pytest
 
@@ -135,6 +139,30 @@ def test_the_end_of_an_event_loop_gives_its_jobs_back(cluster, clerk) -> None:
     assert not first.held and [job.attempt for job in asyncio.run(queue.take(wait=0))] == [2]
     with pytest.raises(ClaimLost):
         asyncio.run(queue.finish(first))
+
+
+@pytest.mark.processes
+def test_a_queue_keeps_no_event_loop_that_has_ended(cluster) -> None:
+    queue, loops = cluster.async_clerk().queue("q"), WeakSet()
+
+    async def take():
+        loops.add(asyncio.get_running_loop())
+        await queue.take(wait=0)
+
+    for _ in range(4):
+        asyncio.run(take())
+    gc.collect()
+    assert len(loops) <= 1
+
+
+@pytest.mark.processes
+def test_the_attempt_counts_if_a_program_just_ends(cluster, clerk) -> None:
+    queue = clerk.queue("q", ttl=TTL)
+    queue.put("job")
+    program = f"import shardkv; jobs = shardkv.ShardClerk({cluster.controllers!r}).queue('q', ttl={TTL}).take()"
+    ended = subprocess.run([sys.executable, "-X", "dev", "-c", program], capture_output=True, timeout=60)
+    assert (ended.returncode, ended.stderr) == (0, b"")
+    assert [job.attempt for job in queue.take(wait=30)] == [2]
 
 
 @pytest.mark.processes
