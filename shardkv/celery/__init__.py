@@ -20,6 +20,7 @@ except ModuleNotFoundError as error:
 
 from shardkv.celery.backend import Backend
 from shardkv.celery.errors import TaskBuried, TooLarge
+from shardkv.celery.masking import hide_namespaced_urls
 from shardkv.celery.transport import Transport
 from shardkv.celery.worker import prepare_worker
 
@@ -29,3 +30,4 @@ __all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
 TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
 # A worker loads its transport, and so this package, just before it sends this signal.
 worker_init.connect(prepare_worker)
+hide_namespaced_urls()

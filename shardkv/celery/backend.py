@@ -10,15 +10,16 @@ from typing import Any
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
-from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.result import GroupResult, result_from_tuple
 from celery.utils.functional import _regen
 
 from shardkv import ValueTooLarge
 from shardkv.celery.chords import Chord, CompleteChord
 from shardkv.celery.errors import TooLarge, too_large
+from shardkv.celery.masking import without_token
 from shardkv.celery.options import TUNING, reject_backend_options
 from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage, outlast_outage_in_task
-from shardkv.celery.store import open_store, without_token
+from shardkv.celery.store import open_store
 from shardkv.celery.waiting import Meta, ResultWaiter
 
 DEFAULT_INTERVAL = 0.5  # Celery's default for the seconds between two calls of `on_interval`.
@@ -206,18 +207,24 @@ class Backend(KeyValueStoreBackend):
 
     def _values(self, chord: CompleteChord) -> list[Any]:
         """Return the argument of the chord's callback. Raises ChordError if a member has failed."""
-        values = []
-        for task_id, state, value in map(self.decode, chord.outcomes):
+        outcomes = [self.decode(outcome) for outcome in chord.outcomes]
+        for task_id, state, value in outcomes:
             if state in states.PROPAGATE_STATES:
                 error = self.exception_to_python(value)
                 raise exceptions.ChordError(f"Dependency {task_id} raised {error!r}") from error
-            values.append(value)
         if chord.header is None:
-            return values
-        # The outcomes are a flat list, but the callback expects a list for each nested group.
+            return [value for _, _, value in outcomes]
         header = result_from_tuple(self.decode(chord.header), self.app)
-        with allow_join_result():
-            return header.get(timeout=self.app.conf.result_chord_join_timeout)
+        return self._nested_value(header, {task_id: value for task_id, _, value in outcomes})
+
+    def _nested_value(self, result: Any, values: dict[str, Any]) -> Any:
+        """Arrange the members' values as the header is: the callback expects a list for each nested group."""
+        if isinstance(result, GroupResult):
+            return [self._nested_value(member, values) for member in result.results]
+        if result.id in values:
+            return values[result.id]
+        # Another task has reported in this member's place, so only its stored result has the value.
+        return result.get(timeout=self.app.conf.result_chord_join_timeout, disable_sync_subtasks=False)
 
 
 def _try_once(write: Callable[[], None]) -> None:

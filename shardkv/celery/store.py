@@ -78,15 +78,3 @@ def _shared_clerk(address: str, query: str) -> ShardClerk:
     if address == SCHEME and not query:
         return ShardClerk.from_env()
     return ShardClerk.from_url(f"{address}?{query}")
-
-
-def without_token(url: str, mask: str = "**") -> str:
-    """Mask the token of a URL. kombu's own function fails on a URL with several hosts."""
-    address, question_mark, query = url.partition("?")
-    login, _, hosts = address.removeprefix(SCHEME).rpartition("@")
-    if not login:
-        return url
-    user, colon, _ = login.partition(":")
-    # Without a colon, the supposed user may be a misplaced token.
-    shown = f"{user}:{mask}" if colon else mask
-    return f"{SCHEME}{shown}@{hosts}{question_mark}{query}"

@@ -16,9 +16,10 @@ from kombu.transport import virtual
 import shardkv
 from shardkv.celery.channel import Channel
 from shardkv.celery.inbox import Inbox
+from shardkv.celery.masking import without_token
 from shardkv.celery.options import broker_options
 from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage_in_task
-from shardkv.celery.store import open_store, without_token
+from shardkv.celery.store import open_store
 
 
 class Transport(virtual.Transport):

@@ -7,7 +7,7 @@ import threading
 import time
 
 import pytest
-from celery import canvas, chord, exceptions
+from celery import chord, exceptions
 from celery.app.task import Context
 from celery.result import ResultSet
 
@@ -38,6 +38,12 @@ def test_a_later_state_replaces_any_other_than_success(app):
     for state, expected in [("STARTED",) * 2, ("PROGRESS",) * 2, ("SUCCESS",) * 2, ("STARTED", "SUCCESS")]:
         app.backend.store_result("id", None, state)
         assert app.AsyncResult("id").state == expected
+
+
+def test_a_large_state_replaces_another(app):
+    for state in ("PROGRESS", "SUCCESS"):
+        app.backend.store_result("id", state[0] * 1_000_000, state)
+    assert app.AsyncResult("id").get(0)[0] == "S"
 
 
 def test_a_result_that_is_too_large_is_an_error_and_such_a_failure_is_shortened(app):
@@ -154,9 +160,9 @@ class Members:
         self._app, self._channel = app, connection.default_channel
         self.signature = chord(header, app.tasks["echo"].s().set(queue="callbacks"), app=app)
         self.result = self.signature()
-        self.requests = [Context(each.headers, **each.payload[2]) for each in self.drain("celery")]
+        self.requests = [Context(each.headers, **each.payload[2]) for each in self._drain("celery")]
 
-    def drain(self, queue):
+    def _drain(self, queue):
         return list(iter(lambda: self._channel.basic_get(queue, no_ack=True), None))
 
     def done(self, *indexes):
@@ -164,7 +170,7 @@ class Members:
             self._app.backend.mark_as_done(self.requests[index].id, index, self.requests[index])
 
     def callbacks(self):
-        return [message.payload[0][0] for message in self.drain("callbacks")]
+        return [message.payload[0][0] for message in self._drain("callbacks")]
 
 
 @pytest.fixture
@@ -239,14 +245,16 @@ def test_a_member_that_is_added_later_is_awaited(app, members):
     assert members.callbacks() == [[0, 1, 2, 9]]
 
 
-def test_a_nested_group_stays_a_list(app, connection):
-    add = app.tasks["add"]
-    members = Members(app, connection, [add.s(0, 0), chord([add.s(1, 1)], canvas.group(add.s(1), add.s(2)))])
-    first, inner = members.requests
-    app.backend.mark_as_done(inner.id, 2, inner)
-    members.requests = [first, *(Context(each.headers, **each.payload[2]) for each in members.drain("celery"))]
-    members.done(0, 1, 2)
-    assert members.callbacks() == [[0, [1, 2]]]
+def test_a_nested_group_stays_a_list(app, members):
+    first, second, third = (app.AsyncResult(request.id) for request in members.requests)
+    group_id = members.requests[0].group
+    nested = app.GroupResult("nested", [third, second, app.AsyncResult("stored")])
+    app.backend.apply_chord((group_id, [first, nested]), None)
+    app.backend.set_chord_size(group_id, 3)
+    app.backend.mark_as_done("stored", 9)
+    for number, request in enumerate(members.requests):
+        app.backend.mark_as_done(request.id, number, request, store_result=False)
+    assert members.callbacks() == [[0, [2, 1, 9]]]
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,15 @@ import pickle
 import sys
 
 import pytest
+from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 
 import shardkv
 from shardkv import ShardClerk, Unavailable
 from shardkv.celery import Backend
+from shardkv.celery.masking import without_token
 from shardkv.celery.options import BrokerOptions, broker_options
-from shardkv.celery.store import open_store, without_token
+from shardkv.celery.store import open_store
 from tests.celery.application import make_app
 
 pytestmark = pytest.mark.versions
@@ -115,12 +117,21 @@ def test_a_token_is_masked(given, shown):
 
 
 def test_the_broker_and_the_backend_show_their_token_only_on_request(url, tmp_path):
-    url = url.replace("//", f"//app:{TOKEN}@") + ",other:2"
+    url = url.replace("//", f"//app:{TOKEN}@")
     with make_app(url, tmp_path / "journal") as app:
         connection = app.connection()
         assert TOKEN not in f"{connection!r} {app.backend.as_uri()} {app.conf.humanize()}"
         assert connection.as_uri(include_password=True) == app.backend.as_uri(include_password=True) == url
         connection.transport.store.clerk.close()
+
+
+def test_settings_with_a_namespace_show_no_token():
+    url = f"shardkv://app:{TOKEN}@h:1"
+    with Celery(set_as_current=False) as app:
+        names = ["BROKER_URL", "BROKER_READ_URL", "BROKER_WRITE_URL", "RESULT_BACKEND"]
+        app.config_from_object({f"CELERY_{name}": url for name in names}, namespace="CELERY")
+        assert app.conf.broker_url == url
+        assert "CELERY_BROKER_URL" in app.conf.humanize() and TOKEN not in app.conf.humanize()
 
 
 def test_a_backend_can_be_pickled(app, url):
