@@ -56,6 +56,9 @@ class Tuning:
 
     # The pause after a failed request. The clerk has already retried that request until its timeout.
     retry_seconds: float = 1.0
+    # The pause between two batches of acknowledgements or events. A commit costs as much CPU as several
+    # whole tasks cost the worker. Nothing waits for these writes, so larger batches are nearly free.
+    batch_pause_seconds: float = 0.025
     # The most tasks that one transaction claims.
     max_batch: int = 64
     # The most messages of one kind that wait in a process's memory, unless a prefetch limit says otherwise.

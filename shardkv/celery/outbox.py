@@ -1,4 +1,4 @@
-"""Write-behind batching: whatever gathers while one batch is being sent becomes the next batch.
+"""Write-behind batching: whatever gathers while one batch is sent, or shortly after, becomes the next batch.
 
 So a worker's event loop never waits for the cluster when it acknowledges a task or sends an event.
 """
@@ -59,6 +59,7 @@ class Outbox(Generic[T]):
         except Exception:  # The executor would hide the error.
             log.exception("a background write has failed unexpectedly")
             return
+        # The pause follows a batch instead of preceding it, so that a single item is never delayed.
+        self._closed.wait(TUNING.retry_seconds if unsent else TUNING.batch_pause_seconds)
         if unsent:
-            self._closed.wait(TUNING.retry_seconds)
             self.add(*unsent)
