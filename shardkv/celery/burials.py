@@ -21,7 +21,7 @@ from shardkv.celery import messages
 from shardkv.celery.errors import TaskBuried
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
-from shardkv.celery.outages import OUTAGE_ERRORS
+from shardkv.celery.outages import OUTAGE_ERRORS, is_terminating
 from shardkv.celery.store import Store
 
 log = logging.getLogger(__name__)
@@ -46,6 +46,8 @@ class Burials:
             with suppress(LockTimeout), lock:
                 for job in queue.buried():
                     self._fail(job)
+                    if is_terminating():  # Celery then records no failures, so another worker has to.
+                        return
                     queue.discard(job)
 
     def _fail(self, job: BuriedJob[bytes]) -> None:

@@ -34,7 +34,7 @@ def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
         try:
             return call()
         except OUTAGE_ERRORS as error:
-            if retries >= max_retries or _is_terminating():
+            if retries >= max_retries or is_terminating():
                 raise
             log.warning("the cluster cannot serve a request, so it will be repeated: %s", error)
         retries += 1
@@ -49,7 +49,8 @@ def outlast_outage_in_task(call: Callable[[], T]) -> T:
     return outlast_outage(call)
 
 
-def _is_terminating() -> bool:
-    # During a cold shutdown, this holds True or an exit code, which may be 0.
+def is_terminating() -> bool:
+    """Return whether this process is a worker that has begun a cold shutdown."""
+    # The flag then holds True or an exit code, which may be 0.
     flag = worker_state.should_terminate
     return flag is not None and flag is not False

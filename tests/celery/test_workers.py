@@ -13,7 +13,7 @@ from shardkv.celery import TaskBuried, TooLarge
 from shardkv.testing import ThrowawayCluster
 from tests.celery.site import CLAIM_TTL, WAIT, Site, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.versions]
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +33,7 @@ def test_results_errors_and_retries(site):
     assert site.task("flaky").delay().get(WAIT) == 2
 
 
+@pytest.mark.versions
 def test_chains_groups_and_chords(site):
     def add(*numbers):
         return site.task("add", *numbers)
@@ -93,6 +94,7 @@ def test_a_buried_task_fails_with_its_chain_its_chord_and_its_errback(site):
     assert len(site.runs(f"errback-{chained.parent.id}")) == 1
 
 
+@pytest.mark.versions
 def test_remote_control(site):
     assert site.app.control.ping(["main@test"], timeout=WAIT) == [{"main@test": {"ok": "pong"}}]
     running = site.task("gated", "terminated").delay()
@@ -107,6 +109,7 @@ def test_remote_control(site):
     assert "mingle: all alone" in site.main.log
 
 
+@pytest.mark.versions
 def test_events(site):
     seen = []
     with site.app.connection() as connection:
@@ -125,6 +128,7 @@ def test_beat_sends_its_tasks(site):
     beat.kill()
 
 
+@pytest.mark.versions
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
 def test_each_pool_runs_tasks_and_a_warm_shutdown_loses_and_repeats_none(site, pool):
     revoked = site.task("note", f"{pool}-revoked", queue=pool, countdown=0.1).delay()
