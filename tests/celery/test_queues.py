@@ -90,13 +90,12 @@ def test_the_queues_of_a_channel_share_its_prefetch_limit_and_take_turns(app, co
     order = []
     for _ in range(8):
         message = receiver.next()
-        assert stats(app, "a").running + stats(app, "b").running <= 2, "one acknowledgement may be on its way"
+        with pytest.raises(TimeoutError):  # The one slot is taken.
+            connection.drain_events(timeout=0.01)
         order.append(message.delivery_info["routing_key"])
         message.ack()
     assert order.count("a") >= 3 and order.count("b") >= 3
     receiver.next()
-    with pytest.raises(TimeoutError):
-        connection.drain_events(timeout=0.05)
     receiver.channel.basic_qos(0, 2)
     receiver.next()
 

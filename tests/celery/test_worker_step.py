@@ -107,7 +107,7 @@ def test_an_unknown_task_fails_too_and_another_message_is_only_deleted(app, buri
 
 
 def test_a_buried_task_stays_until_one_worker_has_recorded_its_failure(app, burials, fail, monkeypatch):
-    result = app.tasks["add"].delay(1, 2)
+    app.tasks["add"].delay(1, 2)
     bury(app)
     with monkeypatch.context() as patch:
         patch.setattr(worker_state, "should_terminate", True)
