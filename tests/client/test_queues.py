@@ -211,6 +211,24 @@ async def test_finish_applies_its_writes_once_also_in_another_group(world: World
     assert await totals.get("sent") == b"2" and not second.held
 
 
+@in_world(controllers=1, replicas=1)
+async def test_a_finish_whose_other_group_is_down_stalls_the_queue_until_it_returns(world: World) -> None:
+    clerk, total = world.clerk(), b"\xf0sent"
+    queue, other = clerk.queue("\x01q", ttl=60), world.clerk().queue("\x01q", ttl=60)
+    await clerk.put(total, "0")
+    await put_numbers(queue, 2)
+    (job,) = await queue.take()
+    (replica,) = world.of(clerk._core.locate(total)[1])
+    world.network.isolate(replica.address, [*world.processes, *world.clerk_hosts])
+    finishing = asyncio.create_task(queue.finish(job, atomic=clerk.atomic().add(total)))
+    await asyncio.sleep(0.5)
+    with pytest.raises(DeadlineExceeded):
+        await other.take(timeout=1)
+    world.network.heal()
+    await finishing
+    assert payloads(await other.take(2)) == [b"1"] and await clerk.get(total) == b"1"
+
+
 @in_small_world
 async def test_codecs_namespaces_and_names_that_overlap(world: World) -> None:
     clerk = world.clerk()
