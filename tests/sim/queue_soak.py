@@ -13,8 +13,10 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
+from unittest import mock
 
 from shardkv.client import AsyncShardClerk, ShardKVError
+from shardkv.client.queues import clock
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from tests.sim import loop
 from tests.sim.faults import ADMIN_SECONDS, Faults
@@ -110,7 +112,11 @@ def run_seed(seed: int) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
 
     async def run() -> Counter[str]:
-        return await Scenario(seed).run()
+        exact_ns = clock.wall_time_ns
+        # With a coarse clock, different jobs are due at the same time, and so is a job and its retry.
+        tick_ns = clock.NS_PER_SECOND if seed % 5 == 1 else 1
+        with mock.patch.object(clock, "wall_time_ns", lambda: exact_ns() // tick_ns * tick_ns):
+            return await Scenario(seed).run()
 
     with loop.logging_disabled():
         return loop.run(run(), limit=LIMIT_SECONDS)
