@@ -7,7 +7,7 @@ has asked for. It runs only while something is held.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import traceback
 from typing import Protocol
 
 from shardkv.wire.util import platform
@@ -73,8 +73,6 @@ def _renew_due(holder: Renewable, now: float) -> float | None:
     """Call one holder. Its exception, as from a program's log handler, must not end all renewals."""
     try:
         return holder.renew_due(now)
-    except Exception as error:
-        context = {"message": "a clerk could not start its renewals, and will try again", "exception": error}
-        with suppress(Exception):  # The report may go to the same log handler.
-            asyncio.get_running_loop().call_exception_handler(context)
+    except Exception:
+        traceback.print_exc()  # Logging it could fail in the same handler. The `logging` module does likewise.
         return now

@@ -102,7 +102,7 @@ def holds_nothing(clerk):
     # The clerk's thread may finish a coroutine while its frame is being read, so this list keeps them alive.
     coroutines = [task.get_coro() for task in list(core.snapshots._kept_alive.values())]
     is_pinned = any((frame := each.cr_frame) and frame.f_locals["pins"]() for each in coroutines)
-    has_jobs = any(getattr(holder, "claims", None) for holder in list(core.renewals._holders))
+    has_jobs = any(holder._claims for holder in list(core.renewals._holders) if holder is not core.keep_alive)
     return not (core.keep_alive._leases or core.reservations.active or is_pinned or has_jobs)
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
+from contextlib import redirect_stderr
 from datetime import timedelta
+from io import StringIO
 from unittest import mock
 
 import pytest
@@ -664,18 +666,18 @@ async def test_a_repeated_renewal_does_not_bring_back_a_claim_that_has_ended(wor
 
 @in_small_world
 async def test_a_log_handler_that_raises_stops_no_renewals(world: World) -> None:
-    clerk, errors = world.clerk(), []
+    clerk, errors = world.clerk(), StringIO()
     queue = clerk.queue("q", ttl=TTL)
     await put_numbers(queue, 2)
     async with clerk.lock("lock", ttl=TTL) as lock:
         with (
             mock.patch.object(claims.log, "warning", side_effect=ZeroDivisionError),
-            mock.patch.object(asyncio.get_running_loop(), "call_exception_handler", errors.append),
+            redirect_stderr(errors),
         ):
             kept = (await queue.take(2))[0]  # The other job is dropped, which the clerk logs.
             await asyncio.sleep(2 * TTL)
         assert lock.held and kept.held
-    assert [type(error["exception"]) for error in errors] == [ZeroDivisionError]
+    assert errors.getvalue().count("\nZeroDivisionError") == 1
 
 
 @in_small_world
