@@ -74,14 +74,15 @@ def measure(variables: dict[str, str], pids: Sequence[int], tasks: int) -> Figur
     }
 
     for name, task in {"without results": plain, "with results and `acks_late`": with_result}.items():
+        queue = task.name  # Redis may still be reading the previous queue, so each measurement has its own.
         others_before, own_before = sum(map(cpu_seconds, pids)), time.process_time()
         for _ in range(tasks):
-            task.apply_async(queue="backlog")
+            task.apply_async(queue=queue)
         own = time.process_time() - own_before
-        app.control.add_consumer("backlog")
+        app.control.add_consumer(queue)
         starts = start_times(journal, tasks)
         # The reply also gives the last acknowledgements time to be counted.
-        app.control.cancel_consumer("backlog", reply=True, limit=1, timeout=WAIT_SECONDS)
+        app.control.cancel_consumer(queue, reply=True, limit=1, timeout=WAIT_SECONDS)
         others = sum(map(cpu_seconds, pids)) - others_before
         figures[f"CPU per task {name}, ms"] = (own + others) / tasks * 1000
         figures[f"tasks/s {name}"] = tasks / (max(starts) - min(starts))
