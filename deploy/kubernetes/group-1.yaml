@@ -86,4 +86,5 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
+        # `kubectl apply` cannot change this size. To enlarge the volumes, patch their claims instead.
         resources: {requests: {storage: 20Gi}}

@@ -35,5 +35,7 @@ def test_replicas_that_are_started_by_hand_serve_and_protect_their_majority(tmp_
         reader.type("kubectl delete pvc data-shardkv-group-1-2 --wait=false")
         reader.type("kubectl delete pod shardkv-group-1-2")
         reader.wait_for(lambda: "is excluded" in reader.attempt("kubectl logs shardkv-group-1-2").stdout)
+        probe = "kubectl exec shardkv-group-1-2 -- shardkv health 127.0.0.1:7400"
+        assert "NOT_SERVING" in reader.attempt(probe).stderr
         assert not reader.may_evict("shardkv-group-1-0")
         assert reader.type(f"{SHARDKV} get key").strip() == "value"

@@ -144,6 +144,11 @@ def test_renewed_certificates_are_used_without_a_restart_and_the_old_ones_are_re
         refusal = reader.attempt(f"kv count --tls-cert /tmp/old/{name}.pem --tls-key /tmp/old/{name}.key")
         assert refusal.returncode and "revoked" in refusal.stderr
     application.write("renewed")
+
+    reader.type(revoke.replace("--node $domain --for-user root --keep-newest", "--for-user app"))
+    assert "revoked" in application.attempt("shardkv count").stderr
+    application.renew_certificate()
+    reader.wait_for(lambda: application.attempt("shardkv count").returncode == 0)
     reader.wait_until_archived()
 
     assert not [name for name, secret in reader.get("secrets").items() if "ca.key" in secret["data"]]
@@ -215,6 +220,13 @@ def test_a_lost_cluster_is_restored_from_the_volume_of_the_archiver(reader, appl
     assert application.incomplete_batches() == []
 
     # The new location protects the restored keys too.
+    reader.wait_until_archived()
+    assert keys_in_drill(reader) == keys_in_cluster(reader)
+
+
+def test_an_archiver_that_has_lost_its_volume_makes_a_new_backup(reader, application):
+    reader.type("destroy-volume backups-shardkv-archiver-0")
+    reader.type("kubectl delete pvc/backups-shardkv-archiver-0 pod/shardkv-archiver-0")
     reader.wait_until_archived()
     assert keys_in_drill(reader) == keys_in_cluster(reader)
 

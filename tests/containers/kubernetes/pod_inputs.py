@@ -31,6 +31,16 @@ class PodInputs:
             raise Waiting("ErrImagePull", f"the registry has only {self._image_name}")
         variables = self._variables(pod, container)
         words = [*container.get("command", self._image.entrypoint), *container.get("args", ())]
+        mounts = [
+            (volumes[mount["name"]], mount["mountPath"], mount.get("readOnly", False))
+            for mount in container["volumeMounts"]
+            if mount["name"] in volumes
+        ]
+        if not container.get("securityContext", {}).get("readOnlyRootFilesystem"):
+            # All containers share the image's files, so only /tmp of a writable root is writable.
+            scratch = Path(tempfile.mkdtemp(dir=directory))
+            scratch.chmod(0o1777)
+            mounts.insert(0, (scratch, "/tmp", False))
         security = pod["spec"]["securityContext"]
         return Launch(
             hostname=pod["metadata"]["name"],
@@ -39,11 +49,7 @@ class PodInputs:
             user=security["runAsUser"],
             group=security["runAsGroup"],
             fs_group=security["fsGroup"],
-            mounts=[
-                (volumes[mount["name"]], mount["mountPath"], mount.get("readOnly", False))
-                for mount in container["volumeMounts"]
-                if mount["name"] in volumes
-            ],
+            mounts=mounts,
         )
 
     def has_lost_a_volume(self, pod):
