@@ -1,7 +1,7 @@
 """Measures the work queue: `python -m bench.queues [cost|backlog|idle]…`.
 
 cost      The servers' CPU time per job, beside that of a lone caller's put, in alternating rounds.
-backlog   The rate at which one worker drains each tenth of a backlog of a million jobs.
+backlog   The rate of one worker with batches of 16, after each tenth of a backlog of a million jobs.
 idle      The time from `put` until an idle worker has the job, and the servers' CPU time, by number of workers.
 
 Each uses one group of three durable replicas, and payloads of 100 bytes.
@@ -18,6 +18,7 @@ from bench.command import chosen_scenarios
 from bench.cpu import cpu_seconds
 from bench.live import LiveCluster
 from shardkv.client import AsyncQueue, Queue, ShardClerk
+from shardkv.client.queues.options import MAX_TAKE
 
 PAYLOAD = bytes(100)
 BATCH = 16
@@ -79,19 +80,26 @@ def cost(jobs: int = 1600) -> None:
         print(f"{name}: {median(own) * 1e6:,.0f} µs of the servers' CPU, or {median(ratios):.2f} plain puts")
 
 
-def backlog(jobs: int = 1_000_000) -> None:
+def backlog(jobs: int = 1_000_000, sample: int = 3200) -> None:
     with new_cluster() as cluster, cluster.clerk() as clerk:
         queue = clerk.queue("jobs")
         fill(clerk, queue, jobs, FILL_BATCH)
-        tenth = jobs // 10
-        for number in range(1, 11):
-            began, cpu_before = time.monotonic(), server_cpu_seconds(cluster)
-            drain(queue, tenth, BATCH)
-            rate = tenth / (time.monotonic() - began)
-            cpu = (server_cpu_seconds(cluster) - cpu_before) / tenth
-            shards = len(cluster.json("admin", "query")["shards"])
-            line = f"{rate:,.0f} jobs/s, {cpu * 1e6:,.0f} µs of the servers' CPU per job, shards: {shards}"
-            print(f"tenth {number}: {line}", flush=True)
+        for left in range(jobs, 0, -jobs // 10):
+            _print_rate(cluster, queue, left, sample)
+            # The largest batches shorten the run. They leave as many tombstones as small ones do.
+            is_last = left == jobs // 10
+            drain(queue, jobs // 10 - sample * (1 + is_last), MAX_TAKE)
+        _print_rate(cluster, queue, sample, sample)
+
+
+def _print_rate(cluster: LiveCluster, queue: Queue[bytes], left: int, sample: int) -> None:
+    began, cpu_before = time.monotonic(), server_cpu_seconds(cluster)
+    drain(queue, sample, BATCH)
+    rate = sample / (time.monotonic() - began)
+    cpu = (server_cpu_seconds(cluster) - cpu_before) / sample
+    print(
+        f"{left:,} jobs left: {rate:,.0f} jobs/s, {cpu * 1e6:,.0f} µs of the servers' CPU per job", flush=True
+    )
 
 
 def idle(jobs: int = 200) -> None:
