@@ -35,7 +35,7 @@ class Entry(Generic[ValueT]):
     version: int | None = field(default=None, compare=False, repr=False)
     """The key's version, for `put_if`, `delete_if` and `expect_version`. It rises with each write of the key,
     and never repeats. It is None if it is unknown: below feature level 6, for a transaction's own write, and in
-    the transactions and snapshots of servers up to 0.8. Comparisons of entries ignore it."""
+    the transactions and snapshots of servers up to 0.8. Two entries that differ only in it are equal."""
 
 
 # The pickles of releases up to 0.7 have no version, which the constructor supplies. Early versions of Python

@@ -155,8 +155,8 @@ class AsyncQueue(Generic[ValueT]):
     async def close(self) -> None:
         """Release this worker's jobs. Waiting and later calls of `take` and `wait` raise ClerkClosed.
 
-        The end of a `with` block does the same. If an error ends the block, the attempts count as failed. They
-        also do if the clerk is closed before the queue. If the program just ends, it counts as a dead worker.
+        The end of a `with` block does the same. But the jobs' attempts count as failed if an error ends the
+        block, or if the clerk is closed before the queue. A program that just ends counts as a dead worker.
         """
         await self._close(counts_attempts=False)
 
@@ -200,6 +200,8 @@ class AsyncQueue(Generic[ValueT]):
         Due times come from the producer's clock, and workers compare them with their own. If you repeat the
         call after OutcomeUnknown, the job may be added twice.
         """
+        if self._translator.codec is BYTES and not isinstance(payload, str | bytes | bytearray | memoryview):
+            raise TypeError("a payload must be bytes or str, unless the queue has a codec, as in `codec=JSON`")
         data = check_payload(self._translator.encode(payload))
         clock = self._clerk._job_clock
         job_id = clock.new_id()
@@ -241,8 +243,8 @@ class AsyncQueue(Generic[ValueT]):
     async def wait(self, timeout: Ttl | None = None) -> bool:
         """Wait until `take` may find a job, and return True, or return False after `timeout` seconds.
 
-        It claims nothing, which suits a worker that shares its capacity among several queues. True is only a
-        hint, and comes at least five times per TTL. Call `take` before you wait again.
+        It claims nothing, which suits a worker that shares its capacity among several queues. It also returns
+        True five times per TTL, in case a job is free unnoticed. Call `take` before you wait again.
         """
         seconds = check_wait(timeout)
         worker = self._workers.worker_for(self._clerk._queue_store())

@@ -143,7 +143,8 @@ class Mirror(Mapping[KeyT, ValueT]):
         a version, the mirror shows this write or a later one. After OutcomeUnknown or an interruption, the
         write shows only when the watch delivers it.
 
-        After None, `wait` until the key's entry changes. An immediate retry would repeat the stale version.
+        After None, `wait` until the key has another version, because an immediate retry would repeat the stale
+        one. Compare the versions themselves: two entries with the same value are equal.
         Raises ValueError if the key is outside the mirror's range.
         """
         return self._write_blocking(self._new_write(key, self._encode(value)), version, ttl, timeout)

@@ -286,7 +286,7 @@ def closed_queue_error(name: bytes) -> ShardKVError:
 
 def log_burial(name: bytes, job_id: str, attempts: int) -> None:
     log.warning(
-        "queue %s: job %s is buried after %s: `shardkv queue NAME --buried` lists such jobs",
+        "queue %s: job %s is buried after %s",
         quoted(name),
         job_id,
         plural(attempts, "attempt"),

@@ -78,20 +78,25 @@ def broker_options(given: Mapping[str, Any]) -> BrokerOptions:
     """Parse `broker_transport_options`. Raises ImproperlyConfigured."""
     names = [field.name for field in fields(BrokerOptions)]
     own = {name: value for name, value in given.items() if name not in KOMBU_OPTIONS}
-    for name in own:
-        if name not in names:
-            advice = ADVICE.get(name, f"its options are {', '.join(names)}")
-            raise ImproperlyConfigured(f"shardkv has no option {name!r} in broker_transport_options: {advice}")
+    unknown = [name for name in own if name not in names]
+    _reject_unknown(unknown, "broker_transport_options", f"its options are {', '.join(names)}")
     return BrokerOptions(**own)
 
 
 def reject_backend_options(given: Mapping[str, Any]) -> None:
     """Raise ImproperlyConfigured unless `result_backend_transport_options` is empty."""
-    for name in given:
-        advice = ADVICE.get(name, "remove it")
-        raise ImproperlyConfigured(
-            f"shardkv has no option {name!r} in result_backend_transport_options: {advice}"
-        )
+    _reject_unknown(list(given), "result_backend_transport_options", "remove it")
+
+
+def _reject_unknown(unknown: list[str], setting: str, default_advice: str) -> None:
+    """Name all of them at once, because an application that comes from Redis often has several."""
+    if not unknown:
+        return
+    first, *others = unknown
+    text = f"shardkv has no option {first!r} in {setting}: {ADVICE.get(first, default_advice)}"
+    if others:
+        text += f". It does not have {', '.join(map(repr, others))} either"
+    raise ImproperlyConfigured(text)
 
 
 def _check_number(name: str, value: Any, types: tuple[type, ...], low: int, high: int) -> None:

@@ -16,6 +16,7 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cache
 from urllib.parse import quote, unquote_plus
@@ -27,6 +28,7 @@ from shardkv.celery.options import BrokerOptions
 
 SCHEME = "shardkv://"
 DEFAULT_PREFIX = "celery/"
+_DATABASE_NUMBER = re.compile(r":\d+/\d+$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +67,16 @@ def open_store(url: object, setting: str) -> Store:
             clerk_options.append(option)
     if len(prefixes) > 1 or "" in prefixes:
         raise ImproperlyConfigured(f"the option prefix in {setting} must appear once, and not be empty")
+    if _DATABASE_NUMBER.search(address):
+        raise ImproperlyConfigured(
+            f"{setting} ends with a database number, as for Redis: remove it, and add ?prefix=PREFIX/ if "
+            "several applications share the cluster"
+        )
     try:
         clerk = _shared_clerk(address, "&".join(clerk_options))
     except ValueError as error:
-        raise ImproperlyConfigured(f"{setting} is invalid: {error}") from None
+        hint = ". Celery's URL also has the option prefix" if clerk_options else ""
+        raise ImproperlyConfigured(f"{setting} is invalid: {error}{hint}") from None
     return Store(clerk, prefixes[0] if prefixes else DEFAULT_PREFIX)
 
 

@@ -49,7 +49,11 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Transport:
         """Read a key, so that a wrong address, login or prefix is an error now, and not an idle worker."""
-        outlast_outage_in_task(partial(self.store.clerk.get, self.store.folder("queues")))
+        try:
+            outlast_outage_in_task(partial(self.store.clerk.get, self.store.folder("queues")))
+        except shardkv.PermissionDenied as error:
+            advice = f"All keys begin with {self.store.prefix!r}, which the URL's option prefix changes"
+            raise shardkv.PermissionDenied(f"{error}. {advice}") from None
         return self
 
     def create_channel(self, connection: Any) -> Channel:

@@ -69,7 +69,7 @@ def test_a_limited_user_works_within_its_prefix_and_its_token_shows_nowhere(site
 
 def test_a_prefix_that_the_user_may_not_use_is_an_error(site):
     app = make_app(site.url.replace(PREFIX, "other/"), site.directory / "unused")
-    with app, pytest.raises(PermissionDenied, match="other/"):
+    with app, pytest.raises(PermissionDenied, match=r"begin with 'other/', which the URL's option prefix"):
         app.tasks["add"].delay(1, 2)
 
 

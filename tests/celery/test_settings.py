@@ -72,6 +72,9 @@ def test_a_url_without_hosts_uses_the_environment(group, monkeypatch):
         ),
         ({"result_backend": f"shardkv://{TOKEN}@h:1"}, "result_backend is invalid: the user has no token"),
         ({"result_backend": "shardkv"}, "result_backend must be a URL"),
+        ({"broker_url": "shardkv://h:1/0"}, "broker_url ends with a database number"),
+        ({"broker_url": "shardkv://h:1?prefx=a/"}, "also has the option prefix"),
+        ({"broker_transport_options": {"visibility_timeout": 1, "sep": ":"}}, "does not have 'sep' either"),
         ({"result_backend_transport_options": {"global_keyprefix": "a"}}, r"add \?prefix="),
     ],
 )

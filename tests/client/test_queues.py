@@ -287,7 +287,7 @@ async def test_bad_arguments_change_nothing(world: World) -> None:
         (ValueError, "delay", queue.put("x", delay=float("nan"))),
         (ValueError, "10 years", queue.retry(job, delay=1e9)),
         (TypeError, "delay", queue.put("x", delay=True)),
-        (TypeError, "bytes or str", queue.put(7)),
+        (TypeError, "codec=JSON", queue.put({"to": "ada"})),
         (TypeError, "`within` takes", queue.put("x", within=clerk)),
         (ValueError, "count", queue.take(0)),
         (ValueError, "count", queue.take(MAX_TAKE + 1)),
