@@ -869,3 +869,63 @@ async def test_an_earlier_holder_stops_renewing_a_job_that_has_come_back(world: 
         await clerk.put(key, entry.value, ttl=entry.ttl)
     took, (again,) = await seconds_for(world.clerk().queue("q").take(wait=2 * TTL))
     assert took <= TTL + 0.2 and again.id == job.id and not job.held
+
+
+# ---- What keeps many workers cheap
+
+
+@in_small_world
+async def test_another_workers_finish_causes_no_scan_and_closing_ends_a_wait_at_once(world: World) -> None:
+    busy, idle = world.clerk().queue("q", ttl=600), world.clerk().queue("q", ttl=600)
+    await busy.put("job")
+    held = await busy.take()
+    waiting = asyncio.create_task(idle.take())
+    await asyncio.sleep(1)
+    with count_scans() as scans:
+        await busy.finish(*held)
+        await asyncio.sleep(1)
+    assert scans.call_count == 0
+    await idle.close()
+    with pytest.raises(ClerkClosed):
+        await asyncio.wait_for(waiting, 0.1)
+
+
+@in_small_world
+async def test_workers_spread_out_after_conflicts_and_a_lone_one_returns_to_the_order(world: World) -> None:
+    clerk = world.clerk()
+    queues = [world.clerk().queue("q") for _ in range(4)]
+    async with clerk.batch() as batch:
+        await put_numbers(clerk.queue("q"), 200, within=batch)
+
+    async def work(queue, count):
+        numbers = []
+        for _ in range(count):
+            (job,) = await queue.take()
+            await queue.finish(job)
+            numbers.append(int(job.payload))
+        return numbers
+
+    commit = store.StoreTransaction.commit
+    with mock.patch.object(store.StoreTransaction, "commit", autospec=True, side_effect=commit) as commits:
+        await asyncio.gather(*[work(queue, 15) for queue in queues])
+    conflicts = commits.call_count - 2 * 60
+    assert 0 < conflicts < 30
+    for queue in queues:
+        (own,) = queue._workers._by_core.values()
+        if own._spread >= 2:
+            break
+    last = (await work(queue, 100))[-20:]
+    assert last == sorted(last) and own._spread == 1
+
+
+@in_small_world
+async def test_a_buried_job_is_put_back_only_into_its_own_queue(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", max_attempts=1)
+    await queue.put("job")
+    await queue.retry(*await queue.take())
+    (buried,) = [job async for job in queue.buried()]
+    for call in (clerk.queue("other").put_back, clerk.queue("other").discard):
+        with pytest.raises(ValueError, match="belongs to another queue"):
+            await call(buried)
+    assert (await queue.stats()).buried == 1

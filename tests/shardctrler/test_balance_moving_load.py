@@ -12,7 +12,7 @@ import pytest
 from shardkv import AsyncQueue
 from shardkv.server.reports.key_survival import MAX_WITNESSES, KeySurvival
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.split_keys import find_split_key
+from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequential_keys, hot_key
 from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.frames import after_prefix
@@ -159,3 +159,18 @@ def test_a_busy_queue_stays_in_one_shard(names: list[str], delay: float, expecte
         mock.patch("shardkv.state.shard_load.MIN_STRIDE", 3),
     ):
         scenario()
+
+
+@pytest.mark.parametrize("missing", [0, 1])
+def test_a_hot_key_needs_enough_samples(missing: int) -> None:
+    samples = [[b"hot"] * (OPTIONS.min_sampled_keys - missing)]
+    assert hot_key(samples) == (None if missing else b"hot")
+
+
+def test_one_key_that_is_written_again_and_again_is_not_sequential() -> None:
+    def windows(step: int) -> list[list[bytes]]:
+        return [
+            [b"%d" % (9 - age * step)] * OPTIONS.min_sampled_keys for age in range(OPTIONS.decision_windows)
+        ]
+
+    assert has_sequential_keys(windows(step=1)) and not has_sequential_keys(windows(step=0))
