@@ -8,12 +8,16 @@ import pytest
 
 from shardkv.node.agent import NodeAgent
 from shardkv.observe.diagnosis import problems
-from shardkv.observe.nodes import node_notes
+from shardkv.observe.node_advice import machine_problems, rebuild_problems
+from shardkv.observe.nodes import REVOKED_ADVICE, node_notes, node_problems
 from shardkv.observe.overview import Overview
 from shardkv.observe.pods import Pod, pod_of
-from shardkv.shardctrler.nodes_pb2 import NodeList
+from shardkv.observe.replica_problems import replica_problems
+from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.status import NodeReport, ReplicaStatus
+from shardkv.wire.calls import Code, Rejection
+from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.cases import cases
 from tests.cli.test_node_advice import problem_lines, status
 from tests.sim.console import Console
@@ -189,3 +193,65 @@ def test_a_volume_that_was_only_down_during_rebuild_map_is_not_called_useless():
     listed.nodes.add(node={"id": 1, "address": "shardkv-3.shardkv.prod.svc:7400"}, silent_ms=60_000)
     (note,) = node_notes(listed)
     assert "If the pod still has a disk that was given up, `kubectl delete" in note and "needs" not in note
+
+
+@pytest.mark.parametrize("has_login", [False, True])
+@pytest.mark.parametrize("is_pod", [False, True])
+def test_a_command_uses_the_login_that_a_node_reports(is_pod, has_login):
+    address = "kv-0.nodes.prod.svc:7400" if is_pod else "a:7400"
+    report = NodeReport(address=address, is_member=True, login=["--secret-file", "/s"] if has_login else None)
+    (text,) = rebuild_problems(
+        Overview(Config(), nodes=NodeList(is_recovering=True), reports={address: report})
+    )
+    assert (f"--controllers {address} --secret-file /s`" in text) == has_login
+    assert ("`kubectl exec -n prod kv-0 -- shardkv admin rebuild-map" in text) == is_pod
+    assert ("with a node's certificate" in text) == (not is_pod and not has_login)
+
+
+@pytest.mark.parametrize(
+    "controller", ["starts", "replies", "rejects the login", "keeps exiting", "is unknown"]
+)
+def test_old_disks_are_in_doubt_only_while_the_controller_that_would_know_is_starting(controller):
+    hosted = HostedReplica(gid=0, address="a:3", failure="crash" if controller == "keeps exiting" else "")
+    overview = Overview(
+        Config(),
+        controllers=dict.fromkeys(["a:3", "b:3", "c:3"]),
+        reports={"a:1": NodeReport(address="a:1", is_member=True, replicas=[hosted]), "b:1": None},
+        failure=ControllerUnavailable("no leader"),
+    )
+    if controller == "replies":
+        overview.controllers["a:3"] = ReplicaStatus(members=Members(voters={"1": "a:3"}))
+    if controller == "is unknown":
+        overview.controllers.clear()
+    if controller == "rejects the login":
+        overview.rejections["a:3"] = Rejection.parse(Code.DENIED, "wrong login")
+    (text,) = machine_problems(overview)
+    assert ("unless a recovery has given up its disk" in text) == (controller == "starts")
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+@pytest.mark.parametrize("has_revocations", [False, True])
+def test_a_new_certificate_is_advised_only_after_a_revocation_and_for_a_disk_that_may_start(
+    has_revocations, is_given_up
+):
+    listed, replica = NodeList(), Assignment(gid=1, replica=4, state=Assignment.JOINING)
+    listed.nodes.add(node={"id": 1, "address": "a:1"}, silent_ms=60_000, replicas=[replica])
+    (text,) = node_problems(listed, has_revocations=has_revocations, abandoned=[4] if is_given_up else [])
+    assert (REVOKED_ADVICE in text) == (has_revocations and not is_given_up)
+
+
+@pytest.mark.parametrize("is_pod", [False, True])
+@pytest.mark.parametrize(
+    ("disks", "start"),
+    [
+        ({"is_given_up": True}, " takes no part: "),
+        ({"refuses": {"2": "ab"}, "given_up": [2]}, " drops messages from replica 2: "),
+    ],
+)
+def test_a_disk_that_runs_although_it_was_given_up_is_reported(disks, start, is_pod):
+    address = "kv-0.nodes.prod.svc:7404" if is_pod else "a:4"
+    healthy, affected = ReplicaStatus(), ReplicaStatus(disks=DiskIdentities(**disks))
+    assert replica_problems(healthy, {address: healthy}, has_nodes=True) == []
+    (text,) = replica_problems(affected, {address: affected}, has_nodes=True)
+    assert text.startswith(f"{start}`shardkv recover` has given it up")
+    assert ("delete its pod" if is_pod else "stop that node") in text

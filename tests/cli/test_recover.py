@@ -1,14 +1,16 @@
-"""What `recover` rejects, on directories without processes. tests/node/test_recover.py has a real node."""
+"""`recover` on directories without processes. tests/node/test_recover.py has a real node."""
 
 import asyncio
 import os
 import socket
 from contextlib import ExitStack, closing
+from random import Random
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin import recovery
+from shardkv.admin import ownership, recovery
 from shardkv.admin.ownership import as_owner_of
 from shardkv.admin.stored_members import UnlockedDirectory, read_membership
 from shardkv.cli.main import main
@@ -18,7 +20,13 @@ from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_req
 from shardkv.process.wiring import ROCKS
 from shardkv.raft.corruption import CORRUPTION_FILE
 from shardkv.raft.disk import RealDirectory
+from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
+from shardkv.raft.replica import STAMP
+from shardkv.raft.wal import open_wal, read_log
+from shardkv.shardctrler.shardctrler_pb2 import AdminRequest
+from shardkv.state import commands
 from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.kv.features import Feature
 
 
 @pytest.fixture
@@ -148,3 +156,49 @@ def test_a_corrupt_file_of_one_database_changes_no_directory(replica, tmp_path, 
     done = recover(good, bad)
     assert done.exit_code == 1 and "SUMS" in done.stderr, done.output
     assert not is_recovered(good) and not is_pause_requested(good)
+
+
+def last_entry(data):
+    return read_log(UnlockedDirectory(data)).entries[-1]
+
+
+def test_a_recovered_controller_logs_that_its_map_is_in_doubt(replica):
+    data = replica(0)
+    assert recover(data).exit_code == 0
+    assert last_entry(data).kind is EntryKind.COMMAND
+    assert AdminRequest.FromString(last_entry(data).data[STAMP.size :]).recovered
+
+
+def test_a_recovered_group_skips_the_fencing_tokens_that_may_be_lost(replica):
+    async def log_command(directory, command):
+        wal, _ = await open_wal(directory, Random(0))
+        with closing(wal):
+            await wal.append(HardState(1, 1), [Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1000, 0) + command)])
+
+    data = replica(1)
+    with closing(RealDirectory(data)) as directory:
+        asyncio.run(log_command(directory, commands.raise_level(Feature.TTLS.level)))
+    assert recover(data).exit_code == 0
+    assert last_entry(data).data[STAMP.size :] == commands.skip_tokens()
+
+
+@pytest.mark.parametrize("gid", [0, 1])
+def test_without_a_node_only_a_controller_is_told_to_rebuild_the_map(replica, tmp_path, gid):
+    (tmp_path / NODE_FILE).unlink()
+    data = replica(gid)
+    first, repeated = recover(data).stdout, recover(data).stdout
+    assert ("rebuild-map" in first) == (gid == 0)
+    assert "Never start replica 9 again on its old data" in first and "Start the node" not in first
+    assert "Never start the others again on their old data" in repeated
+
+
+@pytest.mark.parametrize(
+    ("user", "owner", "switches"), [(0, 500, [500, 0]), (0, 0, []), (500, 500, []), (600, 500, [])]
+)
+def test_only_root_acts_as_another_owner(user, owner, switches):
+    directory = mock.Mock(**{"stat.return_value.st_uid": owner})
+    with mock.patch.object(ownership, "os") as system:
+        system.geteuid.return_value = user
+        with as_owner_of(directory):
+            pass
+    assert system.seteuid.call_args_list == [mock.call(each) for each in switches]

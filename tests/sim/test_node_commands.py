@@ -6,7 +6,9 @@ from unittest import mock
 
 import pytest
 
+from shardkv.cli.commands import nodes as node_commands
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import service
 from tests.cases import cases
 from tests.sim.console import Console
@@ -137,3 +139,11 @@ async def test_a_decommission_waits_for_the_voters_that_a_recovery_has_removed(w
     await world.until(lambda: len(world.table.nodes) == 5)
     second = await command("admin", "node", "decommission", f"{lost[1].node:016x}", "--wait")
     assert second.exit_code == 0 and voters() == 3 and "adds none" not in second.stderr
+
+
+@pytest.mark.parametrize("is_unavailable", [False, True])
+def test_a_decommission_says_when_it_waits_for_the_controllers(capsys, is_unavailable):
+    failures = [ControllerUnavailable("no leader")] if is_unavailable else []
+    with mock.patch.object(node_commands, "list_nodes", side_effect=[*failures, pb.NodeList(), pb.NodeList()]):
+        assert asyncio.run(node_commands._wait_until_done(mock.Mock(), 1, 1.0, "text")) == []
+    assert ("waiting: no leader" in capsys.readouterr().err) == is_unavailable

@@ -2,11 +2,15 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
+from shardkv.node import readiness
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.planner import RECOVERING
+from shardkv.wire.calls import Code, ok_reply, reject
 from tests.cases import cases
 from tests.sim import loop
 from tests.sim.node_soak import run_seed
@@ -265,3 +269,24 @@ async def test_all_nodes_become_ready_after_a_full_restart_and_stay_so_while_idl
     for _ in range(100):
         assert not any(await reasons(world))
         await asyncio.sleep(0.13)
+
+
+@pytest.mark.parametrize(
+    ("is_recovering", "is_registered", "reason"),
+    [
+        (False, True, ""),
+        (True, True, RECOVERING),
+        (False, False, "the controllers have not registered this node yet"),
+        (True, False, RECOVERING),
+    ],
+)
+def test_only_controllers_with_the_current_map_confirm_a_spare(is_recovering, is_registered, reason):
+    spare = pb.Node(id=1, address="a:1")
+    listed = pb.NodeList(is_recovering=is_recovering)
+    listed.nodes.add(node={"id": 2, "address": "b:1"}, used_slots=1)
+    if is_registered:
+        listed.nodes.add(node=spare)
+    agent = mock.Mock(cluster="c", is_removed=False, node=spare, replicas=[])
+    with mock.patch.object(readiness, "list_nodes", return_value=listed):
+        reply = asyncio.run(readiness.NodeReadiness(agent, mock.Mock(), mock.Mock()).handle())
+    assert reply == (reject(Code.RETRY, reason) if reason else ok_reply(b""))

@@ -1,12 +1,16 @@
 """A readiness probe against a real listener without TLS. `tests/node/test_readiness.py` has one with TLS."""
 
 import asyncio
+from unittest import mock
+
+import pytest
 
 from shardkv.cli import probe
 from shardkv.process.local_cluster import free_port_base
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
+from shardkv.wire.rpc.ready_connection import ReadyConnection
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
 
@@ -27,3 +31,24 @@ def test_a_listener_passes_a_probe_to_its_handler_and_bounds_the_reason():
             await listener.close()
 
     assert asyncio.run(main()) == ["", "it is behind", "x" * (MAX_REPLY_BYTES - 1)]
+
+
+@pytest.mark.parametrize("has_reply", [False, True])
+def test_a_closed_probe_frees_its_slot_and_leaves_no_check_running(has_reply):
+    inbound, transport = mock.Mock(), mock.Mock()
+
+    async def main():
+        reply = asyncio.get_running_loop().create_future()
+        connection = ReadyConnection(lambda method, payload: reply, inbound)
+        if has_reply:
+            reply.set_result(ok_reply(b""))
+        connection.connection_made(transport)
+        await asyncio.sleep(0)
+        assert transport.write.called == transport.close.called == has_reply
+        inbound.on_closed.assert_not_called()
+
+        connection.connection_lost(None)
+        inbound.on_closed.assert_called_once()
+        assert reply.cancelled() != has_reply
+
+    asyncio.run(main())
