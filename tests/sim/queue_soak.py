@@ -115,7 +115,11 @@ def run_seed(seed: int) -> Counter[str]:
         exact_ns = clock.wall_time_ns
         # With a coarse clock, different jobs are due at the same time, and so is a job and its retry.
         tick_ns = clock.NS_PER_SECOND if seed % 5 == 1 else 1
-        with mock.patch.object(clock, "wall_time_ns", lambda: exact_ns() // tick_ns * tick_ns):
+
+        def coarse_ns() -> int:
+            return exact_ns() // tick_ns * tick_ns
+
+        with mock.patch.object(clock, "wall_time_ns", coarse_ns):
             return await Scenario(seed).run()
 
     with loop.logging_disabled():
