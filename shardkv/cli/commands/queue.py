@@ -52,8 +52,9 @@ def queue(
     """
     if buried and ids:
         raise click.UsageError("give either --buried or --put-back")
+    queue_name = key_bytes(name)
     with open_clerk(controllers, timeout) as clerk:
-        work_queue = clerk.queue(key_bytes(name))
+        work_queue = clerk.queue(queue_name)
         if buried:
             _list_buried(work_queue, output)
         elif ids:
