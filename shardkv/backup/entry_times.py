@@ -7,11 +7,16 @@ entries with about the same offset. An offset may rise permanently, because the 
 there is no leader. So dynamic programming finds the longest chain of plateaus with the fewest changes. A
 plateau outside that chain has a wrong wall clock, and only the group's time counts for its entries.
 
-If an entry's wall clock agrees with that estimate within `TOLERANCE_MS`, the wall clock is used. This module
-does no I/O.
+After such an outage, the offset falls again: slowly, as the leader slews the group's time, or in a *jump*, when
+a client confirms the leader's wall clock. Neither is a wrong clock. If it were taken for one, the later entries
+would be dated too late by the length of the outage, and a restore of the latest time would lack them.
 
-Limitation: a new leader whose clock is ahead looks like an outage of the group, until a later leader or the
-archive's watermark contradicts it.
+If an entry's wall clock agrees with the estimate within `TOLERANCE_MS`, or with that of an adjacent entry which
+does, the wall clock is used. This module does no I/O.
+
+Limitations: a new leader whose clock is ahead looks like an outage of the group, until a later leader or the
+archive's watermark contradicts it. Conversely, an outage looks like such a leader if only one leader follows it
+before the next one's first entry jumps. That leader's entries are then dated too early, but none is lost.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Index, Term
 
 TOLERANCE_MS = 2000  # Clocks that differ by less than this all count as correct.
+ROUNDING_MS = 2  # Both clocks of a sample are rounded to whole milliseconds.
 MEDIAN_WINDOW = 31  # The median of this many entries ignores up to 15 consecutive wrong ones.
 # Each plateau is compared with this many earlier ones, so the run time is linear in the log's length.
 MAX_LOOKBACK = 64
@@ -93,16 +99,58 @@ class EntryTimes:
     def _times(self) -> array[int]:
         """The estimated wall time of every sample. It is cached until the next `add`."""
         if self._cached_times is None:
-            offsets = array("q")
-            for start, end in self._terms():
-                offsets.extend(_medians([self._wall[n] - self._clock[n] for n in range(start, end)]))
-            for start, end, offset in self._outliers(self._plateaus(offsets), offsets):
-                offsets[start : end + 1] = array("q", [offset]) * (end + 1 - start)
+            offsets = self._estimated_offsets()
+            is_correct = self._correct_wall_clocks(offsets)
             self._cached_times = array("q")
-            for clock_ms, wall_ms, offset in zip(self._clock, self._wall, offsets, strict=True):
-                is_correct = abs(wall_ms - clock_ms - offset) <= TOLERANCE_MS
-                self._cached_times.append(wall_ms if is_correct else clock_ms + offset)
+            for position, offset in enumerate(offsets):
+                estimate_ms = self._clock[position] + offset
+                self._cached_times.append(self._wall[position] if is_correct[position] else estimate_ms)
         return self._cached_times
+
+    def _offset(self, position: int) -> int:
+        return self._wall[position] - self._clock[position]
+
+    def _estimated_offsets(self) -> array[int]:
+        offsets = array("q")
+        for start, end in self._runs():
+            offsets.extend(_medians([self._offset(position) for position in range(start, end)]))
+        for start, end, offset in self._outliers(self._plateaus(offsets), offsets):
+            offsets[start : end + 1] = array("q", [offset]) * (end + 1 - start)
+        return offsets
+
+    def _correct_wall_clocks(self, offsets: array[int]) -> bytearray:
+        """Flag the samples whose wall clock is correct, given the estimated offsets."""
+        is_correct = bytearray(
+            abs(self._offset(position) - offset) <= TOLERANCE_MS for position, offset in enumerate(offsets)
+        )
+        # While the offset is slewed, the median of rare entries differs from the offsets at its window's ends.
+        # So each correct sample vouches for its neighbours, first forwards and then backwards.
+        for later in range(1, len(offsets)):
+            if is_correct[later - 1] and not is_correct[later]:
+                is_correct[later] = self._is_slewed(later - 1, later)
+        for later in range(len(offsets) - 1, 0, -1):
+            if is_correct[later] and not is_correct[later - 1]:
+                is_correct[later - 1] = self._is_slewed(later - 1, later)
+        return is_correct
+
+    def _is_slewed(self, earlier: int, later: int) -> bool:
+        """Whether one leader has stamped both samples, and slewing explains the change of the offset."""
+        change = self._offset(later) - self._offset(earlier)
+        # The group's time runs faster or slower than the wall clock meanwhile, so twice the rate is allowed.
+        max_change = 2 * SLEW * (self._clock[later] - self._clock[earlier])
+        return self._term[earlier] == self._term[later] and abs(change) <= max_change + ROUNDING_MS
+
+    def _runs(self) -> Iterator[tuple[int, int]]:
+        """Like `_terms`, but a jump begins a new run. A median across it would hide its shorter side."""
+        for start, end in self._terms():
+            for position in range(start + 1, end):
+                # A return to the run's first offset is no jump: it follows an entry whose clock was ahead.
+                fall = min(self._offset(start), self._offset(position - 1)) - self._offset(position)
+                wall_continues = self._wall[position] >= self._wall[position - 1]
+                if fall > TOLERANCE_MS and wall_continues and _can_follow_jump(self._offset(position)):
+                    yield start, position
+                    start = position
+            yield start, end
 
     def _terms(self) -> Iterator[tuple[int, int]]:
         """The positions of each leader's entries, as (first, last + 1)."""
@@ -159,12 +207,21 @@ class EntryTimes:
             return 0.0
         if change < 0:
             # Within a term, the group's time may have jumped forward while the wall clock ran normally.
-            wall_continues = self._clock[other.first] + change >= self._clock[one.last] - TOLERANCE_MS
+            estimate_continues = self._clock[other.first] + change >= self._clock[one.last] - TOLERANCE_MS
+            # During slewing, a run's median is below its first offset, so the samples themselves count too.
+            wall_continues = estimate_continues or self._wall[other.first] >= self._wall[one.last]
             if adjacent and one.term == other.term and wall_continues:
                 return 0.0
-            if -change > self._slack_ms(one.last, other.first):
+            # A new leader's first entry may have jumped too. But the old leader may as well have been ahead.
+            may_have_jumped = adjacent and wall_continues and _can_follow_jump(offsets[other.first])
+            if -change > self._slack_ms(one.last, other.first) and not may_have_jumped:
                 return None
         return CHANGE_COST
+
+
+def _can_follow_jump(offset: int) -> bool:
+    """The group's time never jumps beyond the leader's wall clock."""
+    return offset >= -TOLERANCE_MS
 
 
 def _medians(offsets: list[int]) -> list[int]:

@@ -4,11 +4,14 @@ right time.
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes
+from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from tests.cases import examples
 
 START = 1_700_000_000_000
@@ -138,3 +141,70 @@ def test_a_few_wrong_timestamps_do_not_change_those_of_other_entries(data: st.Da
     for n in range(1, count + 1):
         if n not in wrong:
             assert moments.time_of(n) == START + 100 * n
+
+
+# ---- After an outage, the group's time lags behind the wall clock until it catches up
+
+OUTAGE = 78_000
+
+
+def times_of(samples: list[tuple[int, int, int]]) -> tuple[EntryTimes, list[int]]:
+    """Build a log with correct wall clocks. A sample is a term, the ms since the one before, and the lag."""
+    times, truth, now = EntryTimes(), [], START
+    times.anchor(now, now)
+    for term, elapsed, lag in samples:
+        now += elapsed
+        truth.append(now)
+        times.add(len(truth), term, now - lag, now)
+    times.anchor(now + 10_000 - samples[-1][2], now + 10_000)
+    return times, truth
+
+
+@pytest.mark.parametrize("lag_after", [0, OUTAGE // 2])
+@pytest.mark.parametrize("new_leader", [0, 1])
+@pytest.mark.parametrize(("before", "after"), [(5, 1), (1, 5), (40, 3), (40, 15), (40, 40)])
+def test_writes_after_the_group_has_caught_up_keep_their_time(before, after, new_leader, lag_after) -> None:
+    """They were once dated later by the length of the outage, so a restore of the latest time lacked them."""
+    samples = [(1, 1000, 0), (2, OUTAGE, OUTAGE), (3, 1000, OUTAGE), *[(4, 1000, OUTAGE)] * before]
+    times, truth = times_of(samples + [(4 + new_leader, 1000, lag_after)] * after)
+    assert_close(times, truth, tolerance=0)
+
+
+@pytest.mark.parametrize("elapsed", [30_000, 150_000, 600_000])
+def test_rare_writes_keep_their_time_while_the_group_catches_up_slowly(elapsed: int) -> None:
+    lags = [HOUR - int(SLEW * elapsed * number) for number in range(1, 41)]
+    times, truth = times_of([(1, 1000, 0), (2, HOUR, HOUR), *[(2, elapsed, lag) for lag in lags]])
+    assert_close(times, truth, tolerance=0)
+
+
+@pytest.mark.parametrize("lag", [0, OUTAGE])
+@pytest.mark.parametrize("wrong", [30_000, -30_000])
+@pytest.mark.parametrize("at", [2, 3])
+def test_a_wrong_entry_between_rare_writes_is_no_jump(lag: int, wrong: int, at: int) -> None:
+    times, truth = EntryTimes(), [START + 60_000 * n for n in range(1, 6)]
+    for n, true in enumerate(truth, 1):
+        times.add(n, 1, true - lag, true + wrong * (n == at))
+    assert_close(times, truth, tolerance=0)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_with_correct_clocks_the_latest_time_has_every_entry(seed: int) -> None:
+    """The real clocks of successive leaders stamp rare and frequent writes, through outages and jumps."""
+    rng = Random(seed)
+    for _ in range(25):
+        times, truth, now = EntryTimes(), [], [START]
+        applied_ms = START
+        times.anchor(START, START)
+        for term in range(1, rng.randint(2, 7)):
+            without_leader = rng.choice([500, 500, 5000, OUTAGE, HOUR]) * rng.uniform(0.5, 2)
+            now[0] += int(without_leader)
+            clock = ReplicatedClock(lambda now=now: now[0], lambda now=now: now[0] / 1000)
+            for _ in range(rng.choice([1, 2, 5, 40])):
+                now[0] += rng.choice([10, 1000, 150_000])
+                client_ms = rng.choice([0] * 6 + [now[0], now[0] - rng.randrange(OUTAGE)])
+                applied_ms = clock.stamp_ms(applied_ms, client_ms)
+                truth.append(now[0])
+                times.add(len(truth), term, applied_ms, now[0])
+        now[0] += 10_000
+        times.anchor(clock.now_ms(applied_ms), now[0])
+        assert times.last_entry_at(now[0]) == len(truth)
