@@ -145,5 +145,5 @@ async def test_a_decommission_waits_for_the_voters_that_a_recovery_has_removed(w
 def test_a_decommission_says_when_it_waits_for_the_controllers(capsys, is_unavailable):
     failures = [ControllerUnavailable("no leader")] if is_unavailable else []
     with mock.patch.object(node_commands, "list_nodes", side_effect=[*failures, pb.NodeList(), pb.NodeList()]):
-        assert asyncio.run(node_commands._wait_until_done(mock.Mock(), 1, 1.0, "text")) == []
+        assert asyncio.run(node_commands._wait_until_done(mock.Mock(), 1, 1.0, "text"))[1] == []
     assert ("waiting: no leader" in capsys.readouterr().err) == is_unavailable

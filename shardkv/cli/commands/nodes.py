@@ -163,9 +163,10 @@ def decommission(
         print_result(output, document, f"node {host} stays in the cluster")
         return
     goes_on = f"node {host} is being decommissioned: `shardkv admin node list` shows the progress"
+    address = next((each.node.address for each in listed.nodes if each.node.id == id), "")
     if wait:
         try:
-            shortages = with_session(
+            listed, shortages = with_session(
                 controllers,
                 lambda session: asyncio.wait_for(_wait_until_done(session, id, timeout, output), wait_timeout),
                 node_login,
@@ -176,7 +177,6 @@ def decommission(
             raise Failed(f"interrupted, but {goes_on}", INTERRUPTED, "Interrupted") from None
         for shortage in shortages:
             warn(f"shardkv: {shortage}, and the planner adds none: `shardkv status` says why")
-    address = next((each.node.address for each in listed.nodes if each.node.id == id), "")
     neighbours = on_host(listed, address) if address else []
     others = [each for each in neighbours if each.node.id != id and each.node.state != pb.Node.REMOVED]
     is_shared = any(each.node.address == address for each in others)
@@ -200,8 +200,10 @@ def _credentials_advice(address: str, name: str, others: Sequence[pb.NodeStatus]
     return "its secret works until you run `shardkv admin access renew-secret`, once it is decommissioned"
 
 
-async def _wait_until_done(session: Session, id: int, timeout: float, output: str) -> list[Shortage]:
-    """Wait for a decommission. Returns the shortages of voters that the planner cannot end."""
+async def _wait_until_done(
+    session: Session, id: int, timeout: float, output: str
+) -> tuple[pb.NodeList, list[Shortage]]:
+    """Wait for a decommission. Returns the last list of nodes, and the shortages of voters that remain."""
     with ProgressLine(output) as progress:
 
         async def fetch_list() -> pb.NodeList:
@@ -215,8 +217,10 @@ async def _wait_until_done(session: Session, id: int, timeout: float, output: st
         return await _wait_for_voters(fetch_list, session.dialer, progress)
 
 
-async def _wait_for_voters(fetch_list: FetchList, dialer: Dialer, progress: ProgressLine) -> list[Shortage]:
-    """Wait while the planner adds missing voters. Returns the shortages that remain.
+async def _wait_for_voters(
+    fetch_list: FetchList, dialer: Dialer, progress: ProgressLine
+) -> tuple[pb.NodeList, list[Shortage]]:
+    """Wait while the planner adds missing voters. Returns the last list, and the shortages that remain.
 
     A recovery has removed the voters of a lost disk already. So that disk is retired at once, and only then can
     its successor get replicas. A shortage may also outlast this wait, as until a second disk is retired.
@@ -224,13 +228,14 @@ async def _wait_for_voters(fetch_list: FetchList, dialer: Dialer, progress: Prog
     clock = asyncio.get_running_loop().time
     busy_at = clock()
     while True:
-        shortages = await find_shortages(await fetch_list(), dialer, OPTIONS.call_seconds)
+        listed = await fetch_list()
+        shortages = await find_shortages(listed, dialer, OPTIONS.call_seconds)
         if any(shortage.has_learner for shortage in shortages):
             busy_at = clock()
         # The planner runs a round in this time, even if it is idle and a new leader must wait for the nodes.
         is_planner_stuck = clock() - busy_at > OPTIONS.unreachable_seconds + OPTIONS.idle_round_seconds
         if not shortages or is_planner_stuck:
-            return shortages
+            return listed, shortages
         progress.show("; ".join(map(str, shortages[:MAX_REASONS])))
         await asyncio.sleep(POLL_SECONDS)
 
