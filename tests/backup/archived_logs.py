@@ -42,6 +42,7 @@ class Log:
         self.machine = ShardMachine(gid, MemoryEngine(SimDisk(Random(1)).open()))
         self.entries: list[pb.LoggedEntry] = []
         self.now_ms = START
+        self.lag_ms = 0  # After an outage, the group's time is this far behind the wall clock.
         self.write(commands.begin(gid))
         self.write(commands.claimed(gid, 1))
         if learns:
@@ -49,7 +50,7 @@ class Log:
 
     def write(self, command: bytes, wrong_ms: int = 0, term: int = 1) -> None:
         self.now_ms += 1000
-        data = STAMP.pack(self.now_ms, self.now_ms + wrong_ms) + command
+        data = STAMP.pack(self.now_ms - self.lag_ms, self.now_ms + wrong_ms) + command
         index = len(self.entries) + 1
         self.entries.append(pb.LoggedEntry(index=index, term=term, kind=EntryKind.COMMAND, data=data))
         self.machine.apply([Entry(index, term, EntryKind.COMMAND, data)])

@@ -149,6 +149,21 @@ def test_a_leader_whose_clock_is_off_for_its_whole_term_hides_nothing(
 # ---- Groups that have left
 
 
+@pytest.mark.parametrize("last_term", [3, 4])
+def test_a_write_that_ends_the_lag_after_an_outage_is_restored(scenario: TwoGroups, last_term: int) -> None:
+    log = scenario.one
+    log.put("k0")
+    log.lag_ms = 78_000
+    log.now_ms += log.lag_ms
+    times = [log.put(f"k{n}", term=term) for n, term in enumerate([2, 3, 3, 3], 1)]
+    log.lag_ms = 0
+    times.append(log.put("k5", term=last_term))
+    scenario.archive(log)
+    scenario.archive(scenario.two, time_ms=log.now_ms)
+    for n, time_ms in enumerate(times, 1):
+        assert scenario.at(time_ms) == {"before", *(f"k{m}" for m in range(n + 1))}
+
+
 def moved(scenario: TwoGroups, *, merged: bool) -> None:
     """Group 2 migrates its shard to group 1 and leaves, and its log is not archived to the end."""
     scenario.two.put("x")

@@ -1,4 +1,4 @@
-"""Entries in transactions and snapshots, and writing mirrors, between this version and the real 0.8."""
+"""Entries in transactions and snapshots, writing mirrors and queues, between this version and the real 0.8."""
 
 import sys
 
@@ -53,9 +53,15 @@ def test_versions_in_reads_before_and_after_an_upgrade_from_0_8(tmp_path_factory
             version = mirror.put_if("a", "2", 0, ttl=1000)
             assert clerk.atomic().require(lock).put("b", "1").commit()
         assert read_versions(clerk) == [None, None]
+        queue = clerk.queue("q", ttl=600)
+        queue.put("job")
+        queue.retry(*queue.take())
+        (job,) = queue.take()
 
         monkeypatch.delenv("PYTHONPATH")
         upgrade(cluster, {(1, 0)})
+        cluster.run("admin", "raise-level")
+        queue.finish(job)  # A claim outlasts the upgrade.
         assert read_versions(clerk) == [version, version]
         done = run_with(old, [sys.executable, "-P", "-c", OLD_CLERK, *cluster.controllers])
         assert done.returncode == 0, done.stderr
