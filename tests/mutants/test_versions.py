@@ -12,8 +12,8 @@ from tests.sim.versioning import ConditionIgnored, NotExactlyOnce, VersionFell
 # These seeds have no old groups, so they reach the later steps of the scenario soonest.
 SEEDS = (6, 3, 0, *range(9, 60, 3))
 MUTANTS = [
-    (versions.a_recovery_keeps_the_old_versions, VersionFell),
     (versions.a_conditional_write_ignores_its_version, ConditionIgnored),
+    (versions.a_recovery_keeps_the_old_versions, VersionFell),
     (versions.a_token_resumes_before_its_change, NotExactlyOnce),
     (versions.a_migration_leaves_the_counter_behind, VersionFell),
     (versions.a_restore_keeps_the_old_versions, VersionFell),
@@ -24,7 +24,7 @@ MUTANTS = [
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("mutant", "violation"), cases(MUTANTS, fast=3))
+@pytest.mark.parametrize(("mutant", "violation"), cases(MUTANTS, fast=1))
 def test_the_violation_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(violation):

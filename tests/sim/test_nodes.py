@@ -44,7 +44,7 @@ def test_random_histories_keep_the_safety_rules_and_all_writes(seed):
 
 
 @pytest.mark.parametrize(
-    "names", cases(["mount_late lose_mount", "fill_disk add_old add_to_host", "close_ports add_closed"], fast=2)
+    "names", cases(["mount_late lose_mount", "fill_disk add_old add_to_host", "close_ports add_closed"], fast=1)
 )
 def test_random_histories_with_faults_of_machines_keep_them_too(names):
     assert run_seed(1, operations=dict.fromkeys(names.split(), 1))["operations checked"] > 20
@@ -268,6 +268,7 @@ async def test_a_departed_group_is_deleted_only_after_its_archiver_and_unless_it
     await all_there(world, values)
 
 
+@pytest.mark.more_cases
 @with_nodes(slots=(1,) * 5, zones="aabbc", controllers=5)
 async def test_five_controllers_are_repaired_after_two_die(world):
     for node in (world.nodes[0], world.nodes[3]):
