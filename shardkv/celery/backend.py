@@ -154,8 +154,9 @@ class Backend(KeyValueStoreBackend):
     # ---- Chords
 
     def _chord(self, group_id: str) -> Chord:
-        ttl = self.prepare_expires(self.app.conf.get("result_chord_expires") or TUNING.chord_ttl_seconds)
-        return Chord(self._store, group_id, ttl)
+        # On Redis, each member renews the TTL. Ours runs from the start, so a short one would end a live chord.
+        configured_ttl = self.prepare_expires(self.app.conf.get("result_chord_expires") or 0)
+        return Chord(self._store, group_id, max(configured_ttl, TUNING.chord_ttl_seconds))
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **kwargs: Any) -> None:
         group_id, members = header_result_args[:2]

@@ -65,9 +65,13 @@ class Chord:
         return size > 0 and count == size
 
     def read(self) -> CompleteChord | None:
-        """Read a complete chord. Return None if another worker has finished it meanwhile."""
-        outcomes = [value for _, value in self._clerk.scan(prefix=self._key("members", ""))]
+        """Read a complete chord. Return None if another worker has finished it, or sent it again."""
         header = self._clerk.get(self._key("header"))
+        outcomes = [value for _, value in self._clerk.scan(prefix=self._key("members", ""))]
+        size = int(self._clerk.get(self._key("size")) or 0)
+        added = self._clerk.count(prefix=self._key("added", ""))
+        if size == 0 or len(outcomes) != size + added:
+            return None  # If `begin` has deleted the records, the new run sends the callback.
         # `finish` writes this key before it deletes the others. If it is absent now, nothing was missing.
         if self._clerk.get(self._key("done")) is not None:
             return None

@@ -65,7 +65,7 @@ class Tuning:
     max_buffered: int = 10_000
     # A subscriber that is disconnected for longer than this misses commands and events.
     broadcast_ttl_seconds: float = 60
-    # An unfinished chord is forgotten after this time, unless `result_chord_expires` sets another.
+    # An unfinished chord is forgotten after this time, unless `result_chord_expires` sets a longer one.
     chord_ttl_seconds: float = 30 * DAY
     # A finished chord ignores redelivered members for this long. Later, their records merely expire.
     finished_chord_ttl_seconds: float = 3600

@@ -10,7 +10,6 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Generic, TypeVar
 
 from shardkv.celery.options import TUNING
@@ -38,18 +37,39 @@ class Outbox(Generic[T]):
     def add(self, *items: T) -> None:
         with self._lock:
             self._items.extend(items)
-            if self._is_scheduled:
-                return
-            self._is_scheduled = True
-        with suppress(RuntimeError):  # The outbox is closed, or the program is exiting.
-            self._executor.submit(self._flush)
+        is_scheduled = self._schedule()
+        if not is_scheduled and not self._closed.is_set():
+            self._send_items()  # Executors accept no work once the main thread has ended.
 
     def close(self) -> None:
         """Wait until each item has been tried at least once."""
         self._closed.set()
         self._executor.shutdown()
+        if self._is_scheduled:  # An exception from a signal handler has interrupted `_schedule`.
+            self._send_items()
+
+    def _schedule(self) -> bool:
+        """Make sure that a flush is queued. Return False if the outbox is closed, or the program is exiting."""
+        with self._lock:
+            if self._is_scheduled:
+                return True
+            self._is_scheduled = True
+        try:
+            self._executor.submit(self._flush)
+        except RuntimeError:
+            self._is_scheduled = False
+            return False
+        return True
 
     def _flush(self) -> None:
+        has_unsent = self._send_items()
+        # The pause follows a batch instead of preceding it, so that a single item is never delayed.
+        self._closed.wait(TUNING.retry_seconds if has_unsent else TUNING.batch_pause_seconds)
+        if has_unsent:
+            self._schedule()
+
+    def _send_items(self) -> bool:
+        """Send all items once. Keep those to try again, and return whether there are any."""
         with self._lock:
             items = list(self._items)
             self._items.clear()
@@ -58,8 +78,7 @@ class Outbox(Generic[T]):
             unsent = self._send(items)
         except Exception:  # The executor would hide the error.
             log.exception("a background write has failed unexpectedly")
-            return
-        # The pause follows a batch instead of preceding it, so that a single item is never delayed.
-        self._closed.wait(TUNING.retry_seconds if unsent else TUNING.batch_pause_seconds)
-        if unsent:
-            self.add(*unsent)
+            return False
+        with self._lock:
+            self._items.extend(unsent)
+        return bool(unsent)

@@ -180,7 +180,12 @@ class TaskQueues:
             worker_state.revoked.add(task_id)  # The worker then discards the task, and records its state.
         if consumer.no_ack:
             self.settle(tag, Outcome.FINISH)
-        consumer.callback(envelope)
+        try:
+            consumer.callback(envelope)
+        except Exception:
+            # The error ends the worker. Unless the attempt counts, this message would end every worker in turn.
+            self.settle(tag, Outcome.RETRY)
+            raise
 
 
 def _send_settlements(settlements: list[Settlement]) -> list[Settlement]:

@@ -220,6 +220,34 @@ def test_a_chord_that_another_worker_finishes_meanwhile_sends_no_partial_values(
     assert members.callbacks() == []
 
 
+@pytest.mark.parametrize("size_is_set", [False, True])
+def test_a_chord_that_is_sent_again_meanwhile_sends_no_partial_values(app, members, monkeypatch, size_is_set):
+    """That happens if the task which has sent the chord is redelivered."""
+    read = Chord.read
+
+    def send_again_and_read(chord):
+        chord.begin(None)
+        if size_is_set:
+            chord.set_size(3)
+            members.done(0)
+        return read(chord)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Chord, "read", send_again_and_read)
+        members.done(0, 1, 2)
+    assert members.callbacks() == []
+    app.backend.set_chord_size(members.requests[0].group, 3)
+    members.done(0, 1, 2)
+    assert members.callbacks() == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize(("days", "kept_days"), [(1, 30), (40, 40)])
+def test_result_chord_expires_cannot_shorten_the_life_of_a_running_chord(app, clerk, days, kept_days):
+    app.conf.result_chord_expires = days * 86_400
+    app.backend.set_chord_size("group", 2)
+    assert clerk.ttl("celery/chords/group/size") == pytest.approx(kept_days * 86_400, abs=3)
+
+
 def test_members_may_finish_before_the_size_is_known_and_a_chord_may_run_again(app, clerk):
     clerk.put("celery/chords/group0/size", "1")
     state = Chord(app.connection().transport.store, "group", ttl=100)

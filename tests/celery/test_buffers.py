@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from kombu import Exchange
 
 from shardkv.celery.inbox import Inbox
@@ -29,6 +31,27 @@ def test_what_gathers_during_a_batch_becomes_one_batch():
     may_return.set()
     outbox.close()
     assert batches == [[1], [2, 3, 4]]
+
+
+def test_an_outbox_still_sends_after_the_main_thread_has_ended(fail):
+    batches = []
+    outbox = Outbox(lambda items: batches.append(items) or [])
+    fail(ThreadPoolExecutor, "submit", RuntimeError("interpreter shutdown"), times=3)
+    outbox.add(1)
+    outbox.add(2)
+    outbox.close()
+    outbox.add(3)
+    assert batches == [[1], [2]]
+
+
+def test_closing_an_outbox_sends_the_item_of_an_interrupted_call(fail):
+    batches = []
+    outbox = Outbox(lambda items: batches.append(items) or [])
+    fail(ThreadPoolExecutor, "submit", SystemExit())
+    with pytest.raises(SystemExit):
+        outbox.add(1)
+    outbox.close()
+    assert batches == [[1]]
 
 
 def test_a_closed_inbox_delivers_nothing():

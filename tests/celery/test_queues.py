@@ -169,6 +169,16 @@ def test_a_job_that_is_no_message_is_deleted_and_blocks_nothing(app, connection,
     assert "is not a Celery message" in caplog.text
 
 
+def test_a_delivery_that_crashes_its_consumer_counts_as_an_attempt(app):
+    send(app)
+    for _ in range(2):
+        with app.connection() as connection, pytest.raises(KeyError):
+            receiver = Receiver(connection, "celery")
+            receiver.consumer.on_message = Mock(side_effect=KeyError("id"))
+            receiver.next()
+    assert stats(app).buried == 1
+
+
 def test_a_message_over_the_size_limit_is_an_error_and_stores_nothing(app, clerk):
     app.tasks["echo"].delay("x" * 780_000)
     with pytest.raises(TooLarge, match=r"the message of task echo\[big\] is too large .* at most 1048576"):
