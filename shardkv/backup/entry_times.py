@@ -36,6 +36,9 @@ MEDIAN_WINDOW = 31  # The median of this many entries ignores up to 15 consecuti
 MAX_LOOKBACK = 64
 # A change of the offset costs this much, and a plateau scores 1. So a plateau that needs two changes loses.
 CHANGE_COST = 0.6
+# An anchor scores more, because several clocks agree on it. Otherwise a leader whose clock is ahead would
+# outvote the watermark with the two plateaus around a jump, which together score 2 - CHANGE_COST.
+ANCHOR_SCORE = 1.5
 
 
 @dataclass(slots=True)
@@ -70,7 +73,7 @@ class EntryTimes:
     def anchor(self, clock_ms: int, wall_ms: int) -> None:
         """Add a reference point between entries: at the group's time `clock_ms`, the wall time was `wall_ms`.
 
-        It comes from other clocks than the leader's, and counts as much as one leader.
+        It comes from other clocks than the leader's, and counts somewhat more than one leader.
         """
         self._anchors += 1
         self.add(0, -self._anchors, clock_ms, wall_ms)
@@ -178,11 +181,12 @@ class EntryTimes:
         """The plateaus outside the best chain: (first position, last position, correct offset)."""
         for n, plateau in enumerate(plateaus):
             size = plateau.entries = plateau.last - plateau.first + 1
+            own_score = plateau.score = 1.0 if self._index[plateau.first] else ANCHOR_SCORE
             for k in range(max(0, n - MAX_LOOKBACK), n):
                 cost = self._cost(plateaus[k], plateau, k == n - 1, offsets)
                 if cost is None:
                     continue
-                chain = plateaus[k].score + 1.0 - cost, plateaus[k].entries + size
+                chain = plateaus[k].score + own_score - cost, plateaus[k].entries + size
                 if chain > (plateau.score, plateau.entries):
                     plateau.score, plateau.entries = chain
                     plateau.previous = k

@@ -208,3 +208,24 @@ def test_with_correct_clocks_the_latest_time_has_every_entry(seed: int) -> None:
         now[0] += 10_000
         times.anchor(clock.now_ms(applied_ms), now[0])
         assert times.last_entry_at(now[0]) == len(truth)
+
+
+@pytest.mark.parametrize("entries", [1, 4, 40])
+def test_a_jump_does_not_let_a_leader_that_is_ahead_outvote_the_watermark(entries: int) -> None:
+    times, truth = EntryTimes(), [START + OUTAGE + 1000 * n for n in range(1, 2 * entries + 1)]
+    times.anchor(START, START)
+    for n, true in enumerate(truth, 1):
+        lag = OUTAGE if n <= entries else 0
+        times.add(n, 1, true - lag, true + QUARTER)
+    watermark_ms = truth[-1] + 1000
+    times.anchor(watermark_ms, watermark_ms)
+    assert times.last_entry_at(watermark_ms) == len(truth)
+
+
+def test_a_watermark_that_is_behind_does_not_outvote_the_backup_and_a_leader() -> None:
+    times, truth = EntryTimes(), [START + OUTAGE + 1000 * n for n in range(1, 6)]
+    times.anchor(START, START)
+    for n, true in enumerate(truth, 1):
+        times.add(n, 1, true - OUTAGE, true)
+    times.anchor(truth[-1] - OUTAGE, truth[-1] - QUARTER)
+    assert_close(times, truth, tolerance=0)
