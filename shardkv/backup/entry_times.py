@@ -17,6 +17,7 @@ does, the wall clock is used. This module does no I/O.
 Limitations: a new leader whose clock is ahead looks like an outage of the group, until a later leader or the
 archive's watermark contradicts it. Conversely, an outage looks like such a leader if only one leader follows it
 before the next one's first entry jumps. That leader's entries are then dated too early, but none is lost.
+If a leader whose clock is ahead does outvote the watermark, a restore of the latest time lacks its last writes.
 """
 
 from __future__ import annotations
@@ -197,12 +198,28 @@ class EntryTimes:
         while at >= 0:
             best_chain.add(at)
             at = plateaus[at].previous
-        offset = offsets[plateaus[min(best_chain)].first]
+        chain_order = sorted(best_chain)
+        offset = offsets[plateaus[chain_order[0]].first]
         for n, plateau in enumerate(plateaus):
-            if n in best_chain:
+            if n in best_chain or self._has_caught_up(plateau, offset, offsets):
                 offset = offsets[plateau.last]
-            else:
-                yield plateau.first, plateau.last, offset
+                continue
+            following = bisect_left(chain_order, n)
+            if following < len(chain_order):
+                next_correct = plateaus[chain_order[following]].first
+                next_ms = self._clock[next_correct] + offsets[next_correct]
+                if self._clock[plateau.last] + offset > next_ms + TOLERANCE_MS:
+                    offset = offsets[next_correct]  # The earlier offset is from before a jump.
+            yield plateau.first, plateau.last, offset
+
+    def _has_caught_up(self, plateau: _Plateau, lag_ms: int, offsets: array[int]) -> bool:
+        """Whether the plateau follows a jump that has ended the lag.
+
+        Between two outages of about the same length, such a plateau is outside the best chain.
+        """
+        first = plateau.first
+        wall_continues = first > 0 and self._wall[first] >= self._wall[first - 1]
+        return wall_continues and abs(offsets[first]) <= TOLERANCE_MS < lag_ms
 
     def _cost(self, one: _Plateau, other: _Plateau, adjacent: bool, offsets: array[int]) -> float | None:
         """The cost of assuming that both plateaus are correct. None if that is impossible."""
@@ -216,8 +233,8 @@ class EntryTimes:
             wall_continues = estimate_continues or self._wall[other.first] >= self._wall[one.last]
             if adjacent and one.term == other.term and wall_continues:
                 return 0.0
-            # A new leader's first entry may have jumped too. But the old leader may as well have been ahead.
-            may_have_jumped = adjacent and wall_continues and _can_follow_jump(offsets[other.first])
+            # A later leader's first entry may have jumped too. But the earlier one may as well have been ahead.
+            may_have_jumped = wall_continues and _can_follow_jump(offsets[other.first])
             if -change > self._slack_ms(one.last, other.first) and not may_have_jumped:
                 return None
         return CHANGE_COST

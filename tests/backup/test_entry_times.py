@@ -229,3 +229,18 @@ def test_a_watermark_that_is_behind_does_not_outvote_the_backup_and_a_leader() -
         times.add(n, 1, true - OUTAGE, true)
     times.anchor(truth[-1] - OUTAGE, truth[-1] - QUARTER)
     assert_close(times, truth, tolerance=0)
+
+
+@pytest.mark.parametrize("entries", [1, 40])
+def test_writes_between_two_outages_of_the_same_length_keep_their_time(entries: int) -> None:
+    first_outage = [(1, 1000, 0), (2, OUTAGE, OUTAGE), (3, 1000, OUTAGE)]
+    times, truth = times_of([*first_outage, *[(4, 1000, 0)] * entries, (5, OUTAGE, OUTAGE)])
+    assert_close(times, truth, tolerance=0)
+
+
+def test_a_leader_that_is_ahead_loses_no_write_if_the_group_lagged_at_the_backup() -> None:
+    times = EntryTimes()
+    times.anchor(START - HOUR, START)
+    times.add(1, 1, START + 1000, START + 1000 + QUARTER)
+    times.anchor(START + 2000, START + 2000)
+    assert times.time_of(1) == START + 1000
