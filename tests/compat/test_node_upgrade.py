@@ -127,7 +127,9 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
         before = placement(nodes.settled_status(new, 3))
 
         refused = nodes.readiness(new, 0)
-        assert refused.returncode == 1 and "needs release 0.9" in refused.stderr
+        # A node of 0.7 serves no health check at its own port, so it cannot be told from one that is down.
+        status, reason = (3, "does not answer") if release == "0.7.1" else (1, "needs release 0.9")
+        assert refused.returncode == status and reason in refused.stderr
         for n in range(3):
             nodes.restart(n, new, commands=new if n % 2 else old)
             # At first, the leaders of the group and of the controllers still run the old release.

@@ -128,7 +128,7 @@ def blocks(heading, page="deploy"):
 
 def python_client():
     """A script that generates the stub and runs the client of docs/grpc.md, beside the certificates."""
-    page = (ROOT / "docs/grpc.md").read_text()
+    page = (ROOT / "docs/grpc.md").read_text().partition("## Load balancers")[0]
     stub, program = re.findall(r"^```(?:text|python)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     python = f'python() {{ {shlex.quote(sys.executable)} "$@"; }}'
     return f"{python}\ncd pki\n{stub}python -c {shlex.quote(program)}"
