@@ -623,7 +623,8 @@ class ControllerClient:
                         tried[address] = text if is_group else f"{code.name} {text}".strip()
                         wait = rejection.retry_after
                         is_outcome_unknown = is_outcome_unknown or code in (Code.RETRY, Code.STOPPED)
-                        self._leader.on_failure(address, self._candidates(tried))
+                        if rejection.reason is not Reason.NEW_LEADER:  # No other controller could answer.
+                            self._leader.on_failure(address, self._candidates(tried))
             self.current_failure = failure()
             await asyncio.sleep(
                 max(0.0, min(max(wait, with_jitter(backoff, self._rng)), deadline - loop.time()))

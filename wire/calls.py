@@ -114,6 +114,8 @@ NOT_A_CONTROLLER = "this process is a replica of a group, not a controller"
 # The start of a controller's `Code.BAD_REQUEST` for a group whose data was declared lost
 # (`shardctrler/recovery/loss.py`). Released servers parse it.
 DATA_IS_LOST = "an admin has told the controllers that the data of this group is lost"
+# A controller's `Code.BUSY` for a request about a node, shortly after an election. Released commands parse it.
+NEW_LEADER = "the controllers have a new leader, which waits for the nodes' heartbeats"
 # In a group's status: the reason why a migration is stuck, if the other group runs but rejects the login.
 REJECTS_LOGIN = "rejects the login"
 
@@ -158,6 +160,7 @@ class Reason(Enum):
 
     OTHER = auto()
     OVERLOADED = auto()  # The group has more work than it can do before the caller's deadline.
+    NEW_LEADER = auto()  # The controllers' leader can answer once it has waited for the nodes' heartbeats.
     NOT_A_CONTROLLER = auto()  # A request for the controllers reached a group.
     DATA_IS_LOST = auto()  # An admin has declared the data of the caller's group lost.
     UNKNOWN_METHOD = auto()  # The group runs a version without this RPC.
@@ -176,6 +179,7 @@ class Reason(Enum):
 _REASONS = (
     (Code.BUSY, OVERLOADED, Reason.OVERLOADED),
     (Code.BUSY, "its user has reached the limit of connections", Reason.TOO_MANY_CONNECTIONS),
+    (Code.BUSY, NEW_LEADER, Reason.NEW_LEADER),
     (Code.BAD_REQUEST, NOT_A_CONTROLLER, Reason.NOT_A_CONTROLLER),
     (Code.BAD_REQUEST, DATA_IS_LOST, Reason.DATA_IS_LOST),
     (Code.BAD_REQUEST, "a group has no call ", Reason.UNKNOWN_METHOD),

@@ -5,7 +5,8 @@ from __future__ import annotations
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.options import NEW_LEADER, OPTIONS
+from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.wire.calls import NEW_LEADER
 
 
 async def list_nodes(controller: ControllerClient, timeout: float) -> pb.NodeList:

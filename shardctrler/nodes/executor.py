@@ -21,12 +21,12 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes import planner
 from shardkv.shardctrler.nodes.callbacks import call_back
 from shardkv.shardctrler.nodes.monitor import Monitor
-from shardkv.shardctrler.nodes.options import CONTROLLERS, NEW_LEADER, OPTIONS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.planner import MemberChange, Plan, Transfer
 from shardkv.shardctrler.nodes.reports import fetch_report, report_members
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import NEW_LEADER, Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.util.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,6 @@ MIN_DOMAINS = 3  # With fewer hosts or zones than this, one of them has a majori
 REPLACE_AFTER_SECONDS = 1800.0  # The default time after which an unreachable replica counts as dead.
 # A recovery skips this many group and replica numbers, which only unreachable nodes may have seen.
 SKIPPED_NUMBERS = 1000
-# Commands recognize this reason for a delay, so do not reword it.
-NEW_LEADER = "the controllers have a new leader, which waits for the nodes' heartbeats"
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,12 +21,12 @@ from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
-from shardkv.shardctrler.nodes.options import CONTROLLERS, NEW_LEADER
+from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import NEW_LEADER, Code, Dialer, ok_reply, reject
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 

@@ -11,11 +11,11 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import node_admin
-from shardkv.shardctrler.nodes.options import NEW_LEADER, OPTIONS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.nodes.state import checksum_of
-from shardkv.wire.calls import Code, ok_reply, parse_reply, reject
+from shardkv.wire.calls import NEW_LEADER, Code, ok_reply, parse_reply, reject
 from tests.dialling import Scripted
 from tests.shardctrler.node_scenes import Scene, State
 from tests.sim.loop import run
@@ -247,3 +247,20 @@ def test_a_command_outlasts_its_timeout_only_while_a_new_leader_waits_for_the_no
     else:
         with pytest.raises(ControllerUnavailable, match="within 2 s"):
             run(command())
+
+
+@pytest.mark.parametrize(("reason", "stays"), [(NEW_LEADER, True), ("too many long polls", False)])
+def test_a_command_stays_with_a_new_leader_that_waits_for_the_nodes(reason, stays):
+    """The next controller may be on the dead machine that the leader waits for."""
+    called = []
+
+    def reply(address, *call):
+        called.append(address)
+        return reject(Code.BUSY, reason) if len(called) < 4 else ok_reply(b"")
+
+    async def command():
+        controller = ControllerClient(["a:1", "b:1", "c:1"], Scripted(reply), Random(1))
+        await node_admin(controller, pb.NodeAdminRequest(can_stop="n"), 10)
+
+    run(command())
+    assert len(set(called)) == (1 if stays else 3)
