@@ -43,6 +43,8 @@ MODULES = (
     "shardkv.frames",
     "shardkv.testing",
 )
+# Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT.
+DEPENDS_ON_TIMING = re.compile(r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$")
 # Each of these commands runs with `-o json`, in this order.
 COMMANDS = """
 put a 1|append a 2|get a|get none|cas a 12 3|scan|incr n|put-if-absent b 1|expire b 99|ttl b|\
@@ -127,7 +129,7 @@ def running() -> set[str]:
             facts += _routes(f"http://127.0.0.1:{port + 20}")
         finally:
             run("down")
-    return {_tidy(fact) for fact in facts if ".timeline[]." not in fact}  # Only a slow `bench` has a timeline.
+    return {_tidy(fact) for fact in facts if not DEPENDS_ON_TIMING.search(fact.strip())}
 
 
 def _tidy(fact: str) -> str:
