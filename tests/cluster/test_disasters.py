@@ -4,6 +4,7 @@ is lost.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -74,6 +75,17 @@ def wipe(live: LiveCluster, role: str) -> None:
         plan.start(process)
 
 
+def until_the_leader_has_met_a_group(live: LiveCluster) -> None:
+    """`status` reports a lost map once a group has called any controller, but the leader handles a join."""
+    deadline = time.monotonic() + 60
+    while True:
+        controllers = json.loads(attempt(live, "status", "-o", "json").stdout)["controllers"].values()
+        if any(each and each.get("role") == "leader" and each.get("strangers") for each in controllers):
+            return
+        assert time.monotonic() < deadline, controllers
+        time.sleep(0.3)
+
+
 def give_to(data: str, user: int) -> None:
     for path in (Path(data), *Path(data).rglob("*")):
         if os.geteuid() == 0:
@@ -96,6 +108,7 @@ def test_all_controllers_are_lost(tmp_path: Path) -> None:
         archived_now()
         wipe(live, "controller")
         command = advice(live, "do not have the map")
+        until_the_leader_has_met_a_group(live)
         join = attempt(live, "admin", "join", "1", "127.0.0.1:1")
         assert join.returncode == 1 and "rebuild-map" in join.stderr, (
             "a join is rejected, and the error names the right command"
