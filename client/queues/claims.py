@@ -50,7 +50,7 @@ class JobClaim:
     job: bytes  # The key of the job's payload.
     attempt: int
     stamp: bytes
-    keeper: ClaimKeeper
+    keep_alive: ClaimKeepAlive
     version: int | None = None  # The version of the stamp. It is None while the claim is unconfirmed.
     job_object: ref[Any] | None = None  # The program's `Job`. It is None until `take` returns one.
     has_ended: bool = False  # Any thread may set this. The claim is not renewed afterwards.
@@ -173,12 +173,12 @@ async def end_claims(
 
 def forget_claims(claims: Iterable[JobClaim]) -> None:
     """Stop renewing these claims. Any thread may call this, and they may belong to different workers."""
-    by_keeper: dict[ClaimKeeper, list[JobClaim]] = {}
+    by_keep_alive: dict[ClaimKeepAlive, list[JobClaim]] = {}
     for claim in claims:
         claim.has_ended = True
-        by_keeper.setdefault(claim.keeper, []).append(claim)
-    for keeper, ended in by_keeper.items():
-        keeper.forget_soon(ended)
+        by_keep_alive.setdefault(claim.keep_alive, []).append(claim)
+    for keep_alive, ended in by_keep_alive.items():
+        keep_alive.forget_soon(ended)
 
 
 async def find_lost(
@@ -201,7 +201,7 @@ async def find_lost(
     return lost
 
 
-class ClaimKeeper:
+class ClaimKeepAlive:
     """Holds the claims of one worker, and renews them when the clerk's `RenewalScheduler` calls it.
 
     Everything except `is_inherited` and `forget_soon` runs on the core's event loop.

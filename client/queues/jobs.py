@@ -67,7 +67,7 @@ class Job(StoredJob[ValueT]):
 
         If it is False because renewals have failed, `finish` still succeeds unless another worker has the job.
         """
-        return self._claim is not None and self._claim.is_valid and not self._claim.keeper.is_inherited
+        return self._claim is not None and self._claim.is_valid and not self._claim.keep_alive.is_inherited
 
 
 class BuriedJob(StoredJob[ValueT]):
@@ -100,7 +100,7 @@ def claims_of(jobs: Iterable[Job[Any]], live_jobs: JobRange) -> dict[JobClaim, J
             raise ValueError(
                 f"job {job.id} is a copy, which has no claim: pass the object that `take` returned"
             )
-        if claim.keeper.is_inherited:
+        if claim.keep_alive.is_inherited:
             raise ForkedClerk(f"job {job.id} is held by the parent process")
         by_claim[claim] = job
     return by_claim

@@ -23,7 +23,7 @@ from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import ClerkClosed, ShardKVError
-from shardkv.client.queues.claims import ClaimKeeper, JobClaim, delete_job
+from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
 from shardkv.client.queues.search import Search
@@ -70,7 +70,7 @@ class Worker:
         self._store, self._keys, self._options = store, keys, options
         self._rng = store.clerk_core.rng
         self._search = Search(store, keys.jobs, options.ttl)
-        self._keeper = ClaimKeeper(store, keys.name, options, self._on_claim_ended)
+        self._keep_alive = ClaimKeepAlive(store, keys.name, options, self._on_claim_ended)
         self._spread = 1.0  # The number of batches from which the next one is picked.
         self._picked: set[bytes] = set()  # The jobs that a call of this worker is trying to claim.
         self._last_attempt: JobClaim | None = None  # The one claim on a job that is on its last attempt.
@@ -79,7 +79,7 @@ class Worker:
 
     @property
     def is_inherited(self) -> bool:
-        return self._keeper.is_inherited
+        return self._keep_alive.is_inherited
 
     async def take(self, count: int, wait: float, timeout: float) -> list[TakenJob]:
         """Claim up to `count` jobs, or return none after `wait` seconds. `timeout` applies to each request.
@@ -111,7 +111,7 @@ class Worker:
         return may_be_free
 
     def release_in_background(self, claims: Sequence[JobClaim]) -> None:
-        self._keeper.release_in_background(claims)
+        self._keep_alive.release_in_background(claims)
 
     def rewind(self) -> None:
         """Look for jobs at the head of the queue again, because this worker has just freed some."""
@@ -124,7 +124,7 @@ class Worker:
         """End the waiting calls, and give back all jobs. Wait up to `timeout` seconds for the replies."""
         self._is_closed = True
         self._search.close()
-        await self._keeper.end_all(counts_attempts, timeout)
+        await self._keep_alive.end_all(counts_attempts, timeout)
 
     # ---- Step 1: picking
 
@@ -153,7 +153,7 @@ class Worker:
         if listed.has_stamp and len(self._postponed) >= MAX_POSTPONED:
             return True  # It may be on its last attempt too, and only a read of its stamp would tell.
         # A job of this worker looks free if its claim has expired, but the next renewal brings the claim back.
-        return self._keeper.has_claim_on(listed.key)
+        return self._keep_alive.has_claim_on(listed.key)
 
     async def _take_batch(self, batch: list[ListedJob], timeout: float) -> list[TakenJob]:
         """Claim these jobs with as few transactions as possible, and return those that this worker has got."""
@@ -233,7 +233,7 @@ class Worker:
                 await self._confirm(claims, sent_at, timeout)
             else:
                 self._spread = min(self._spread * 2, SEARCH.max_spread)
-                self._keeper.forget(claims)
+                self._keep_alive.forget(claims)
         except BaseException:
             # The clerk's writes to a key take effect in order, so the release follows the claim, if any.
             self.release_in_background(claims)
@@ -249,9 +249,9 @@ class Worker:
             self._postponed.add(candidate.job)
             return None
         claim = JobClaim(
-            candidate.job, candidate.attempt, new_stamp(candidate.attempt, self._rng), self._keeper
+            candidate.job, candidate.attempt, new_stamp(candidate.attempt, self._rng), self._keep_alive
         )
-        self._keeper.add(claim)
+        self._keep_alive.add(claim)
         if is_last_attempt:
             self._last_attempt = claim
         return claim
@@ -263,9 +263,9 @@ class Worker:
         for claim in claims:
             stamp = stamps[stamp_key(claim.job)]
             if stamp is not None and claim.matches(stamp):
-                self._keeper.confirm(claim, version_of(stamp), sent_at)
+                self._keep_alive.confirm(claim, version_of(stamp), sent_at)
             else:
-                self._keeper.forget([claim])  # This process was paused, and another worker has the job.
+                self._keep_alive.forget([claim])  # This process was paused, and another worker has the job.
 
     def _on_claim_ended(self, claim: JobClaim) -> None:
         if claim is not self._last_attempt:

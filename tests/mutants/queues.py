@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.client._async.queues import AsyncQueue
 from shardkv.client.queues import claims, worker
-from shardkv.client.queues.claims import ClaimKeeper, JobClaim
+from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim
 from shardkv.client.queues.keys import id_of, stamp_key
 
 
@@ -23,7 +23,7 @@ def a_claim_counts_as_valid_beyond_its_ttl(patch: pytest.MonkeyPatch) -> None:
 
 def finishing_ignores_the_stamp(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(JobClaim, "expect_in", lambda self, transaction: None)
-    patch.setattr(ClaimKeeper, "_extend", lambda self, claim, sent_at: None)  # Otherwise rule 3 fails first.
+    patch.setattr(ClaimKeepAlive, "_extend", lambda self, claim, sent_at: None)  # Otherwise rule 3 fails first.
 
 
 def finishing_expects_the_value_of_the_stamp(patch: pytest.MonkeyPatch) -> None:
