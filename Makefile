@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/error_kinds.py docs/site
+SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/error_kinds.py docs/excerpts.py docs/site
 PROTOS := $(wildcard proto/*/*.proto)
 
 SEEDS ?= 200
@@ -69,7 +69,8 @@ lint: venv
 unit: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak or containers)"
 
-# Regenerates the reference pages from the docstrings, the help texts and the .proto files.
+# Regenerates the reference pages from the docstrings, the help texts and the .proto files, and the tour's
+# excerpts from the source.
 reference: venv
 	$(BIN)/python docs/generate.py
 

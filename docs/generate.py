@@ -1,4 +1,5 @@
 """Generates the reference pages from the docstrings, the help texts and the comments of the .proto files.
+It also refreshes the excerpts in the tour (`excerpts.py`).
 
     python docs/generate.py            # Writes the pages, as `make reference` does.
     python docs/generate.py --check    # Lists the stale pages, as `make lint` does.
@@ -26,6 +27,7 @@ from typing import Any
 
 import click
 from error_kinds import error_kinds
+from excerpts import BadExcerpt, fill_excerpts
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
 from grpc_tools import protoc
 
@@ -490,17 +492,27 @@ def grpc_page() -> Iterator[str]:
 PAGES = {"api.md": api_page, "command-reference.md": commands_page, "grpc-reference.md": grpc_page}
 
 
+def current_pages() -> Iterator[tuple[Path, str]]:
+    """Yield each generated page, and the text that it should have."""
+    for name, blocks in PAGES.items():
+        yield DOCS / name, "\n\n".join([NOTICE, *filter(None, blocks())]) + "\n"
+    for chapter in sorted(DOCS.glob("tour/*.md")):
+        try:
+            yield chapter, fill_excerpts(chapter.read_text(encoding="utf-8"))
+        except BadExcerpt as error:
+            sys.exit(f"{chapter.relative_to(DOCS.parent)}: {error}")
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Generate the reference pages.")
+    parser = argparse.ArgumentParser(description="Generate the reference pages and the excerpts of the tour.")
     parser.add_argument("--check", action="store_true", help="only report the pages that are stale")
     only_check = parser.parse_args().check
     stale = []
-    for name, blocks in PAGES.items():
-        page, text = DOCS / name, "\n\n".join([NOTICE, *filter(None, blocks())]) + "\n"
+    for page, text in current_pages():
         if not only_check:
             page.write_text(text, encoding="utf-8", newline="\n")
         elif not page.exists() or page.read_text(encoding="utf-8") != text:
-            stale.append(f"docs/{name}")
+            stale.append(str(page.relative_to(DOCS.parent)))
     if stale:
         sys.exit(f"stale: {', '.join(stale)}: run `make reference`")
 

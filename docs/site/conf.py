@@ -22,7 +22,7 @@ version = release = version_of("shardkv")
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/*.md", "examples/README.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/tour/*.md", "examples/README.md"]
 # Sphinx walks through all other directories, and follows their links.
 exclude_patterns = [
     "**/node_modules",
