@@ -4,7 +4,7 @@
     bytes         Bytes per second of requests and, for users, also of replies.
     connections   Concurrent connections. Only a user's quota can limit them.
 
-Every process enforces the limits separately (`shardkv/server/access/quotas.py`). Admins cannot have a quota, so
+Every process enforces the limits separately (`shardkv/access/quotas.py`). Admins cannot have a quota, so
 that they can always change quotas.
 """
 

@@ -11,12 +11,12 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from shardkv.access.authorizer import AccessControl
+from shardkv.access.login_advice import LOGIN_NOT_UNDERSTOOD
+from shardkv.access.unary import has_identity, login_in, permission_for
 from shardkv.gateway.errors import TEMPORARY, CallFailed, ErrorCode, abort, is_repetition
 from shardkv.gateway.open_calls import OpenCalls
 from shardkv.gateway.principal import PRINCIPAL, Principal
-from shardkv.server.access.authorizer import AccessControl
-from shardkv.server.access.login_advice import LOGIN_NOT_UNDERSTOOD
-from shardkv.server.access.unary import has_identity, login_in, permission_for
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.wire.calls import GRPC_PERMISSIONS, USERS_NOT_LOADED, Permission

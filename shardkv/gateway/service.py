@@ -12,6 +12,7 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as pb_grpc
+from shardkv.access.unary import has_identity
 from shardkv.client.coordination.watches import Change
 from shardkv.client.history import PastChange
 from shardkv.client.listing import ListPager
@@ -21,7 +22,6 @@ from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdenti
 from shardkv.gateway.errors import CallFailed, ErrorCode, is_repetition
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.gateway.transactions import run_transaction
-from shardkv.server.access.unary import has_identity
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import ASSERTION_REJECTED
 from shardkv.wire.kv import frames

@@ -25,6 +25,7 @@ from typing import NamedTuple
 import grpc
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.unary import is_condition
 from shardkv.client.errors import CounterOverflow, NotANumber, ValueTooLarge
 from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.gateway.clerks import Gateway
@@ -32,7 +33,6 @@ from shardkv.gateway.dispatch import OPTIONS, Call, Dispatcher, KeyOperation, Wr
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.principal import NEEDS_TOKEN
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
-from shardkv.server.access.unary import is_condition
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.features import RELEASE_LEVELS

@@ -24,13 +24,13 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
+from shardkv.access.accounts import ACCOUNTS
 from shardkv.observe.node_reports import report_of
 from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.process.identity import CannotStart, Identity, claim_directory
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
-from shardkv.server.access.accounts import ACCOUNTS
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import (

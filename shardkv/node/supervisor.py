@@ -23,6 +23,9 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
+from shardkv.access.accounts import ACCOUNTS, AccountsFollower
+from shardkv.access.audit import AUDIT_FILE, AuditLog
+from shardkv.access.authorizer import AccessControl
 from shardkv.node.addresses import check_addresses, wait_for_new_ips
 from shardkv.node.agent import IS_EMPTY, NodeAgent
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
@@ -37,9 +40,6 @@ from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
-from shardkv.server.access.accounts import ACCOUNTS, AccountsFollower
-from shardkv.server.access.audit import AUDIT_FILE, AuditLog
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes

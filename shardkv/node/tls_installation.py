@@ -7,11 +7,11 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from shardkv.access.accounts import ACCOUNTS, AccountsFollower
 from shardkv.node.checks import cluster_of
 from shardkv.node.options import SupervisorOptions
 from shardkv.observe.node_reports import fetch_node_report
 from shardkv.process.identity import CannotStart
-from shardkv.server.access.accounts import ACCOUNTS, AccountsFollower
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, continuity_defect, server_defect

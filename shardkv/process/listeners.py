@@ -14,6 +14,8 @@ from random import Random
 
 from google.protobuf.message import DecodeError
 
+from shardkv.access.accounts import ACCOUNTS, AccountsFollower
+from shardkv.access.authorizer import AccessControl
 from shardkv.observe.http import serve_http
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.metrics import Metrics, MetricsServer
@@ -27,8 +29,6 @@ from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.replica import Replica, all_addresses, voters
-from shardkv.server.access.accounts import ACCOUNTS, AccountsFollower
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.server.migration.source import target_gid
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import (

@@ -29,6 +29,8 @@ import uvloop
 
 from shardkv import shardkv_pb2 as kv_pb
 from shardkv import shardkv_pb2_grpc as kv_grpc
+from shardkv.access.accounts import ACCOUNTS
+from shardkv.access.audit import AUDIT_FILE, AuditLog
 from shardkv.gateway.clerks import BorrowedDialer, Gateway
 from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_proxy import ControllerProxy
@@ -73,8 +75,6 @@ from shardkv.raft.reconfigure import transfer_before_stop
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import Replica, all_addresses, voters, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
-from shardkv.server.access.accounts import ACCOUNTS
-from shardkv.server.access.audit import AUDIT_FILE, AuditLog
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler import shardctrler_pb2 as ctl_pb
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc

@@ -23,11 +23,12 @@ LAYERS: dict[str, set[str]] = {
     "storage": set(),
     "state": {"storage"},
     "server": {"storage", "state"},
+    "access": set(),
     "observe": {"storage", "state", "server"},
     "web": {"observe"},
-    "gateway": {"state", "server"},
-    "process": {"storage", "state", "server", "observe", "web", "gateway"},
-    "node": {"server", "observe", "process"},
+    "gateway": {"state", "server", "access"},
+    "process": {"storage", "state", "server", "access", "observe", "web", "gateway"},
+    "node": {"access", "observe", "process"},
     "resp": set(),
     "celery": set(),
     "load": set(),
@@ -285,8 +286,8 @@ def files_lie_in_known_folders(source: Source) -> Iterator[str]:
 
 def dependencies_stay_confined(source: Source) -> Iterator[str]:
     for found in source.imports:
-        if source.layer == "server" and "_pb2_grpc" in f"{found.module}.{found.name}":
-            yield "server/ must not import gRPC stubs: the services belong in gateway/"
+        if source.layer in ("server", "access") and "_pb2_grpc" in f"{found.module}.{found.name}":
+            yield f"{source.layer}/ must not import gRPC stubs: the services belong in gateway/"
         if found.top in (*PACKAGES, "tests") or found.top in sys.stdlib_module_names:
             continue
         if not source.name.startswith(ALLOWED_IMPORTERS.get(found.top, ())):
@@ -455,12 +456,12 @@ def nothing_is_silenced(source: Source) -> Iterator[str]:
 def server_files_stay_short(source: Source) -> Iterator[str]:
     """Most features add something to the request path, so its files tend to collect several jobs."""
     max_lines = 499 if source.name == "shardkv/server/group.py" else 600
-    if source.layer == "server" and source.text.count("\n") > max_lines:
+    if source.layer in ("server", "access") and source.text.count("\n") > max_lines:
         yield f"split the file: it may have at most {max_lines} lines"
 
 
 def every_file_has_a_docstring(source: Source) -> Iterator[str]:
-    """Outside `server/`, a long file is fine if its first sentence still describes all of it."""
+    """Outside `server/` and `access/`, a long file is fine if its first sentence still describes all of it."""
     if not ast.get_docstring(source.tree):
         yield "add a docstring that names the file's one concept"
 

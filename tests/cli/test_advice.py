@@ -18,6 +18,8 @@ from unittest import mock
 import pytest
 from click.testing import Result
 
+from shardkv.access.accounts import AccountsFollower
+from shardkv.access.authorizer import AccessControl
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.backup import restore_run
 from shardkv.client import OutcomeUnknown
@@ -29,8 +31,6 @@ from shardkv.process.secret_file import fresh_secret
 from shardkv.raft.corruption import SUSPECT_DISK_EVENTS
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
-from shardkv.server.access.accounts import AccountsFollower
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import Limits

@@ -8,11 +8,11 @@ import grpc
 import uvloop
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.audit import AuditLog
+from shardkv.access.authorizer import AccessControl
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.server import GrpcServer
 from shardkv.process.certificates import Authority
-from shardkv.server.access.audit import AuditLog
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.kv.frames import Limits

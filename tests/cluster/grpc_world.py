@@ -12,11 +12,11 @@ import grpc
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.authorizer import AccessControl
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.service import KVService
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.kv.frames import Limits

@@ -11,11 +11,11 @@ import pytest
 import uvloop
 from cryptography import x509
 
+from shardkv.access import request_logins
+from shardkv.access.authorizer import AccessControl
 from shardkv.admin.revocations import read_certificates
 from shardkv.process import certificates
 from shardkv.process.certificates import Authority
-from shardkv.server.access import request_logins
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.calls import Code

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.authorizer import AccessControl
 from shardkv.gateway.open_calls import LIMITS
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.access.quotas import Quota, Quotas
 from shardkv.wire.kv import frames, transactions

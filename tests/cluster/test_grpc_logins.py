@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.server.access.authorizer import AccessControl
+from shardkv.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Member

@@ -12,9 +12,9 @@ import grpc
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.authorizer import AccessControl
 from shardkv.gateway import server as grpc_server
 from shardkv.gateway.interceptor import AccessInterceptor
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc import acceptor, listener

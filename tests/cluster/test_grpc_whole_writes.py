@@ -10,13 +10,13 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.authorizer import AccessControl
 from shardkv.client.errors import NotANumber
 from shardkv.gateway import clerks
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.service import KVService
 from shardkv.raft.errors import Busy
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import GRPC_PERMISSIONS, Code, Permission, ok_reply, reject
 from shardkv.wire.kv import frames

@@ -27,6 +27,7 @@ from click.testing import CliRunner
 from redis.lock import Lock
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.authorizer import AccessControl
 from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,
@@ -49,7 +50,6 @@ from shardkv.resp import dispatch
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands import scripts
 from shardkv.resp.replies import CommandError
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.state import commands
 from shardkv.wire.calls import GRPC_PERMISSIONS, Permission, ok_reply

@@ -99,7 +99,7 @@ def test_every_logger_of_every_release_gets_records(monkeypatch):
         log.critical("a record")
     lost = sorted(name for name in released if not senders[name])
     assert not lost, "pass these names to `logger_with_aliases` in the modules that have their code now"
-    assert senders["shardkv.server.audit"] == ["shardkv.server.access.audit"]
+    assert senders["shardkv.server.audit"] == senders["shardkv.server.access.audit"] == ["shardkv.access.audit"]
 
 
 def with_calls(name, propagate):

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from shardkv.access import authorizer, payloads
 from shardkv.client._sync.transactions import Transaction
 from shardkv.client.core import ClerkCore
 from shardkv.client.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.raft.sessions import SessionEntry
-from shardkv.server.access import authorizer, payloads
 from shardkv.shardctrler.access.accounts import User
 from shardkv.state import machine
 from shardkv.state.machine import ShardMachine

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from shardkv.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT, AuditLog, describe
 from shardkv.observe import logs
 from shardkv.observe.logs import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
-from shardkv.server.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT, AuditLog, describe
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 
 
@@ -77,7 +77,7 @@ def test_the_rejections_of_one_user_do_not_hide_those_of_another(tmp_path):
 def clock(monkeypatch):
     """The clock of the audit log, which stands still until a test sets `now`."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=time.time)
-    monkeypatch.setattr("shardkv.server.access.audit.time", clock)
+    monkeypatch.setattr("shardkv.access.audit.time", clock)
     return clock
 
 
@@ -114,7 +114,7 @@ def test_first_uses_are_limited_too_and_forged_certificates_hide_no_real_one(tmp
 def test_a_use_counts_as_a_first_one_again_once_it_is_forgotten(
     tmp_path, monkeypatch, clock, seconds, max_uses, count
 ):
-    monkeypatch.setattr("shardkv.server.access.audit.MAX_KNOWN_USES", max_uses)
+    monkeypatch.setattr("shardkv.access.audit.MAX_KNOWN_USES", max_uses)
     audit = AuditLog(tmp_path / "audit.log")
     audit.record("login", who="app", address="thief:1", allowed=True)
     clock.now = seconds
@@ -125,7 +125,7 @@ def test_a_use_counts_as_a_first_one_again_once_it_is_forgotten(
 
 
 def test_the_use_with_the_oldest_line_is_forgotten_first(tmp_path, monkeypatch, clock):
-    monkeypatch.setattr("shardkv.server.access.audit.MAX_KNOWN_USES", 2)
+    monkeypatch.setattr("shardkv.access.audit.MAX_KNOWN_USES", 2)
     audit = AuditLog(tmp_path / "audit.log")
     # The last two come after the ordinary limit is used up, so only a first use gets a line.
     for host in ["recent", "old", "recent", *["busy"] * BURST, "recent", "old"]:
@@ -136,7 +136,7 @@ def test_the_use_with_the_oldest_line_is_forgotten_first(tmp_path, monkeypatch, 
 
 
 def test_many_names_have_a_bounded_number_of_limits(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardkv.server.access.audit.MAX_LIMITS", 3)
+    monkeypatch.setattr("shardkv.access.audit.MAX_LIMITS", 3)
     audit = AuditLog(tmp_path / "audit.log")
     for number in range(3 * BURST):
         audit.record("denied", who=f"user {number}", allowed=False)
@@ -321,7 +321,7 @@ def test_a_moved_or_deleted_log_is_recreated(tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_the_audit_log_can_go_to_standard_error() -> None:
     code = (
-        "from shardkv.server.access.audit import AuditLog; a = AuditLog(None); a.record('login', who='me', "
+        "from shardkv.access.audit import AuditLog; a = AuditLog(None); a.record('login', who='me', "
         "allowed=True); a.close()"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=30)

@@ -11,14 +11,14 @@ from typing import Any, ClassVar
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION, AccountsFollower
+from shardkv.access.audit import AuditLog
+from shardkv.access.authorizer import AccessControl
+from shardkv.access.unary import login_in
 from shardkv.cli.commands.users import new_token
 from shardkv.client import Login
 from shardkv.process.listeners import _confirm_membership
 from shardkv.raft.checked_file import pack_file
-from shardkv.server.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION, AccountsFollower
-from shardkv.server.access.audit import AuditLog
-from shardkv.server.access.authorizer import AccessControl
-from shardkv.server.access.unary import login_in
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User, prefix_end
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, DataIsLost
@@ -415,7 +415,7 @@ def test_a_rejection_during_a_rotation_of_the_secret_is_not_an_error(
             raise answer or asyncio.CancelledError
 
     logged: list[int] = []
-    monkeypatch.setattr("shardkv.server.access.accounts.RETRY_SECONDS", 0)
+    monkeypatch.setattr("shardkv.access.accounts.RETRY_SECONDS", 0)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(AccountsFollower(None, keep, True).follow(Controller()))  # type: ignore[arg-type]
     assert logged == [0, 0, 0, 0, 1]
@@ -494,7 +494,7 @@ def test_a_replica_without_users_polls_the_controllers_without_backoff(
         following.cancel()
         return controller.asked
 
-    monkeypatch.setattr("shardkv.server.access.accounts.RETRY_SECONDS", 1000)
+    monkeypatch.setattr("shardkv.access.accounts.RETRY_SECONDS", 1000)
     assert asyncio.run(run()) == 4, "it backs off only after the fourth request"
     warning = "cannot get the users from the controllers: no controller replied"
     assert caplog.messages == [warning, warning], (

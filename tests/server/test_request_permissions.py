@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.server.access.audit import describe_admin
-from shardkv.server.access.payloads import restrict_reservation
-from shardkv.server.access.unary import BATCH_READS, login_in, permission_for
+from shardkv.access.audit import describe_admin
+from shardkv.access.payloads import restrict_reservation
+from shardkv.access.unary import BATCH_READS, login_in, permission_for
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Role, User
 from shardkv.wire.calls import Permission

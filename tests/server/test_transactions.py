@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shardkv.access import payloads
 from shardkv.client import (
     AsyncShardClerk,
     CounterOverflow,
@@ -29,7 +30,6 @@ from shardkv.client import (
 )
 from shardkv.client.errors import Claim
 from shardkv.client.operations import TransactionOperation
-from shardkv.server.access import payloads
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler.access.accounts import Role, User
 from shardkv.state import commands

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from shardkv.access.authorizer import AccessControl
 from shardkv.cli.commands import admin as cli
 from shardkv.raft.errors import CorruptState, StorageError
 from shardkv.raft.machine import STAMP, pack_state
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler import feature_levels
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User

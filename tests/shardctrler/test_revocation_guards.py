@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
+from shardkv.access.accounts import AccountsFollower
 from shardkv.admin.revocations import read_directory, read_given, select
 from shardkv.process.certificates import Authority
 from shardkv.process.preflight import PreflightChecks
 from shardkv.process.revocation_checks import check_revocation
-from shardkv.server.access.accounts import AccountsFollower
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection

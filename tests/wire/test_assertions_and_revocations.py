@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from shardkv.access.authorizer import AccessControl
 from shardkv.process.certificates import Authority
-from shardkv.server.access.authorizer import AccessControl
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import ASSERTION_REJECTED, Code, Unreachable

@@ -360,7 +360,7 @@ class AllowAll:
 
 
 class Audit(Protocol):
-    """Records who was accepted or rejected. `shardkv/server/access/audit.py` writes the audit log."""
+    """Records who was accepted or rejected. `shardkv/access/audit.py` writes the audit log."""
 
     def record(
         self,

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from shardkv.server.access.callers import user_of
-from shardkv.server.access.login_advice import login_advice
+from shardkv.access.callers import user_of
+from shardkv.access.login_advice import login_advice
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import Permission
 from shardkv.wire.security.auth import CERTIFICATE_LOGIN, LOGIN, Audit, Caller, Login

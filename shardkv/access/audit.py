@@ -52,14 +52,14 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.text_format import MessageToString
 
-from shardkv.server.access.payloads import parse
+from shardkv.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Origin
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logger_with_aliases(__name__, "shardkv.server.audit")
+log = logger_with_aliases(__name__, "shardkv.server.access.audit", "shardkv.server.audit")
 
 AUDIT_FILE = "audit.log"
 MAX_FILE_BYTES = 8 << 20

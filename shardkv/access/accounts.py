@@ -22,7 +22,13 @@ from shardkv.shardctrler.client import (
 )
 from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logger_with_aliases(__name__, "shardkv.server.access", "shardkv.server.accounts_copy", "shardkv.access")
+log = logger_with_aliases(
+    __name__,
+    "shardkv.server.access.accounts",
+    "shardkv.server.access",
+    "shardkv.server.accounts_copy",
+    "shardkv.access",
+)
 
 # The duration of one long poll for changed users.
 POLL_SECONDS = 20.0

@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.access.payloads import parse
 from shardkv.raft.transport import RAFT_METHOD
-from shardkv.server.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.wire.calls import (

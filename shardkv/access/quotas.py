@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from shardkv.server.access.throttling import RecentThrottling
+from shardkv.access.throttling import RecentThrottling
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
 from shardkv.wire.calls import busy_text

@@ -16,12 +16,11 @@ from functools import partial
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.transport import RAFT_METHOD
-from shardkv.server.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
-from shardkv.server.access.callers import authenticate_token, user_of
-from shardkv.server.access.login_advice import login_advice
-from shardkv.server.access.nodes import node_denial
-from shardkv.server.access.payloads import (
+from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
+from shardkv.access.callers import authenticate_token, user_of
+from shardkv.access.login_advice import login_advice
+from shardkv.access.nodes import node_denial
+from shardkv.access.payloads import (
     forbids,
     forbids_reservation,
     member_in,
@@ -32,15 +31,16 @@ from shardkv.server.access.payloads import (
     restrict_reservation,
     snapshot_request,
 )
-from shardkv.server.access.quotas import QuotaEnforcer
-from shardkv.server.access.request_logins import RequestLogins
-from shardkv.server.access.unary import (
+from shardkv.access.quotas import QuotaEnforcer
+from shardkv.access.request_logins import RequestLogins
+from shardkv.access.unary import (
     STREAM_METHODS,
     UNCHARGED_REQUESTS,
     UNREADABLE_LOGIN,
     operations_of,
     permission_for,
 )
+from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
