@@ -39,6 +39,7 @@ PADDING = 16 << 10  # The bytes reserved for a child's arguments, where `ps` and
 # These variables are read when Python starts, so a forked child cannot change them.
 READ_AT_START = ("PYTHON", "LC_", "LANG", "LD_", "TZ", "GRPC_", "RUST_")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
+MAX_EXEC_SECONDS = 10  # The cleanup waits this long for a process to load its program.
 CLONE_NEWNET = 0x40000000
 REAL_POPEN = subprocess.Popen
 
@@ -278,8 +279,31 @@ def _kill_descendants(owner: str) -> None:
         seen |= pids
         for pid in pids:
             with suppress(OSError):
-                if variable in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
+                if variable in environment_of(pid):
                     os.kill(int(pid), signal.SIGKILL)
+
+
+def environment_of(pid: str) -> list[bytes]:
+    """Return the variables of a process. Raises OSError if it has ended.
+
+    `Popen` returns while its child is still inside `execve`, and the child's environment reads as empty until
+    the kernel has loaded the program.
+    """
+    environ = Path(f"/proc/{pid}/environ")
+    variables = environ.read_bytes()
+    if not variables:
+        give_up_at = time.monotonic() + MAX_EXEC_SECONDS
+        while _is_in_exec(pid) and time.monotonic() < give_up_at:
+            os.sched_yield()
+        variables = environ.read_bytes()
+    return variables.split(b"\0")
+
+
+def _is_in_exec(pid: str) -> bool:
+    """Whether the process has memory, unlike a zombie or a kernel thread, but no program in it yet."""
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    memory_bytes, code_address = int(fields[20]), int(fields[23])
+    return memory_bytes > 0 and code_address == 0
 
 
 def _reap(lines: dict[int, socket.socket]) -> None:

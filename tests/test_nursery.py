@@ -14,7 +14,7 @@ import pytest
 
 from bench.live import SHARDKV, free_port_base
 from tests.check.sources import ROOT
-from tests.nursery import FromNursery
+from tests.nursery import FromNursery, environment_of
 
 pytestmark = [
     pytest.mark.processes,
@@ -64,6 +64,15 @@ def test_a_process_that_is_never_awaited_is_reaped_silently(monkeypatch: pytest.
     del process
     gc.collect()
     assert not unraisable
+
+
+def test_the_environment_of_a_process_is_found_right_after_its_start() -> None:
+    """On a busy machine, a few of these processes are still inside `execve`."""
+    for _ in range(200):
+        with subprocess.Popen(["sleep", "1000"], env={"NAME": "value"}, start_new_session=True) as process:
+            variables = environment_of(str(process.pid))
+            process.kill()
+        assert b"NAME=value" in variables
 
 
 WORKER = """

@@ -13,7 +13,7 @@ from tests.check.sources import ROOT
 pytestmark = [pytest.mark.processes, pytest.mark.versions]
 
 COMMON = """
-import os, signal, sys, threading
+import os, signal, sys, threading, types
 from shardkv import ShardClerk, Unavailable
 from shardkv.client._sync import driver as background
 
@@ -62,6 +62,9 @@ SCENARIOS = {
         with ShardClerk(["127.0.0.1:1"]) as clerk:
             if os.fork() == 0:
                 signal.alarm(10)
+                # If the timeout passed before the child's new thread ran, the call would not use that thread's
+                # core, and would raise DeadlineExceeded. With this clock, it starts when the core has the call.
+                background.time = types.SimpleNamespace(monotonic=lambda: 0.0)
                 try:
                     clerk.get("key", timeout=0.01)
                 except Unavailable:
