@@ -4,7 +4,9 @@ import inspect
 from pathlib import Path
 
 from tests.scenarios.raft_script import RaftScript
+from tests.scenarios.sessions_script import SessionsScript
 from tests.scenarios.sharding_script import ShardingScript
+from tests.scenarios.wal_script import WalScript
 from tests.sim import loop
 
 HERE = Path(__file__).parent
@@ -12,6 +14,8 @@ SCRIPTS = sorted(HERE.glob("*/*.txt"))
 # The folder of a script selects its interpreter, whose methods are the commands.
 INTERPRETERS = {
     "raft": RaftScript,
+    "wal": WalScript,
+    "sessions": SessionsScript,
     "sharding": ShardingScript,
 }
 INDENT = "    "

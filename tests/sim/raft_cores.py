@@ -207,10 +207,9 @@ class Cores:
             if entry.kind is EntryKind.MEMBERSHIP:
                 replica.machine_membership = Membership.decode(entry.data)
         for number, index in ready.reads:
-            asked = self.reads.pop((core.id, number))
-            assert index >= asked, f"a read at {index} after {asked} was committed"
+            self._on_read_released(core.id, number, index)
         for number in ready.failed_reads:
-            self.reads.pop((core.id, number), None)
+            self._on_read_failed(core.id, number)
         for peer in ready.snapshots_needed:
             self._send_snapshot(replica, peer)
         for envelope in ready.snapshot_messages:
@@ -219,6 +218,13 @@ class Cores:
         self._check_invariants(replica)
         if core.has_more_to_apply():
             self._process_ready(replica)
+
+    def _on_read_released(self, node: NodeId, number: int, index: Index) -> None:
+        asked = self.reads.pop((node, number))
+        assert index >= asked, f"a read at {index} after {asked} was committed"
+
+    def _on_read_failed(self, node: NodeId, number: int) -> None:
+        self.reads.pop((node, number), None)
 
     def _check_invariants(self, replica: Replica) -> None:
         core = replica.core

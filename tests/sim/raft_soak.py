@@ -1,12 +1,13 @@
 """A soak test for one bare Raft group: constant elections, stranded entries, and crashes at the worst points.
 
 The whole-cluster soak spreads its faults over many processes. This one aims them all at one small group, and so
-reaches the rare interleavings of Raft itself.
+reaches the rare interleavings of Raft itself. `python -m tests.sim.raft_soak FIRST COUNT` runs some seeds.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from dataclasses import replace
 from random import Random
 
@@ -133,3 +134,16 @@ def _step(world: RaftWorld, rng: Random, proposals: Proposals) -> None:
 
 def run_seed(seed: int) -> None:
     loop.run(scenario(seed), limit=3000)
+
+
+def main() -> None:
+    first, count = int(sys.argv[1]), int(sys.argv[2])
+    for seed in range(first, first + count):
+        print(f"seed {seed}", flush=True)
+        with loop.logging_disabled():
+            run_seed(seed)
+    print("no failure")
+
+
+if __name__ == "__main__":
+    main()
