@@ -2,31 +2,45 @@
 
 Applications use `from shardkv import ShardClerk`. In a checkout, `from client import ShardClerk` gives the same
 class.
+
+The API. Begin with `clerk.py`:
+
+    clerk.py            `AsyncShardClerk`, which inherits the calls of the next five lines
+    keys.py             get, put, scan and the other calls on keys and ranges
+    transactions.py     transactions
+    snapshots/api.py    read snapshots
+    queues/api.py       work queues
+    undo/api.py         undo
+    namespace_api.py    typed views of a key prefix
+    locks.py            the objects that `lock`, `semaphore` and `register` return
+    watching.py         the iterators that `watch` returns
+    mirror.py           the local cache that `mirror` returns
+    errors.py           the exceptions
+
+The blocking API is generated from the first seven by `scripts/unasync.py`: `blocking.py` has `ShardClerk`, and
+the rest is in `blocking_transactions.py` and `_sync/`. Do not edit those files.
+
+The layers below the API, in the order in which a call passes them:
+
+    requests.py         checks the arguments, and builds operations (`operations.py`)
+    _async/driver.py    passes an operation to the core, and waits for it; `_sync/driver.py` does so for threads
+    core.py             routes and retries operations, and enforces their deadlines
+    transport/          batches operations into frames, sends them, and handles the replies
+
+The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`.
 """
 
 import sys
 
-from shardkv.client._async.clerk import AsyncShardClerk
-from shardkv.client._async.keys import AsyncBatch
-from shardkv.client._async.namespaces import (
-    AsyncNamespace,
-    AsyncNamespaceAtomic,
-    AsyncNamespaceSnapshot,
-    AsyncNamespaceTransaction,
-)
-from shardkv.client._async.queues import AsyncQueue
-from shardkv.client._async.snapshots import AsyncSnapshot
-from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
-from shardkv.client._sync.clerk import ShardClerk
+from shardkv.client._former_paths import register_former_paths
 from shardkv.client._sync.keys import Batch
 from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, NamespaceSnapshot, NamespaceTransaction
 from shardkv.client._sync.queues import Queue
 from shardkv.client._sync.snapshots import Snapshot
-from shardkv.client._sync.transactions import Atomic, Transaction
+from shardkv.client.blocking import ShardClerk
+from shardkv.client.blocking_transactions import Atomic, Transaction
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
-from shardkv.client.coordination.locks import AsyncLock, Holder, Lock
-from shardkv.client.coordination.mirror import AsyncMirror, Mirror
-from shardkv.client.coordination.watch_iterators import AsyncWatch, Watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
@@ -65,10 +79,23 @@ from shardkv.client.errors import (
     ValueTooLarge,
 )
 from shardkv.client.history import PastChange
+from shardkv.client.keys import AsyncBatch
+from shardkv.client.locks import AsyncLock, Holder, Lock
+from shardkv.client.mirror import AsyncMirror, Mirror
+from shardkv.client.namespace_api import (
+    AsyncNamespace,
+    AsyncNamespaceAtomic,
+    AsyncNamespaceSnapshot,
+    AsyncNamespaceTransaction,
+)
 from shardkv.client.namespaces import NamespaceBatch
+from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.queues.inventory import QueueStats
 from shardkv.client.queues.jobs import BuriedJob, Job
+from shardkv.client.snapshots.api import AsyncSnapshot
+from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.client.watching import AsyncWatch, Watch
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.versions import ANY_VERSION
 from shardkv.wire.security.auth import Login, Operator
@@ -158,10 +185,13 @@ __all__ = [
     "Watch",
 ]
 
+register_former_paths()
+
 if __name__ == "client":
     # A checkout exposes the same modules under shorter names. Loading them twice would duplicate each error
     # class.
     for _name, _module in list(sys.modules.items()):
         if _name.startswith("shardkv.client."):
             sys.modules[_name.removeprefix("shardkv.")] = _module
-            globals()[_name.split(".")[2]] = sys.modules[".".join(_name.split(".")[:3])]
+            _child = _name.split(".")[2]
+            globals()[_child] = sys.modules[f"shardkv.client.{_child}"]

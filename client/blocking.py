@@ -1,4 +1,62 @@
-"""The former import path of `Batch` and `ShardClerk`, kept for existing programs."""
+"""`ShardClerk`: the client for blocking programs.
 
-from shardkv.client._sync.clerk import *  # noqa: F403
-from shardkv.client._sync.keys import *  # noqa: F403
+    with ShardClerk(["127.0.0.1:7000"]) as clerk:
+        clerk.put("greeting", b"hello")
+        assert clerk.get("greeting") == b"hello"
+
+Any number of threads may share a clerk.
+
+*Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
+which the driver passes to the clerk's core. The core routes it, batches it with other operations for the same
+group, and retries it. Writes to one key take effect in the order of the calls. docs/client.md explains errors,
+timeouts and cancelled calls.
+
+GENERATED from `client/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
+"""
+
+from __future__ import annotations
+
+from typing import Any, overload
+
+from shardkv.client._sync.keys import *  # noqa: F403  Programs import `Batch` and other names from this module.
+from shardkv.client._sync.namespaces import Namespace
+from shardkv.client._sync.queues import Queues
+from shardkv.client.codecs import BYTES, Codec
+from shardkv.client.generics import KeyT, ValueT
+from shardkv.client.namespaces import Translator
+
+
+class ShardClerk(Queues):
+    """The blocking client of a shardkv cluster. Any number of threads may share it.
+
+    Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key
+    are linearizable, and the clerk's retries never apply a write twice.
+
+    - `controllers`: the addresses of the controller replicas, each as host:port.
+    - `timeout`: the seconds that a call may take, including retries. Each call can override it. It
+      includes DNS lookups. Methods with several steps say what it covers.
+    - `limits`: fixed size limits for keys and values. By default, the clerk learns them from the servers.
+    - `tls`: the certificates for a cluster that requires TLS. A missing or invalid file raises BadCertificate.
+    - `login`: the credentials for a cluster with access control.
+
+    A failed operation raises a ShardKVError. A write whose outcome is still not known at the timeout raises
+    OutcomeUnknown.
+
+    Concurrent calls share network messages, so one clerk per process gives the most throughput. A blocking
+    clerk with a single caller opens a second connection to a leader, unless its user has a connection quota.
+    It closes that connection within 10 seconds of its last use.
+    """
+
+    @overload
+    def namespace(self, prefix: KeyT) -> Namespace[KeyT, bytes]: ...
+
+    @overload
+    def namespace(self, prefix: KeyT, *, codec: Codec[ValueT]) -> Namespace[KeyT, ValueT]: ...
+
+    def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> Namespace[KeyT, Any]:
+        """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
+
+        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, or your own
+        `Codec`. Creating it contacts no server.
+        """
+        return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)

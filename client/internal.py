@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from shardkv.client._async.clerk import AsyncShardClerk
-from shardkv.client._async.snapshots import AsyncSnapshot
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.core import ClerkCore
 from shardkv.client.requests import Request
+from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
 
 

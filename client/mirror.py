@@ -1,3 +1,433 @@
-"""The former import path of `Mirror`, kept for existing programs."""
+"""A local cache of a key range that a watch keeps current, like a Kubernetes informer's store.
 
-from shardkv.client.coordination.mirror import *  # noqa: F403
+Unlike an informer's store, it shows the conditional writes that are made through it at once
+(`coordination/own_writes.py`). A program's code runs only on the program's own thread or task, and never under
+a lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Self, cast
+
+from shardkv.client.coordination.feeds import CHECK_SECONDS, WatchRequest, running_loop
+from shardkv.client.coordination.mirror_feed import PairFeed
+from shardkv.client.coordination.own_writes import OwnWrite
+from shardkv.client.entries import Entry
+from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
+from shardkv.client.generics import KeyT, ValueT
+from shardkv.client.namespaces import Translator
+from shardkv.client.requests import Key, Ttl, check_seconds, quoted, to_bytes
+from shardkv.shardctrler.shard_map import inside
+from shardkv.wire.util import platform
+
+# Even a running mirror may lag by this much, so a mirror whose loop has stopped stays readable until it is this
+# old.
+NORMAL_LAG_SECONDS = 0.5
+
+
+class ReadAhead(threading.local):
+    """A read-ahead buffer per thread: the values of the keys that the thread is iterating over.
+
+    `dict(mirror)` and `{key: mirror[key] for key in mirror}` first get the keys, and then look up each in turn,
+    which would fail for a key that is deleted in between. So such sequential lookups are served from the copy
+    that the keys came from. Any other read empties the buffer, and so does a pause, after which the copy may be
+    out of date.
+    """
+
+    def __init__(self) -> None:
+        self.fill({})
+
+    def fill(self, pairs: Mapping[Any, bytes]) -> None:
+        self._pairs, self._used_at = iter(pairs.items()), platform.boot_time()
+
+    def clear(self) -> None:
+        self._pairs = iter(())
+
+    def take(self, key: object) -> bytes | None:
+        """Return the value of `key` if this lookup continues the sequence, and None otherwise."""
+        if (pair := next(self._pairs, None)) is None:
+            return None
+        now = platform.boot_time()
+        if pair[0] is not key or now - self._used_at > NORMAL_LAG_SECONDS:
+            self.clear()
+            return None
+        self._used_at = now
+        return pair[1]
+
+
+class Mirror(Mapping[KeyT, ValueT]):
+    """A mapping of the keys in a range, which is normally less than a second behind the cluster.
+
+    Get one from a clerk's `mirror`. Reading it contacts no server. It follows the changes until it is closed or
+    dropped, its `with` block ends, or the clerk is closed. If it cannot continue, for example because the user
+    has lost the permission to read the range, reading it raises that error.
+
+    Each iteration, also over `keys()`, `values()` and `items()`, uses one consistent copy, in key order.
+    So does `dict(mirror)`.
+
+    The version that it shows for a key does not fall. Writes through its `put_if` and `delete_if` show at once,
+    and all others when the watch delivers them, even those of the same clerk. So it may show an own write
+    before an earlier write to another key.
+
+    While the cluster is unreachable, it serves the last known pairs and its `age` grows. With `max_age`,
+    reading raises Stale instead. In a forked child, it reloads its pairs on the first read.
+
+    The mirror of an AsyncShardClerk cannot wait for a reload. In a forked child or on a new event loop, it
+    raises Stale until it has reloaded, which you can await with `begin`. While its loop is not running, it
+    raises Stale once its `age` exceeds half a second. If the loop was shut down, it raises ClerkClosed.
+    """
+
+    def __init__(self, watch: WatchRequest) -> None:
+        self._request = watch
+        self._translator: Translator[KeyT, ValueT] | None = None  # Only a namespace's mirror has a translator.
+        self._is_closed = self._was_loaded = False
+        self._read_ahead = ReadAhead()
+        self._feed = PairFeed(watch, None).start(None, None)
+
+    async def begin(self, timeout: float) -> Self:
+        """Wait until the pairs are loaded. Raises DeadlineExceeded if a page takes longer than `timeout`.
+
+        `mirror` does this itself. Call it only to wait for the reload on a new event loop.
+        """
+        try:
+            await _wait_until_loaded(self._current_feed() if self._was_loaded else self._feed, timeout)
+        except BaseException:
+            if not self._was_loaded:
+                self.close()
+            raise
+        self._was_loaded = True
+        return self
+
+    @property
+    def age(self) -> float:
+        """The seconds since the cluster last confirmed that this mirror was current.
+
+        On a healthy cluster it stays below about 10 seconds, or a third of `max_age`. This never raises.
+        """
+        with suppress(ShardKVError, RuntimeError):
+            self._current_feed()
+        return self._feed.age
+
+    def get_entry(self, key: Key) -> Entry[ValueT] | None:
+        """Return the value and version of `key`, or None if the mirror lacks it. This contacts no server.
+
+        A watch reports neither TTLs nor locks, so `ttl` is always None, and `is_lock` False. The version is
+        None if the value arrived below feature level 6: open a new mirror after `shardkv admin raise-level`.
+        """
+        self._read_ahead.clear()
+        versioned = self._readable_feed().pairs.get(self._stored_key(key))
+        if versioned is None:
+            return None
+        data, version = versioned
+        return Entry(self._decode(key, data), None, version=version)
+
+    def put_if(
+        self,
+        key: Key,
+        value: ValueT | Key,
+        version: int,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Set `key` to `value` if the key has `version`. Return the new version, or None if it has another.
+
+        This works like the clerk's `put_if`, so a stale mirror cannot cause a lost update. Once it has returned
+        a version, the mirror shows this write or a later one. After OutcomeUnknown or an interruption, the
+        write shows only when the watch delivers it.
+
+        After None, `wait` until the key has another version, because an immediate retry would repeat the stale
+        one. Compare the versions themselves: two entries with the same value are equal.
+        Raises ValueError if the key is outside the mirror's range.
+        """
+        return self._write_blocking(self._new_write(key, self._encode(value)), version, ttl, timeout)
+
+    def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:
+        """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
+        return self._write_blocking(self._new_write(key, None), version, None, timeout) is not None
+
+    def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Wait until `condition()` is true, and return True. Return False after `timeout` seconds, if given.
+
+        The caller's own thread or task evaluates the condition at once, and again after each update. So no
+        lasting state is missed, but one that is soon replaced may be. The mirror keeps changing while the
+        condition runs: to compare several keys in one state, copy it with `dict(mirror)`.
+
+        An exception of the condition reaches the caller. So do the errors of a read, such as ClerkClosed or
+        Stale, even if they arise during the wait.
+        """
+        deadline = monotonic() + _seconds_to_wait(timeout)
+        self._request.check_caller()
+        evaluated: tuple[PairFeed, int] | None = None
+        while True:
+            feed = self._readable_feed()
+            if evaluated is None or evaluated != (feed, feed.updates):
+                evaluated = feed, feed.updates
+                if self._evaluate(condition):
+                    return True
+            remaining = deadline - monotonic()
+            if remaining <= 0:
+                return False
+            feed.block(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
+
+    def close(self) -> None:
+        """Stop following the changes. From then on, reading raises ClerkClosed."""
+        self._is_closed = True
+        self._feed.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_feed"):  # Without a feed, the constructor has failed.
+            self.close()
+
+    def _current_feed(self) -> PairFeed:
+        """Return the feed, after replacing it if that is necessary and possible."""
+        if self._is_closed:
+            raise ClerkClosed("the mirror is closed")
+        feed, request = self._feed, self._request
+        if (feed.is_orphaned or feed.has_failed_to_start) and not (request.is_async and running_loop() is None):
+            feed = self._feed = PairFeed(request, feed).start(feed, None)
+            if self._is_closed:  # Another thread has closed the mirror meanwhile.
+                feed.close()
+        return feed
+
+    def _working_feed(self) -> PairFeed:
+        """Return the feed, or raise the error that has ended it."""
+        feed = self._current_feed()
+        if isinstance(feed.error, ClerkClosed) and feed.is_orphaned:
+            raise ClerkClosed("the clerk was closed, or the event loop that updated this mirror has ended")
+        if feed.error is not None:
+            raise feed.error.with_traceback(None)
+        return feed
+
+    def _readable_feed(self) -> PairFeed:
+        """Return the feed if its pairs may be served, and raise the reason otherwise."""
+        feed, request = self._working_feed(), self._request
+        if request.is_async and feed.is_orphaned and (feed.age > NORMAL_LAG_SECONDS or not feed.is_loaded):
+            raise Stale(
+                "the event loop that updated this mirror is not running in this process: read the mirror on a "
+                "running loop, or use a mirror of a ShardClerk"
+            )
+        if not feed.is_loaded:
+            if request.is_async:
+                raise Stale(
+                    "this mirror is reloading its pairs, because the event loop that updated it has ended: "
+                    "`await mirror.begin(timeout)` waits for that"
+                )
+            request.run_blocking(partial(_wait_until_loaded, feed, request.timeout))
+        if request.max_age is not None and (age := feed.age) > request.max_age:
+            raise request.stale_error("mirror", age)
+        return feed
+
+    def _copy(self) -> dict[KeyT, bytes]:
+        """Return the keys as the program sees them, in order, with their values as they are stored."""
+        self._read_ahead.clear()
+        pairs, translator = self._readable_feed().pairs.copy(), self._translator
+        copy: dict[Any, bytes] = {key: found[0] for key in sorted(pairs) if (found := pairs[key]) is not None}
+        return copy if translator is None else {translator.key(key): value for key, value in copy.items()}
+
+    def _decode(self, key: Key, data: bytes) -> ValueT:
+        translator = self._translator
+        return cast(ValueT, data) if translator is None else translator.decode(translator.full_key(key), data)
+
+    def _pairs(self) -> Iterator[tuple[KeyT, ValueT]]:
+        return ((key, self._decode(key, data)) for key, data in self._copy().items())
+
+    def _stored_key(self, key: Any) -> bytes:
+        return self._translator.full_key(key) if self._translator is not None and key else to_bytes(key)
+
+    def _evaluate(self, condition: Callable[[], object]) -> bool:
+        self._read_ahead.clear()
+        result = condition()
+        if inspect.iscoroutine(result):  # It would count as true.
+            result.close()
+            raise TypeError("the condition must be an ordinary function: reading a mirror needs no `await`")
+        return bool(result)
+
+    # ---- Writes
+
+    def _encode(self, value: Any) -> bytes:
+        return to_bytes(value) if self._translator is None else self._translator.encode(value)
+
+    def _new_write(self, key: Key, value: bytes | None) -> OwnWrite:
+        """Raises ValueError for a key that the watch would never deliver, so that its write would stay."""
+        name = to_bytes(key) if self._translator is None else self._translator.full_key(key)
+        if not inside(name, *self._request.span):
+            raise ValueError(f"key {quoted(name)} is outside the range of the mirror: write it with the clerk")
+        return OwnWrite(name, value)
+
+    @contextmanager
+    def _tracking(self, write: OwnWrite) -> Iterator[None]:
+        """Record the events of the write's key during the block. A closed or failed mirror raises its error."""
+        under_way = self._working_feed().own_writes.under_way
+        try:
+            under_way[write] = None
+            yield
+        finally:
+            under_way.pop(write, None)
+            self._read_ahead.clear()  # Its copy is older than the write.
+
+    def _write_blocking(
+        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+    ) -> int | None:
+        with self._tracking(write):
+            version: int | None = self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            if version is not None:
+                write.version, feed = version, self._feed
+                feed.show(write)
+                while not _is_settled(feed, write):
+                    feed.block(partial(_is_settled, feed, write), CHECK_SECONDS)
+            return version
+
+    # ---- The methods of a mapping
+
+    def __getitem__(self, key: Key) -> ValueT:
+        pairs, name = self._readable_feed().pairs, self._stored_key(key)
+        value = self._read_ahead.take(key)
+        if value is None:
+            versioned = pairs.get(name)
+            if versioned is None:
+                raise KeyError(name if self._translator is None else key)
+            value, _ = versioned
+        return self._decode(key, value)
+
+    def __contains__(self, key: object) -> bool:
+        self._read_ahead.clear()
+        return self._readable_feed().pairs.get(self._stored_key(key)) is not None
+
+    def __iter__(self) -> Iterator[KeyT]:
+        """Iterate over the keys in order."""
+        pairs = self._copy()
+        self._read_ahead.fill(pairs)
+        return iter(pairs)
+
+    def __len__(self) -> int:
+        self._read_ahead.clear()
+        return self._readable_feed().count
+
+    def values(self) -> ValuesView[ValueT]:
+        """Return a view of the values."""
+        return _Values(self)
+
+    def items(self) -> ItemsView[KeyT, ValueT]:
+        """Return a view of the pairs."""
+        return _Items(self)
+
+    def __repr__(self) -> str:
+        return f"<Mirror of {self._feed.count} keys>"
+
+
+class AsyncMirror(Mirror[KeyT, ValueT]):
+    """The mirror of an `AsyncShardClerk`. Reads contact no server, so only writes and `wait` are awaited."""
+
+    # Earlier releases returned a `Mirror` to both clerks, so this is a subclass although its methods differ.
+
+    async def put_if(  # type: ignore[override]
+        self,
+        key: Key,
+        value: ValueT | Key,
+        version: int,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Set `key` to `value` if the key has `version`, and show that at once. See `Mirror.put_if`."""
+        return await self._write(self._new_write(key, self._encode(value)), version, ttl, timeout)
+
+    async def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:  # type: ignore[override]
+        """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
+        return await self._write(self._new_write(key, None), version, None, timeout) is not None
+
+    async def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:  # type: ignore[override]
+        """Wait until `condition()` is true, or return False after `timeout` seconds. See `Mirror.wait`."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + _seconds_to_wait(timeout)
+        evaluated: tuple[PairFeed, int] | None = None
+        while True:
+            await _wait_until_loaded(self._working_feed(), self._request.timeout)  # A new loop reloads it.
+            feed = self._readable_feed()
+            if evaluated is None or evaluated != (feed, feed.updates):
+                evaluated = feed, feed.updates
+                if self._evaluate(condition):
+                    return True
+            remaining = deadline - now()
+            if remaining <= 0:
+                return False
+            await feed.wait(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
+
+    async def _write(
+        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+    ) -> int | None:
+        with self._tracking(write):
+            version: int | None = await self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            if version is not None:
+                write.version, feed = version, self._feed
+                feed.show(write)
+                while not _is_settled(feed, write):  # The feed may belong to the loop of another thread.
+                    await feed.wait(partial(_is_settled, feed, write), CHECK_SECONDS)
+            return version
+
+
+def _seconds_to_wait(timeout: float | None) -> float:
+    return inf if timeout is None else check_seconds(timeout)
+
+
+def _has_changed(feed: PairFeed, updates: int) -> bool:
+    return feed.updates != updates or feed.error is not None
+
+
+def _is_settled(feed: PairFeed, write: OwnWrite) -> bool:
+    """Whether a successful write may return. The successor of an orphaned feed lists the write by itself."""
+    return write.is_recorded or feed.is_orphaned
+
+
+def translate_mirror(mirror: Mirror[Any, Any], translator: Translator[Any, Any]) -> None:
+    """Make a new mirror show the keys and values of a namespace. Each read decodes its value anew."""
+    mirror._translator = translator
+
+
+async def _wait_until_loaded(feed: PairFeed, timeout: float) -> None:
+    """Wait for the last page. The feed itself enforces the timeout of the servers' first reply."""
+
+    def progress() -> tuple[object, ...]:
+        return feed.buffer is None, feed.updates, feed.is_loaded, feed.error
+
+    while True:
+        before = progress()
+        if feed.error is not None:
+            raise feed.error.with_traceback(None)
+        if feed.is_loaded:
+            return
+        await feed.wait(partial(lambda old: progress() != old, before), inf if before[0] else timeout)
+        if progress() == before:
+            raise DeadlineExceeded("the current pairs did not arrive before the timeout")
+
+
+class _Values(ValuesView[Any]):
+    _mapping: Mirror[Any, Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        return (value for _, value in self._mapping._pairs())
+
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)
+
+
+class _Items(ItemsView[Any, Any]):
+    _mapping: Mirror[Any, Any]
+
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        return self._mapping._pairs()

@@ -1,8 +1,8 @@
-"""Namespaces: typed views of one key prefix, like etcd's namespace package or FoundationDB's subspaces.
+"""The translation of keys and values behind namespaces. Their API is in `client/namespace_api.py`.
 
-A namespace exists only in the client. It translates each call into one with full keys and encoded values, so it
-has the guarantees of that call. This module has the translation, and the views that contact no server. The
-others are in `client/_async/namespaces.py`.
+A namespace is a typed view of one key prefix, like etcd's namespace package or FoundationDB's subspaces. It
+exists only in the client. It translates each call into one with full keys and encoded values, so it has the
+guarantees of that call. This module also has the views that contact no server, which both clerks share.
 """
 
 from __future__ import annotations

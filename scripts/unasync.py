@@ -16,14 +16,20 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 MADE = {
-    "client/_async/namespaces.py": "client/_sync/namespaces.py",
-    "client/_async/keys.py": "client/_sync/keys.py",
-    "client/_async/queues.py": "client/_sync/queues.py",
-    "client/_async/clerk.py": "client/_sync/clerk.py",
-    "client/_async/snapshots.py": "client/_sync/snapshots.py",
-    "client/_async/transactions.py": "client/_sync/transactions.py",
-    "client/_async/undo.py": "client/_sync/undo.py",
+    "client/namespace_api.py": "client/_sync/namespaces.py",
+    "client/keys.py": "client/_sync/keys.py",
+    "client/queues/api.py": "client/_sync/queues.py",
+    "client/clerk.py": "client/blocking.py",
+    "client/snapshots/api.py": "client/_sync/snapshots.py",
+    "client/transactions.py": "client/blocking_transactions.py",
+    "client/undo/api.py": "client/_sync/undo.py",
 }
+
+
+def _module(path: str) -> str:
+    return "shardkv." + path.removesuffix(".py").replace("/", ".")
+
+
 WORDS = (
     (r"for asyncio programs", "for blocking programs"),
     (r"Any number of tasks may share a clerk\.", "Any number of threads may share a clerk."),
@@ -35,6 +41,8 @@ WORDS = (
     (r"\bOpening\[(Async\w+(?:\[[\w, ]+\])?)\]", r"\1"),
     (r"\bOpening\(", "call("),
     (r"\b_async\b", "_sync"),
+    # A blocking module imports the blocking twin of each module that has one.
+    *((rf"from {_module(source)} import", f"from {_module(made)} import") for source, made in MADE.items()),
     (r"import asyncio\n", "import threading\nimport time\n"),
     (r"asyncio\.sleep", "time.sleep"),
     (r"asyncio\.Lock", "threading.Lock"),
@@ -56,7 +64,7 @@ def as_blocking(text: str) -> str:
 
 def made_from(source: str) -> str:
     text = as_blocking((ROOT / source).read_text())
-    notice = f"\nMade from `{source}` by `scripts/unasync.py`: edit that file.\n"
+    notice = f"\nGENERATED from `{source}` by `scripts/unasync.py`: edit that file, not this one.\n"
     text = text.replace('"""\n\nfrom __future__', f'{notice}"""\n\nfrom __future__', 1)
     for command in (
         ["check", "--fix", "--select=I,UP028,C416", "--unsafe-fixes", "--quiet"],

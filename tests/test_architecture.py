@@ -53,7 +53,7 @@ PLANTED = [
     ),
     (
         "shardctrler/planner.py",
-        "if TYPE_CHECKING:\n    from shardkv.client._async.clerk import AsyncShardClerk",
+        "if TYPE_CHECKING:\n    from shardkv.client.clerk import AsyncShardClerk",
         "imports_respect_layers",
     ),
     ("client/transport/batcher.py", "import shardkv.raft.replica", "imports_respect_layers"),
@@ -87,7 +87,7 @@ PLANTED = [
     ("shardkv/server/group.py", "from shardkv import kv_pb2_grpc", "dependencies_stay_confined"),
     ("shardkv/server/group.py", "from shardkv.gateway.errors import abort", "imports_respect_layers"),
     ("raft/wal.py", "import rocksdict", "dependencies_stay_confined"),
-    ("client/_async/clerk.py", "from grpc import aio", "dependencies_stay_confined"),
+    ("client/clerk.py", "from grpc import aio", "dependencies_stay_confined"),
     ("wire/rpc/stream.py", "import requests", "dependencies_stay_confined"),
     ("raft/protocol/log.py", "import asyncio", "pure_files_are_pure"),
     ("raft/protocol/log.py", "from datetime import datetime\nstamp = datetime.now()", "pure_files_are_pure"),

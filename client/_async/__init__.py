@@ -1,1 +1,1 @@
-"""The public API for asyncio programs. The blocking API in `_sync` is generated from it."""
+"""The driver for asyncio programs, which the API in `client/clerk.py` builds on. The stubs are former paths."""

@@ -1,7 +1,7 @@
 """The asyncio driver: connects tasks to the clerk's core on their event loop.
 
 A driver turns a call into an operation with a deadline, and waits for its result. `client/_sync/driver.py` is
-the driver for threads. The API itself is in `clerk.py` and `transactions.py`. It is written for asyncio, and
+the driver for threads. The API itself begins in `client/clerk.py`. It is written for asyncio, and
 `scripts/unasync.py` generates the blocking version from it.
 """
 

@@ -1,1 +1,1 @@
-"""The public API for blocking programs. Only `driver.py` is written by hand; the rest is generated."""
+"""The driver for threads, and generated parts of `client/blocking.py`. Only `driver.py` is written by hand."""

@@ -6,7 +6,7 @@
 `client/namespaces.py` translates the keys and values. This module forwards the calls to the clerk, or to one of
 its transactions, batches or snapshots.
 
-Made from `client/_async/namespaces.py` by `scripts/unasync.py`: edit that file.
+GENERATED from `client/namespace_api.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -20,17 +20,16 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 
 from shardkv.client._sync.queues import Queue, Queues
 from shardkv.client._sync.snapshots import Snapshot
-from shardkv.client._sync.transactions import Atomic, Transaction
+from shardkv.client.blocking_transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.coordination.locks import LockBase
-from shardkv.client.coordination.mirror import Mirror, translate_mirror
-from shardkv.client.coordination.watch_iterators import Watch, translate_watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history import PastChange
+from shardkv.client.locks import LockBase
+from shardkv.client.mirror import Mirror, translate_mirror
 from shardkv.client.namespaces import NamespaceBatch, TransactionViewBase, Translator, Writer, WriterView
 from shardkv.client.operations import Consistency
 from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
@@ -38,6 +37,7 @@ from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.client.watching import Watch, translate_watch
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,7 +8,7 @@
 This module checks the arguments, and builds the transactions that include the program's own writes. Everything
 else runs on the event loop of the clerk's core (`client/queues/`).
 
-Made from `client/_async/queues.py` by `scripts/unasync.py`: edit that file.
+GENERATED from `client/queues/api.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client._sync.keys import Keys
-from shardkv.client._sync.transactions import Atomic
+from shardkv.client.blocking_transactions import Atomic
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.errors import BadRequest, ClerkClosed, TransactionConflict

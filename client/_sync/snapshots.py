@@ -5,7 +5,7 @@
 
 docs/snapshots.md has the guarantees and the limits. The protocol is in `client/snapshots/`.
 
-Made from `client/_async/snapshots.py` by `scripts/unasync.py`: edit that file.
+GENERATED from `client/snapshots/api.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations

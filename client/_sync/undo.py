@@ -3,7 +3,7 @@
 It reads the history into a plan, checks that the plan is complete, and then compares and writes the keys page
 by page. The plan and the rules are in `client/undo/`.
 
-Made from `client/_async/undo.py` by `scripts/unasync.py`: edit that file.
+GENERATED from `client/undo/api.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from shardkv.client._sync.transactions import Transactions
+from shardkv.client.blocking_transactions import Transactions
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
 from shardkv.client.history import to_absolute

@@ -1,1 +1,1 @@
-"""Coordination primitives: locks, semaphores, registrations, watches and mirrors."""
+"""The protocols behind `client/locks.py`, `client/watching.py` and `client/mirror.py`: leases and feeds."""

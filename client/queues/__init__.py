@@ -1,1 +1,1 @@
-"""Work queues, as a recipe of the client. `keys.py` has the layout, and `claims.py` the safety argument."""
+"""Work queues. `api.py` has the calls, `keys.py` the layout in keys, and `claims.py` the safety argument."""

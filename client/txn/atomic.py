@@ -13,9 +13,9 @@ from __future__ import annotations
 import warnings
 from typing import Self, TypeVar
 
-from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import TransactionClosed, TransactionTooLarge
 from shardkv.client.limits import for_builders, rechecked_limits
+from shardkv.client.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.requests import (
     Key,
     Ttl,

@@ -5,7 +5,7 @@ The commit applies all writes if everything that was read is unchanged. Otherwis
 TransactionConflict. A block that raises an exception sends no writes.
 
 A transaction belongs to the thread or task that opened it, and ends with its block. The blocking and the async
-clerk share this module. The calls that contact servers are in `client/_async/transactions.py`.
+clerk share this module. The calls that contact servers are in `client/transactions.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.client import forks
-from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
@@ -32,6 +31,7 @@ from shardkv.client.errors import (
     error_for_status,
 )
 from shardkv.client.limits import for_builders, rechecked_limits
+from shardkv.client.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.requests import (
     SCAN_PAGE_PAIRS,
     Key,

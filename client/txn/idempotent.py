@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import Claim
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import IdempotentTransaction, OutcomeQuery

@@ -14,8 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from random import Random
 
-from shardkv.client._async.clerk import AsyncShardClerk
-from shardkv.client.coordination.watch_iterators import AsyncWatch
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.errors import (
     BadRequest,
@@ -38,6 +37,7 @@ from shardkv.client.history import PastChange
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.txn.idempotent import transact
 from shardkv.client.txn.reservations import Reservation
+from shardkv.client.watching import AsyncWatch
 from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.forwarding import Forwarder

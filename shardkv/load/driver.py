@@ -21,9 +21,9 @@ from random import Random
 from typing import Any, TypeVar
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
-from shardkv.client._async.transactions import AsyncTransaction
-from shardkv.client._sync.transactions import Transaction
+from shardkv.client.blocking_transactions import Transaction
 from shardkv.client.operations import Consistency
+from shardkv.client.transactions import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
 from shardkv.load.results import INTERVAL_SECONDS, Interval
 from shardkv.load.workload import (

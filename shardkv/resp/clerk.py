@@ -13,7 +13,6 @@ from functools import partial
 from math import inf
 from typing import Any, assert_never, cast
 
-from shardkv.client._async.transactions import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -28,6 +27,7 @@ from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, InSeveralGrou
 from shardkv.client.requests import Request, check_key, check_value
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.client.snapshots.handle import ranges_of_keys
+from shardkv.client.transactions import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work

@@ -15,7 +15,7 @@ import pytest
 
 from shardkv.backup.create import Backup
 from shardkv.backup.manifest import BackupError
-from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.state import commands
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import PREPARE, PUT, SETTLE

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.errors import (
     Busy,
     DeadlineExceeded,
@@ -24,6 +23,7 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     Unavailable,
 )
+from shardkv.client.transactions import AsyncTransaction
 
 ACCOUNTS = 1000
 CIRCLES = 100

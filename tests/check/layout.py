@@ -206,7 +206,7 @@ MAY_SLEEP = (
     "shardkv/testing.py",
     "shardkv/admin/",
     "bench/",
-    "client/_sync/transactions.py",
+    "client/blocking_transactions.py",
     "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",

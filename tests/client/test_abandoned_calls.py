@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, Login, ShardClerk
-from shardkv.client._async.transactions import AsyncTurn
 from shardkv.client._sync import driver
 from shardkv.client.errors import OutcomeUnknown, TransactionClosed, TransactionConflict, TransactionMisused
+from shardkv.client.transactions import AsyncTurn
 from shardkv.client.txn.buffer import ContentionLocks
 from shardkv.wire.calls import Code, ok_reply
 from shardkv.wire.kv import reservations

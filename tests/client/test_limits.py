@@ -15,9 +15,9 @@ import pytest
 import redis
 
 from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
-from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.limits import FRESH_SECONDS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
+from shardkv.client.transactions import AsyncTransaction
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.kv.frames import Limits

@@ -10,9 +10,9 @@ from contextlib import AbstractAsyncContextManager, suppress
 import pytest
 
 from shardkv.client import AsyncShardClerk, ShardClerk, requests
-from shardkv.client._async.keys import AsyncBatch
-from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.errors import Claim, DeadlineExceeded, ShardKVError
+from shardkv.client.keys import AsyncBatch
+from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
 from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world

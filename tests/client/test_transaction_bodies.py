@@ -30,9 +30,9 @@ from shardkv.client import (
     TransactionMisused,
     TransactionTooLarge,
 )
-from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client._sync import driver
-from shardkv.client._sync.transactions import Transaction
+from shardkv.client.blocking_transactions import Transaction
+from shardkv.client.transactions import AsyncTransaction
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state.txn.single_group import evaluate

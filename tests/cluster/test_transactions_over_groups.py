@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import (
     ClerkClosed,
     DeadlineExceeded,

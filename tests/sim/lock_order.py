@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, suppress
 from random import Random
 
 from shardkv.client import AsyncShardClerk, ClerkClosed
-from shardkv.client.coordination.locks import AsyncLock
+from shardkv.client.locks import AsyncLock
 from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
 from tests.sim.legacy_locks import with_legacy_locks

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import PermissionDenied
 from shardkv.resp.commands.numbers import is_below, parse_integer
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply

@@ -16,26 +16,26 @@ from functools import partial, wraps
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client._async.opening import Opening
-from shardkv.client._async.queues import AsyncQueue, AsyncQueues
-from shardkv.client._async.snapshots import AsyncSnapshot
-from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.coordination.locks import LockBase
-from shardkv.client.coordination.mirror import AsyncMirror, translate_mirror
-from shardkv.client.coordination.watch_iterators import AsyncWatch, translate_watch
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history import PastChange
+from shardkv.client.locks import LockBase
+from shardkv.client.mirror import AsyncMirror, translate_mirror
 from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator, Writer, WriterView
 from shardkv.client.operations import Consistency
+from shardkv.client.queues.api import AsyncQueue, AsyncQueues
 from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
+from shardkv.client.snapshots.api import AsyncSnapshot
+from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.client.watching import AsyncWatch, translate_watch
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -11,16 +11,14 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, Self, overload
 
-from shardkv.client._async.undo import AsyncUndo
 from shardkv.client.coordination.feeds import WatchRequest
-from shardkv.client.coordination.locks import DEFAULT_TTL, AsyncLock, Holder, make_lock_request
-from shardkv.client.coordination.mirror import AsyncMirror
-from shardkv.client.coordination.watch_iterators import AsyncWatch
 from shardkv.client.coordination.watches import Change, Reset, Synced, WatchMode, decode_token
 from shardkv.client.entries import Entry, EntryPager, to_entry
 from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
 from shardkv.client.history import HistoryPager, PastChange, to_absolute
 from shardkv.client.listing import ListPager
+from shardkv.client.locks import DEFAULT_TTL, AsyncLock, Holder, make_lock_request
+from shardkv.client.mirror import AsyncMirror
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Consistency, read_traffic
 from shardkv.client.requests import (
     BatchBuilder,
@@ -49,6 +47,8 @@ from shardkv.client.requests import (
     watch_range,
     with_ttl,
 )
+from shardkv.client.undo.api import AsyncUndo
+from shardkv.client.watching import AsyncWatch
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import (

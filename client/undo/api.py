@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from shardkv.client._async.transactions import AsyncTransactions
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
 from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
+from shardkv.client.transactions import AsyncTransactions
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
 from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key

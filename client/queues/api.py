@@ -16,12 +16,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
-from shardkv.client._async.keys import AsyncKeys
-from shardkv.client._async.transactions import AsyncAtomic
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.errors import BadRequest, ClerkClosed, TransactionConflict
 from shardkv.client.generics import ValueT
+from shardkv.client.keys import AsyncKeys
 from shardkv.client.namespaces import Translator, Writer, WriterView, writer_behind
 from shardkv.client.queues import claims, inventory
 from shardkv.client.queues.claims import ClaimWrites, JobClaim
@@ -51,6 +50,7 @@ from shardkv.client.queues.store import Store
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
 from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
+from shardkv.client.transactions import AsyncAtomic
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 T = TypeVar("T")

@@ -1,0 +1,3 @@
+# This module has moved. The stub is for type checkers: see `client/_former_paths.py`.
+
+from shardkv.client.clerk import *  # noqa: F403
