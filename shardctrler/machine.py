@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -32,7 +33,17 @@ from shardkv.shardctrler.codec import (
 )
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
-from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation, Shard, ShardId
+from shardkv.shardctrler.shard_map import (
+    NO_GROUP,
+    Change,
+    Config,
+    Gid,
+    Group,
+    Incarnation,
+    Move,
+    Shard,
+    ShardId,
+)
 from shardkv.wire.kv.features import begins_at_newest_level
 
 MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
@@ -68,7 +79,7 @@ class ControllerMachine(InMemoryMachine):
         self.membership = b""
         self.config = Config()
         self.accounts = Accounts()
-        self.auto = BalancerState()
+        self.auto = BalancerState()  # The state of automatic balancing.
         self.nodes = NodeTable()
         self.level = 0  # The feature level.
         self.in_doubt = False  # `shardkv recover` has run, so the groups may have newer changes of the map.
@@ -169,10 +180,13 @@ class ControllerMachine(InMemoryMachine):
         identity of the controllers' history.
         """
         join = self._claims.join_of(group.gid, group.joined)
-        known = (
-            join is not None and not join.is_lost and join.incarnation in (ANY_INCARNATION, group.incarnation)
-        )
-        return known and (since < self.config.num if self.in_doubt else since <= self.config.num)
+        if join is None or join.is_lost or join.incarnation not in (ANY_INCARNATION, group.incarnation):
+            return False
+        if self.in_doubt:
+            # The newest changes may be lost. So a group that has reached the end of this history counts as
+            # foreign until the map is rebuilt.
+            return since < self.config.num
+        return since <= self.config.num
 
     def has_lost(self, group: pb.Claim) -> bool:
         """Whether an admin has declared all disks of this group lost. That is permanent."""
@@ -241,15 +255,15 @@ class ControllerMachine(InMemoryMachine):
     def _apply_once(self, request: pb.AdminRequest) -> bytes:
         """Execute a request, unless its session has its reply already or has expired."""
         record = self._sessions.get(request.session)
-        late = not self.clock.may_begin(request.issued_ms)
-        done = record.reply_to(request.seq) if record is not None else None
-        if late and done is None:
+        earlier_reply = record.reply_to(request.seq) if record is not None else None
+        if earlier_reply is None and not self.clock.may_begin(request.issued_ms):
+            # The request may have been executed in a session that has expired since.
             return self._reply(RejectionCode.SESSION_EXPIRED, "the request is too old to be retried")
         if record is None:
             record = self._sessions[request.session] = SessionEntry()
         record.used_ms = max(record.used_ms, self.clock.used_ms(request.issued_ms))
-        if done is not None:
-            return done
+        if earlier_reply is not None:
+            return earlier_reply
         if request.seq < record.acked_below:
             return self._reply(RejectionCode.SESSION_EXPIRED, "the request has already had its reply")
         record.acknowledge(request.acked_below)
@@ -277,32 +291,37 @@ class ControllerMachine(InMemoryMachine):
 
     def _execute(self, request: pb.AdminRequest) -> bytes:
         """Execute a request that is not a duplicate, and return its reply."""
-        what = request.WhichOneof("op")
+        op = request.WhichOneof("op")
         try:
             accounts = self._plan_accounts(request)
             if accounts is not None:
                 self._check_not_in_doubt()  # The groups may have newer accounts, and the newest version wins.
-            if what == "act":
+                self.accounts = accounts
+            elif op == "act":
                 self._apply_operation(request.act)
-            elif what == "set_auto":
+            elif op == "set_auto":
                 self.auto.set_mode(request.set_auto.mode)
-            elif what == "set_move_rate":
+            elif op == "set_move_rate":
                 self._check_level(MOVE_RATE_LEVEL)
                 self.auto.set_move_rate(request.set_move_rate.bytes_per_second)
-            elif what == "pin":
+            elif op == "pin":
                 self.auto.pin(self.config, request.pin.shard, request.pin.pinned)
-            elif accounts is None:
-                change = self._plan(request)
-                if change is not None:
-                    self._append_change(self._with_addresses(change), request.user)
-                    self.auto.record_manual_change(what, change, self.clock_ms)
-                    self.nodes.record_leave(change.left, len(self.config.groups), request.leave.force)
-                    self.nodes.record_rejoin([group.gid for group in change.joined], len(self.config.groups))
+            else:
+                self._change_map(request)
         except AdminRejection as rejected:
             return self._reply(rejected.kind, str(rejected))
-        if accounts is not None:
-            self.accounts = accounts
         return self._reply()
+
+    def _change_map(self, request: pb.AdminRequest) -> None:
+        """Make the change of the map that an operator has requested. Raises AdminRejection."""
+        change = self._plan(request)
+        if change is None:
+            return
+        self._append_change(self._with_addresses(change), request.user)
+        self.auto.record_manual_change(request.WhichOneof("op"), change, self.clock_ms)
+        group_count = len(self.config.groups)
+        self.nodes.record_leave(change.left, group_count, request.leave.force)
+        self.nodes.record_rejoin([group.gid for group in change.joined], group_count)
 
     def _apply_operation(self, operation: pb.Act) -> None:
         """Apply an operation of the balancer, which makes one or two changes. Raises AdminRejection."""
@@ -312,7 +331,9 @@ class ControllerMachine(InMemoryMachine):
             change = replace(self._with_addresses(step(self.config)), reason=operation.reason)
             self._append_change(change)
             self.auto.forget_merged(change)
-        kind = "move" if plan.record.kind == "shed" and self.level < DRAIN_LEVEL else plan.record.kind
+        kind = plan.record.kind
+        if kind == "shed" and self.level < DRAIN_LEVEL:
+            kind = "move"  # An older controller records it so, and all replicas must have the same state.
         self.auto.record(replace(plan.record, num=self.config.num, kind=kind))
 
     def _apply_node_change(self, change: nodes_pb2.NodeChange) -> bytes:
@@ -360,21 +381,8 @@ class ControllerMachine(InMemoryMachine):
             return self._reply(RejectionCode.OUTDATED, "the map has changed meanwhile: repeat the command")
         if not self.in_doubt:
             self.config, self._changes = Config(), []  # No group has followed this history.
-        for change in rebuild.changes:
-            if change.num <= self.config.num:
-                continue  # The existing history has this change.
-            # Fill gaps with empty changes, because groups learn configurations one after the other.
-            while self.config.num < change.num - 1:
-                self._changes.append(pb.Change(num=self.config.num + 1).SerializeToString(deterministic=True))
-                self.config.num += 1
-            if change.num == rebuild.changes[-1].num:
-                change.at_ms, change.user, change.reason = (
-                    self.clock_ms,
-                    user,
-                    "the map was made again from the groups",
-                )
-            self._changes.append(change.SerializeToString(deterministic=True))
-            self.config.apply(change_from_pb(change))
+        self._extend_history(rebuild.changes, user)
+        # The last change lists all groups of the rebuilt map.
         last = change_from_pb(rebuild.changes[-1])
         self.config.groups = {group.gid: group for group in last.joined + last.readdressed}
         self._last_addresses |= self.config.groups
@@ -394,6 +402,22 @@ class ControllerMachine(InMemoryMachine):
         self.in_doubt = False
         self.config.check()
         return self._reply()
+
+    def _extend_history(self, changes: Sequence[pb.Change], user: str) -> None:
+        """Append those changes of a rebuilt map that the history lacks."""
+        for change in changes:
+            if change.num <= self.config.num:
+                continue  # The existing history has this change.
+            # Fill gaps with empty changes, because groups learn configurations one after the other.
+            while self.config.num < change.num - 1:
+                self._changes.append(pb.Change(num=self.config.num + 1).SerializeToString(deterministic=True))
+                self.config.num += 1
+            if change.num == changes[-1].num:
+                change.at_ms = self.clock_ms
+                change.user = user
+                change.reason = "the map was made again from the groups"
+            self._changes.append(change.SerializeToString(deterministic=True))
+            self.config.apply(change_from_pb(change))
 
     def _apply_loss(self, loss: pb.Loss, user: str) -> bytes:
         """Remove groups that have lost all of their disks, as planned in `recovery/loss.py`."""
@@ -459,8 +483,9 @@ class ControllerMachine(InMemoryMachine):
         match request.WhichOneof("op"):
             case "join":
                 groups = [group_from_pb(group) for group in request.join.groups]
-                for group in groups if self.nodes.founding else ():
-                    self._check_rejoin(group)
+                if self.nodes.founding:
+                    for group in groups:
+                        self._check_rejoin(group)
                 return planner.join(config, groups)
             case "leave":
                 return planner.leave(config, request.leave.gids, request.leave.force)
@@ -482,18 +507,22 @@ class ControllerMachine(InMemoryMachine):
                 return planner.readdress(config, group_from_pb(request.readdress))
             case "initialize":
                 if self.config.num == 0:
-                    self._upgrade_level(request.initialize.level)
-                    if request.initialize.auto:
-                        self.auto.set_mode(request.initialize.auto)
-                    if request.initialize.founding:
-                        founding = nodes_pb2.Founding.FromString(request.initialize.founding)
-                        self.accounts = founding_accounts(founding)
-                        self.nodes.found(founding, self.clock_ms)
+                    self._found_cluster(request.initialize)
                 return planner.initialize(config, request.initialize.shards)
             case _:
                 raise AdminRejection(
                     RejectionCode.BAD_REQUEST, "the controllers do not know this request: upgrade them first"
                 )
+
+    def _found_cluster(self, initialize: pb.Initialize) -> None:
+        """Set all that a new cluster begins with, except for the map. Raises AdminRejection."""
+        self._upgrade_level(initialize.level)
+        if initialize.auto:
+            self.auto.set_mode(initialize.auto)
+        if initialize.founding:
+            founding = nodes_pb2.Founding.FromString(initialize.founding)
+            self.accounts = founding_accounts(founding)
+            self.nodes.found(founding, self.clock_ms)
 
     def _check_level(self, needed: int = REBUILD_LEVEL) -> None:
         """Raises AdminRejection if an older controller may not support the request."""
@@ -524,17 +553,18 @@ class ControllerMachine(InMemoryMachine):
 
     def _with_addresses(self, change: Change) -> Change:
         """Add the last addresses of sources that have left the map, but must still migrate their shards out."""
-        moves = tuple(
-            type(move)(move.shard, move.start, move.end, self._last_addresses.get(move.source.gid), move.target)
-            if move.source is not None and not move.source.addresses
-            else move
-            for move in change.moves
-        )
-        return replace(change, moves=moves)
+        moves: list[Move] = []
+        for move in change.moves:
+            if move.source is not None and not move.source.addresses:
+                move = replace(move, source=self._last_addresses.get(move.source.gid))
+            moves.append(move)
+        return replace(change, moves=tuple(moves))
 
     def _append_change(self, change: Change, user: str = "") -> None:
         """Apply a change, and append it to the history. Raises AdminRejection if it is too large to be sent."""
-        message = change_to_pb(replace(change, retention=self.config.retention) if change.joined else change)
+        # A group learns only the changes from its join on, so a join repeats the retention rule.
+        stored = replace(change, retention=self.config.retention) if change.joined else change
+        message = change_to_pb(stored)
         if self.level >= HISTORY_LEVEL:
             message.at_ms, message.user = self.clock_ms, user
         encoded = message.SerializeToString(deterministic=True)
@@ -651,52 +681,69 @@ def plan_operation(
         raise unknown_group(operation.to, config.num)
     match operation.WhichOneof("what"):
         case "split":
-            shard, key, new = (
-                _unpinned_shard(config, auto, operation.split.shard),
-                operation.split.key,
-                next_shard,
-            )
-            planner.split(config, shard.id, key, new)
-            moves = operation.to not in (0, shard.gid)
-            steps = [lambda config: planner.split(config, shard.id, key, new)]
-            steps += [lambda config: planner.move(config, new, operation.to)] * moves
-            source, other = shard.gid * moves, new
+            plan = _plan_split(config, operation, auto, next_shard)
         case "move":
-            shard = _unpinned_shard(config, auto, operation.move.shard)
-            planner.move(config, shard.id, operation.move.gid)
-            steps = [lambda config: planner.move(config, shard.id, operation.move.gid)]
-            source, other = shard.gid, 0
+            plan = _plan_move(config, operation, auto)
         case "merge":
-            shard = _unpinned_shard(config, auto, operation.merge.shard)
-            right = config.right_neighbour(shard)
-            if right is None:
-                raise AdminRejection(
-                    RejectionCode.NO_NEIGHBOUR, f"shard {shard.id} is the last one and has no right neighbour"
-                )
-            _unpinned_shard(config, auto, right.id)
-            moving = next((each for each in (shard, right) if each.gid != (operation.to or shard.gid)), None)
-            if moving is None:
-                planner.merge(config, shard.id)
-            elif {shard.gid, right.gid} != {moving.gid, operation.to or shard.gid}:
-                raise AdminRejection(
-                    RejectionCode.DIFFERENT_GROUPS,
-                    f"neither shard {shard.id} nor shard {right.id} is on group {operation.to}",
-                )
-            steps = [lambda config: planner.merge(config, shard.id)]
-            if moving is not None:
-                steps.insert(0, lambda config: planner.move(config, moving.id, operation.to or shard.gid))
-            source, other = moving.gid if moving is not None else 0, right.id
+            plan = _plan_merge(config, operation, auto)
         case _:
             raise AdminRejection(
                 RejectionCode.BAD_REQUEST,
                 "this version of the controllers does not support this kind of balancer operation",
             )
-    kind = "tail" if operation.tail else "shed" if operation.slow else operation.WhichOneof("what")
-    source = 0 if operation.tail else source
-    return OperationPlan(
-        tuple(steps),
-        OperationRecord(now_ms, 0, kind, shard.id, other, source, operation.reason, operation.size),
-    )
+    record = replace(plan.record, at_ms=now_ms, reason=operation.reason, size=operation.size)
+    if operation.tail:
+        record = replace(record, kind="tail", source=NO_GROUP)
+    elif operation.slow:
+        record = replace(record, kind="shed")
+    return OperationPlan(plan.steps, record)
+
+
+def _plan_split(config: Config, operation: pb.Act, auto: BalancerState, new_shard: ShardId) -> OperationPlan:
+    """Split a shard, and move the new one if `operation.to` names another group."""
+    shard = _unpinned_shard(config, auto, operation.split.shard)
+    split = partial(planner.split, shard_id=shard.id, key=operation.split.key, new_shard=new_shard)
+    split(config)  # This only checks that the step is possible.
+    if operation.to in (NO_GROUP, shard.gid):
+        return OperationPlan((split,), _record("split", shard.id, other=new_shard))
+    move = partial(planner.move, shard_id=new_shard, gid=operation.to)
+    return OperationPlan((split, move), _record("split", shard.id, other=new_shard, source=shard.gid))
+
+
+def _plan_move(config: Config, operation: pb.Act, auto: BalancerState) -> OperationPlan:
+    shard = _unpinned_shard(config, auto, operation.move.shard)
+    move = partial(planner.move, shard_id=shard.id, gid=operation.move.gid)
+    move(config)  # This only checks that the step is possible.
+    return OperationPlan((move,), _record("move", shard.id, source=shard.gid))
+
+
+def _plan_merge(config: Config, operation: pb.Act, auto: BalancerState) -> OperationPlan:
+    """Merge a shard with its right neighbour. If they are on different groups, one of them moves first."""
+    left = _unpinned_shard(config, auto, operation.merge.shard)
+    right = config.right_neighbour(left)
+    if right is None:
+        raise AdminRejection(
+            RejectionCode.NO_NEIGHBOUR, f"shard {left.id} is the last one and has no right neighbour"
+        )
+    _unpinned_shard(config, auto, right.id)
+    target = operation.to or left.gid
+    if target not in (left.gid, right.gid):
+        raise AdminRejection(
+            RejectionCode.DIFFERENT_GROUPS,
+            f"neither shard {left.id} nor shard {right.id} is on group {operation.to}",
+        )
+    merge = partial(planner.merge, shard_id=left.id)
+    if left.gid == right.gid == target:
+        merge(config)  # This only checks that the step is possible.
+        return OperationPlan((merge,), _record("merge", left.id, other=right.id))
+    moving = right if left.gid == target else left
+    move = partial(planner.move, shard_id=moving.id, gid=target)
+    return OperationPlan((move, merge), _record("merge", left.id, other=right.id, source=moving.gid))
+
+
+def _record(kind: str, shard: ShardId, other: ShardId = 0, source: Gid = NO_GROUP) -> OperationRecord:
+    """The fields of a record that depend on the kind of operation. The others are filled in later."""
+    return OperationRecord(at_ms=0, num=0, kind=kind, shard=shard, other=other, source=source)
 
 
 def _unpinned_shard(config: Config, auto: BalancerState, id: ShardId) -> Shard:
@@ -762,17 +809,23 @@ class Claims:
                 RejectionCode.UNKNOWN_GROUP, f"group {gid} did not join in configuration {num}"
             )
         ours = [join.num for join in joins if join.incarnation == incarnation and not join.is_lost]
-        if num in ours or (ours and not num):
-            return num or ours[0]
-        others = [
+        if num in ours:
+            return num
+        if ours and not num:
+            return ours[0]
+        # The joins of one incarnation are consecutive. So it may claim only those after the last foreign join,
+        # and none at all if its own joins lie before that one.
+        foreign = [
             join for join in joins if join.is_lost or join.incarnation not in (0, ANY_INCARNATION, incarnation)
         ]
-        first_free = others[-1].num + 1 if others else 0
-        for join in joins:
-            if join.num >= first_free and num in (0, join.num) and (not ours or ours[-1] >= first_free):
-                join.incarnation = incarnation
-                return join.num
-        last = others[-1]
+        first_free = foreign[-1].num + 1 if foreign else 0
+        is_superseded = bool(ours) and ours[-1] < first_free
+        if not is_superseded:
+            for join in joins:
+                if join.num >= first_free and num in (0, join.num):
+                    join.incarnation = incarnation
+                    return join.num
+        last = foreign[-1]
         what = "lost" if last.is_lost else f"incarnation {last.incarnation:016x}"
         raise AdminRejection(
             RejectionCode.OTHER_INCARNATION,
@@ -793,7 +846,9 @@ class Claims:
     def holder(self, gid: Gid) -> Incarnation:
         """The incarnation that has claimed the group's last join; 0 if none has."""
         joins = self.joins.get(gid)
-        return joins[-1].incarnation if joins and joins[-1].incarnation != ANY_INCARNATION else 0
+        if not joins or joins[-1].incarnation == ANY_INCARNATION:
+            return 0
+        return joins[-1].incarnation
 
     def __iter__(self) -> Iterator[tuple[Gid, Join]]:
         return ((gid, join) for gid in sorted(self.joins) for join in self.joins[gid])

@@ -45,7 +45,9 @@ class KeyRange:
 
     def ends_in(self, end: bytes) -> bool:
         """Whether the keys right below `end` lie in this range, so a reverse scan from `end` begins here."""
-        return self.start < end and (not self.end or end <= self.end) if end else not self.end
+        if not end:
+            return not self.end  # Only an open range has the highest keys.
+        return self.start < end and (not self.end or end <= self.end)
 
     def overlaps(self, other: KeyRange) -> bool:
         """Whether the two ranges have a key in common."""
@@ -73,8 +75,11 @@ def successor_key(key: bytes, max_bytes: int) -> bytes:
     """The smallest key above `key` that has at most `max_bytes`, or an empty key if there is none."""
     if len(key) < max_bytes:
         return key + b"\0"
-    start = key[:max_bytes].rstrip(b"\xff")
-    return start[:-1] + bytes([start[-1] + 1]) if start else b""
+    # No byte can be appended, so increment the last byte that is not 0xff, and drop what follows it.
+    prefix = key[:max_bytes].rstrip(b"\xff")
+    if not prefix:
+        return b""
+    return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def quote_key(key: bytes) -> str:
@@ -86,7 +91,7 @@ def quote_key(key: bytes) -> str:
     try:
         text = repr(start.decode())
     except UnicodeDecodeError:
-        text = repr(start)[1:]
+        text = repr(start)[1:]  # This drops the `b` before the quotes.
     return text if len(key) <= MAX_QUOTED_BYTES else f"{text}… ({len(key)} bytes)"
 
 
@@ -204,6 +209,7 @@ class Config:
     by_id: dict[ShardId, Shard] = field(default_factory=lambda: {1: Shard(1, b"", b"")})
     # The incarnation that has claimed each group's join. A claim makes no new configuration.
     claims: dict[Gid, Incarnation] = field(default_factory=dict, compare=False)
+    # The id of the shard that begins at each key, in key order.
     _by_start: SortedDict = field(default_factory=lambda: SortedDict({b"": 1}))
     # A cache for `lookup`: the start keys and the shards, in key order.
     _flat: tuple[list[bytes], list[Shard]] | None = field(default=None, compare=False)
@@ -230,8 +236,11 @@ class Config:
 
         After a change, it returns None until a call of `lookup` has rebuilt the cache.
         """
-        flat = self._flat
-        return None if flat is None else flat[1][bisect_right(flat[0], key) - 1]
+        flat = self._flat  # It is read only once, because `apply` may clear it at any time.
+        if flat is None:
+            return None
+        starts, shards = flat
+        return shards[bisect_right(starts, key) - 1]
 
     def lookup_below(self, end: bytes) -> Shard:
         """The shard that contains the keys right below `end`. An empty `end` is open."""
@@ -273,35 +282,40 @@ class Config:
         for group in change.joined + change.readdressed:
             self.groups[group.gid] = group
         for move in change.moves:
-            shard = self.by_id[move.shard]
-            if move.target is None:
-                self.by_id[move.shard] = Shard(
-                    shard.id, shard.start, shard.end, NO_GROUP, shard.epoch, shard.holder
-                )
-            else:
-                gid = move.target.gid
-                epoch = change.num if move.starts_migration else shard.epoch
-                self.by_id[move.shard] = Shard(shard.id, shard.start, shard.end, gid, epoch, gid)
+            self._move(move, change.num)
         for gid in change.left:
             del self.groups[gid]
             self.claims.pop(gid, None)
         if change.split is not None:
-            split = change.split
-            old = self.by_id[split.shard]
-            self.by_id[old.id] = replace(old, end=split.key)
-            self._put(replace(old, id=split.new_shard, start=split.key))
+            self._split(change.split)
         if change.merge is not None:
-            left, right = self.by_id[change.merge.shard], self.by_id.pop(change.merge.right)
-            del self._by_start[right.start]
-            # Use the newer epoch, so that earlier migrations of either side count as outdated.
-            epoch = max(left.epoch, right.epoch)
-            self.by_id[left.id] = replace(left, end=right.end, epoch=epoch)
+            self._merge(change.merge)
         self.retention = change.retention or self.retention
         self.num = change.num
 
-    def _put(self, shard: Shard) -> None:
-        self.by_id[shard.id] = shard
-        self._by_start[shard.start] = shard.id
+    def _move(self, move: Move, num: int) -> None:
+        shard = self.by_id[move.shard]
+        if move.target is None:
+            # No group serves the shard now, so its data stays with the holder.
+            self.by_id[shard.id] = Shard(shard.id, shard.start, shard.end, NO_GROUP, shard.epoch, shard.holder)
+        else:
+            gid = move.target.gid
+            epoch = num if move.starts_migration else shard.epoch
+            self.by_id[shard.id] = Shard(shard.id, shard.start, shard.end, gid, epoch, holder=gid)
+
+    def _split(self, split: Split) -> None:
+        old = self.by_id[split.shard]
+        self.by_id[old.id] = replace(old, end=split.key)
+        self.by_id[split.new_shard] = replace(old, id=split.new_shard, start=split.key)
+        self._by_start[split.key] = split.new_shard
+
+    def _merge(self, merge: Merge) -> None:
+        left = self.by_id[merge.shard]
+        right = self.by_id.pop(merge.right)
+        del self._by_start[right.start]
+        # Use the newer epoch, so that earlier migrations of either side count as outdated.
+        epoch = max(left.epoch, right.epoch)
+        self.by_id[left.id] = replace(left, end=right.end, epoch=epoch)
 
     def check(self) -> None:
         """Assert that the ranges cover every key without gap or overlap, and that every owner is in the map."""
@@ -367,17 +381,21 @@ def _describe_moves(moves: Sequence[Move]) -> list[str]:
         by_route[_group_name(move.source), _group_name(move.target)].append(move.shard)
     routes = sorted(by_route.items())
     clauses = [_describe_route(source, target, shards) for (source, target), shards in routes[:MAX_LISTED]]
-    if len(routes) > MAX_LISTED:
-        clauses.append(plural(sum(len(shards) for _, shards in routes[MAX_LISTED:]), "other move"))
+    unlisted_moves = sum(len(shards) for _, shards in routes[MAX_LISTED:])
+    if unlisted_moves:
+        clauses.append(plural(unlisted_moves, "other move"))
     return clauses
 
 
 def _describe_route(source: str, target: str, shards: Sequence[ShardId]) -> str:
-    one = len(shards) == 1
-    what, names = (f"shard {shards[0]}", "") if one else (f"{len(shards)} shards", f": {_list_shards(shards)}")
-    if source == NO_GROUP_NAME:
-        return f"{target} gets {what}{names}"
-    return f"{what} {'moves' if one else 'move'} from {source} to {target}{names}"
+    is_first_owner = source == NO_GROUP_NAME
+    if len(shards) == 1:
+        if is_first_owner:
+            return f"{target} gets shard {shards[0]}"
+        return f"shard {shards[0]} moves from {source} to {target}"
+    if is_first_owner:
+        return f"{target} gets {len(shards)} shards: {_list_shards(shards)}"
+    return f"{len(shards)} shards move from {source} to {target}: {_list_shards(shards)}"
 
 
 def _group_name(group: Group | None) -> str:
@@ -385,4 +403,5 @@ def _group_name(group: Group | None) -> str:
 
 
 def _list_shards(shards: Sequence[ShardId]) -> str:
-    return ", ".join(map(str, shards[:MAX_LISTED])) + (", …" if len(shards) > MAX_LISTED else "")
+    listed = ", ".join(map(str, shards[:MAX_LISTED]))
+    return f"{listed}, …" if len(shards) > MAX_LISTED else listed
