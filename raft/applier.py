@@ -33,6 +33,7 @@ class ApplyCost:
     """Estimates the CPU time per byte of entries from the recent runs."""
 
     def __init__(self) -> None:
+        # These are the sums over the measured runs, in which older runs have less weight.
         self._bytes = 0.0
         self._seconds = 0.0
 
@@ -47,7 +48,8 @@ class ApplyCost:
 
     def next_run(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Return as many of the first entries as probably take `MAX_RUN_SECONDS`, but at least one."""
-        seconds_per_byte, size = self.seconds_per_byte, 0
+        seconds_per_byte = self.seconds_per_byte
+        size = 0
         for count, entry in enumerate(entries):
             size += len(entry.data)
             if size * seconds_per_byte > MAX_RUN_SECONDS:
@@ -66,7 +68,11 @@ class Applier:
         now_ms: Callable[[], int],
     ) -> None:
         """`on_applied_later` is called after entries were applied outside the processing of a `Ready`."""
-        self._node, self._apply, self._on_applied_later, self._now_ms = node, apply, on_applied_later, now_ms
+        self._node = node
+        self._apply = apply
+        self._on_applied_later = on_applied_later
+        self._now_ms = now_ms
+        # A service that loads data before applying replaces this hook. By default, nothing waits.
         self.prepare: Prepare = lambda entries: (len(entries), None)
         self._waiting: Sequence[Entry] = ()  # The core has delivered these entries, and they are not applied.
         self._prepared = 0  # This many of them need no further preparation.
@@ -87,13 +93,17 @@ class Applier:
 
     def skip_through(self, index: Index) -> None:
         """Drop the entries that a snapshot has overtaken."""
-        self._waiting, self._prepared = [entry for entry in self._waiting if entry.index > index], 0
+        self._waiting = [entry for entry in self._waiting if entry.index > index]
+        self._prepared = 0
 
     def _apply_slice(self) -> asyncio.Future[None] | None:
         """Apply waiting entries until the time is up, or until the next ones need the returned future."""
         began_ms = None
-        while entries := self._waiting:
-            count, self._prepared = self._prepared, 0
+        while self._waiting:
+            entries = self._waiting
+            # A run whose data was loaded since the last slice is applied without being prepared again.
+            count = self._prepared
+            self._prepared = 0
             if not count:
                 run = entries if len(entries) == 1 else self.cost.next_run(entries)
                 count, loading = self.prepare(run)
@@ -101,20 +111,24 @@ class Applier:
                     self._prepared = count
                     return loading
             if count == len(entries):
+                # This is the usual case: one run covers all entries, and the clock is not read.
                 self._waiting = ()
                 self._apply_run(entries)
                 break
             began_ms = began_ms or self._now_ms()
             self._waiting = entries[count:]
             self._apply_run(entries[:count])
-            if not 0 <= self._now_ms() - began_ms < SLICE_MS:
+            elapsed_ms = self._now_ms() - began_ms
+            # This is a wall clock. If it has been set back, the slice ends too.
+            if elapsed_ms < 0 or elapsed_ms >= SLICE_MS:
                 break
         return None
 
     def _apply_run(self, run: Sequence[Entry]) -> None:
         # Measuring each small write of a lone caller would cost more than it is worth. But an entry for which
         # the estimate predicts a long time is measured, or a wrong estimate might never be corrected.
-        if len(run) == 1 and len(run[0].data) * self.cost.seconds_per_byte < NEGLIGIBLE_SECONDS:
+        is_negligible = len(run) == 1 and len(run[0].data) * self.cost.seconds_per_byte < NEGLIGIBLE_SECONDS
+        if is_negligible:
             self._apply(run)
             return
         began = time.thread_time()
@@ -123,7 +137,10 @@ class Applier:
 
     async def _continue_later(self, loading: asyncio.Future[None] | None) -> None:
         while self._waiting:
-            await (asyncio.sleep(0) if loading is None else loading)
+            if loading is None:
+                await asyncio.sleep(0)  # The slice's time was up, so let other tasks run.
+            else:
+                await loading
             loading = self._apply_slice()
             self._on_applied_later()
         self._is_busy = False

@@ -38,7 +38,7 @@ REPLY_HEADER = struct.Struct("<QI")  # Each non-empty reply is preceded by its s
 
 DEFAULT_TTL_MS = 3600 * 1000
 MAX_SEQ_WINDOW = 16_384  # This value is part of the format: replicas with different values would diverge.
-CLOCK = struct.Struct(">QQ")
+CLOCK = struct.Struct(">QQ")  # The fields are `now_ms` and `keep_until_ms` of a `SessionClock`.
 # A client time further ahead than this is a mistake (microseconds, say), and is treated as now.
 MAX_AHEAD_MS = 400 * 24 * 3600 * 1000
 USED_MS = struct.Struct("<8xQ")  # This reads only `used_ms` from an encoded entry.
@@ -66,12 +66,15 @@ class SessionEntry:
     def reply_to(self, seq: int) -> bytes | None:
         """Return the reply to the write with this number, or None if it is not recorded."""
         at = bisect_left(self.empty_seqs, seq)
-        return b"" if at < len(self.empty_seqs) and self.empty_seqs[at] == seq else self.replies.get(seq)
+        if at < len(self.empty_seqs) and self.empty_seqs[at] == seq:
+            return b""
+        return self.replies.get(seq)
 
     def has_none_of(self, seqs: Sequence[int]) -> bool:
         """Whether none of these writes is recorded. `seqs` must be in ascending order."""
         if self.empty_seqs and seqs[0] <= self.empty_seqs[-1]:
             return all(self.reply_to(seq) is None for seq in seqs)
+        # In the usual case all of `seqs` are above `empty_seqs`, so only the other replies could include one.
         return not self.replies or self.replies.keys().isdisjoint(seqs)
 
     def add(self, seq: int, reply: bytes) -> None:
@@ -94,8 +97,10 @@ class SessionEntry:
         """Raise the low-water mark to `below`, and drop the earlier replies, which the client has received."""
         if below > self.acked_below:
             before, self.acked_below = self.acked_below, below
-            del self.empty_seqs[: bisect_left(self.empty_seqs, below)]
-            # Do not use `len` of a range here, which raises from 2**63 on.
+            acked_count = bisect_left(self.empty_seqs, below)
+            del self.empty_seqs[:acked_count]
+            # Go through the acknowledged numbers or through the replies, whichever are fewer. Do not use `len`
+            # of a range here, which raises from 2**63 on.
             if below - before < len(self.replies):
                 for seq in range(before, below):
                     self.replies.pop(seq, None)
@@ -104,10 +109,13 @@ class SessionEntry:
 
     def merge(self, other: SessionEntry) -> None:
         """Add the same session's entry from another shard, when the two shards merge."""
-        below, self.acked_below = max(self.acked_below, other.acked_below), 0
+        below = max(self.acked_below, other.acked_below)
         self.used_ms = max(self.used_ms, other.used_ms)
         self.replies |= other.replies
-        self.empty_seqs = array("Q", sorted({*self.empty_seqs, *other.empty_seqs} - self.replies.keys()))
+        empty_seqs = {*self.empty_seqs, *other.empty_seqs} - self.replies.keys()
+        self.empty_seqs = array("Q", sorted(empty_seqs))
+        # Either entry may have replies below the other's mark. `acknowledge` drops them only if the mark rises.
+        self.acked_below = 0
         self.acknowledge(below)
 
     def encode(self) -> bytes:
@@ -151,7 +159,8 @@ class SessionClock:
         """Set the time to `to_ms`, unless it is already later."""
         if to_ms <= self.now_ms:
             return
-        if self.now_ms and to_ms - self.now_ms > self.ttl_ms // 2:
+        is_jump = self.now_ms > 0 and to_ms - self.now_ms > self.ttl_ms // 2
+        if is_jump:
             # Without this, entries would expire that were used only just now in real time.
             self.keep_until_ms = to_ms + self.ttl_ms
         self.now_ms = to_ms
@@ -160,7 +169,9 @@ class SessionClock:
         """Return the time of last use for an entry that changes now. `client_ms` is the latest time that its
         client has seen.
         """
-        return max(self.now_ms, client_ms) if client_ms <= self.now_ms + MAX_AHEAD_MS else self.now_ms
+        if client_ms > self.now_ms + MAX_AHEAD_MS:
+            return self.now_ms
+        return max(self.now_ms, client_ms)
 
     def may_begin(self, issued_ms: int) -> bool:
         """Return whether an unrecorded write was certainly never executed (see the module docstring)."""

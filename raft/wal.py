@@ -49,10 +49,13 @@ HARD_STATE = struct.Struct("<BQI")  # The fields are record kind, term and vote.
 # The fields are record kind, index, term, entry kind, the entry's checksum, and length.
 ENTRY = struct.Struct("<BQQBII")
 BASE = struct.Struct("<BQQ")  # The fields are record kind, index and term.
-RECORD_HARD_STATE, RECORD_ENTRY, RECORD_BASE = 1, 2, 3
+RECORD_HARD_STATE = 1
+RECORD_ENTRY = 2
+RECORD_BASE = 3
 # This file names the newest segment, so that its loss is detected (`_check_newest`).
 NEWEST_SEGMENT_FILE = "newest-segment"
-NEWEST_MAGIC, NEWEST_VERSION = b"SKVNEWST", 1
+NEWEST_MAGIC = b"SKVNEWST"
+NEWEST_VERSION = 1
 
 
 @dataclass(slots=True)
@@ -74,12 +77,16 @@ class RecoveredLog:
         """Add an entry. It replaces any entry at its index, and those after it (§5.3)."""
         if entry.index <= self.base_index and not self.gap:
             return  # The entry is compacted, but its segment had not been removed yet.
-        if entry.index > self.last_index + 1 or entry.index <= self.base_index:
+        is_outside_log = entry.index > self.last_index + 1 or entry.index <= self.base_index
+        if is_outside_log:
             # If a later record has a base, the missing entries were compacted and their segment
             # removed. Until then, assume that the log begins here.
             self.gap = True
-            self.base_index, self.base_term, self.entries = entry.index - 1, 0, []
-        del self.entries[entry.index - self.base_index - 1 :]
+            self.base_index = entry.index - 1
+            self.base_term = 0
+            self.entries = []
+        position = entry.index - self.base_index - 1
+        del self.entries[position:]
         self.entries.append(entry)
 
     def replay_base(self, index: Index, term: Term) -> None:
@@ -88,15 +95,26 @@ class RecoveredLog:
             if self.gap:
                 return  # This base is older than the gap, so a later one must account for the gap.
             raise ValueError(f"the base goes back from {self.base_index} to {index}")
-        kept: list[Entry] = []
-        if index == self.base_index:
+        # If our entry at `index` has another term, the entries after it belong to a log that was replaced.
+        if self._has_entry(index, term):
+            self.entries = self.entries[index - self.base_index :]
+        else:
+            self.entries = []
+        self.base_index = index
+        self.base_term = term
+        self.gap = False
+
+    def _has_entry(self, index: Index, term: Term) -> bool:
+        """Return whether the log has this term at `index`, which must not be below the base."""
+        if index > self.last_index:
+            return False
+        if index > self.base_index:
+            return self.entries[index - self.base_index - 1].term == term
+        if self.gap:
             # In a directory of version 0.2.0, the segment with the base's entry may be gone. Only the terms,
             # which never decrease along a log, then distinguish compacted entries from replaced ones.
-            known = self.base_term if not self.gap else min(term, self.entries[0].term)
-            kept = self.entries if known == term else []
-        elif index <= self.last_index and self.entries[index - self.base_index - 1].term == term:
-            kept = self.entries[index - self.base_index :]
-        self.base_index, self.base_term, self.entries, self.gap = index, term, kept, False
+            return self.entries[0].term >= term
+        return self.base_term == term
 
 
 @dataclass(slots=True)
@@ -113,13 +131,16 @@ class Wal:
         self._directory = directory
         self._rng = rng
         self._segment_bytes = segment_bytes
+        # These describe the segment that is open for appending. There is none until the first write, because a
+        # process never appends to the segment of an earlier one.
         self._file: File | None = None
         self._salt = b""
         self._size = 0
-        self._sequence = 0
-        self._segments: list[_Segment] = []
-        self._removing: asyncio.Task[None] | None = None
-        self._recording_newest: asyncio.Task[None] | None = None
+        self._sequence = 0  # The number of the next batch. The numbers continue across segments.
+        self._segments: list[_Segment] = []  # The oldest segment is first.
+        self._removing: asyncio.Task[None] | None = None  # This task deletes obsolete segments.
+        self._recording_newest: asyncio.Task[None] | None = None  # This task runs `_record_newest`.
+        # Each new segment begins with a copy of these two.
         self._hard_state = recovered.hard_state
         self._base = (recovered.base_index, recovered.base_term)
 
@@ -136,11 +157,12 @@ class Wal:
         records += pack_entries(entries)
         if not records:
             return
-        if self._file is None or self._size + sum(map(len, records)) > self._segment_bytes:
+        record_bytes = sum(map(len, records))
+        if self._file is None or self._size + record_bytes > self._segment_bytes:
             await self._roll()
         assert self._file is not None
         batch = self._pack_batch(*records)
-        await self._file.append(batch)
+        await self._file.append(batch)  # This returns only after the sync.
         self._size += len(batch)
         self._sequence += 1
         if entries:
@@ -174,17 +196,25 @@ class Wal:
             await self._file.append(batch)
             self._size += len(batch)
             self._sequence += 1
-        # Remove only from the front: a later segment may have entries that replace those of an earlier one.
-        obsolete = 0
-        while obsolete < len(self._segments) - 1 and self._segments[obsolete].last_index < index:
-            obsolete += 1
-        if obsolete and (self._removing is None or self._removing.done()):
-            await self.wait_for_removal()
+        obsolete = self._count_obsolete_segments(index)
+        is_removing = self._removing is not None and not self._removing.done()
+        if obsolete and not is_removing:
+            await self.wait_for_removal()  # The last removal is over, so this only raises its error, if any.
             names = [segment.name for segment in self._segments[:obsolete]]
             del self._segments[:obsolete]
             # Remove in the background, because appends must not wait for it. If a crash interrupts this, a
             # later removal deletes the remaining segments.
             self._removing = asyncio.get_running_loop().create_task(self._directory.remove(names))
+
+    def _count_obsolete_segments(self, base_index: Index) -> int:
+        """Return how many of the oldest segments have only entries below the base. The newest always stays."""
+        count = 0
+        for segment in self._segments[:-1]:
+            if segment.last_index >= base_index:
+                # Remove only from the front: a later segment may have entries that replace those of this one.
+                break
+            count += 1
+        return count
 
     async def wait_for_removal(self) -> None:
         """Wait until the current removal is done. Raises OSError if it failed."""
@@ -227,10 +257,10 @@ class Wal:
     async def _record_newest(self) -> None:
         """Record the newest segment's name in the background. Until then, its loss would go undetected."""
         recorded = ""
-        while recorded != (newest := self._segments[-1].name):
-            await self._directory.replace(
-                NEWEST_SEGMENT_FILE, pack_file(NEWEST_MAGIC, NEWEST_VERSION, newest.encode())
-            )
+        while recorded != self._segments[-1].name:  # Another segment may begin while the file is written.
+            newest = self._segments[-1].name
+            content = pack_file(NEWEST_MAGIC, NEWEST_VERSION, newest.encode())
+            await self._directory.replace(NEWEST_SEGMENT_FILE, content)
             recorded = newest
 
     def _pack_batch(self, *records: bytes) -> bytes:
@@ -278,12 +308,16 @@ def _header_checksum(version: int, salt: bytes) -> int:
 
 
 def _segment_number(name: str) -> int:
-    return int(name[4:20], 16)
+    return int(name[4:20], 16)  # The name is "wal-", 16 hexadecimal digits, and ".log".
+
+
+def _segment_names(directory: Directory) -> list[str]:
+    return [name for name in directory.names() if name.startswith("wal-")]
 
 
 async def create_log(directory: Directory, rng: Random) -> None:
     """Create the first segment in an empty directory. From then on, having no segment means a lost log."""
-    if not any(name.startswith("wal-") for name in directory.names()):
+    if not _segment_names(directory):
         wal = Wal(directory, rng, 0, RecoveredLog())
         await wal._roll()
         wal.close()
@@ -291,9 +325,15 @@ async def create_log(directory: Directory, rng: Random) -> None:
 
 def is_log_empty(directory: Directory) -> bool:
     """Whether there is no log, or only an empty one."""
-    names = [name for name in directory.names() if name.startswith("wal-")]
-    first = SEGMENT_HEADER.size + BATCH_HEADER.size + HARD_STATE.size + BASE.size
-    return not names or (len(names) == 1 and len(directory.read(names[0]).rstrip(b"\0")) <= first)
+    names = _segment_names(directory)
+    if not names:
+        return True
+    if len(names) > 1:
+        return False
+    # An empty segment has only its header and the batch with which `Wal._roll` begins it.
+    empty_bytes = SEGMENT_HEADER.size + BATCH_HEADER.size + HARD_STATE.size + BASE.size
+    used_bytes = len(directory.read(names[0]).rstrip(b"\0"))
+    return used_bytes <= empty_bytes
 
 
 def _check_newest(directory: Directory, names: Sequence[str]) -> None:
@@ -364,35 +404,46 @@ class _Scan:
 
 
 def _scan(directory: Directory) -> _Scan:
+    """Read all segments in order, and replay their batches. Raises CorruptLog and WrongDirectory."""
     scan = _Scan()
-    recovered, segments = scan.recovered, scan.segments
-    names = [name for name in directory.names() if name.startswith("wal-")]
+    names = _segment_names(directory)
     _check_newest(directory, names)
     for name in names:
-        if segments and _segment_number(name) != _segment_number(segments[-1].name) + 1:
-            raise CorruptLog(name, 0, f"the segment between {segments[-1].name} and this one is missing")
+        if scan.segments:
+            previous = scan.segments[-1].name
+            if _segment_number(name) != _segment_number(previous) + 1:
+                raise CorruptLog(name, 0, f"the segment between {previous} and this one is missing")
         reader = _SegmentReader(name, _read(directory, name), is_last=name == names[-1])
-        segment = _Segment(name, 0)
-        batches = reader.batches()
-        for offset, number, records in batches:
-            if scan.sequence is not None and number != scan.sequence + 1:
-                raise CorruptLog(name, offset, f"batch {number} follows batch {scan.sequence}")
-            scan.sequence = number
-            try:
-                segment.last_index = max(segment.last_index, _replay(records, recovered))
-            except (ValueError, struct.error) as error:
-                raise CorruptLog(name, offset, str(error)) from None
-        if reader.torn_at is not None:
-            scan.is_torn = True
-            recovered.torn_bytes = len(reader.data.rstrip(b"\0")) - reader.torn_at
-        if reader.is_last:
-            offset, _, records = batches[-1]
-            end = offset + BATCH_HEADER.size + len(records)
-            scan.last_offset, scan.last_batch = offset, reader.data[offset:end]
-        segments.append(segment)
-    if recovered.gap:
-        raise CorruptLog(names[-1], 0, f"entries before {recovered.base_index + 1} are missing")
+        _scan_segment(reader, scan)
+    if scan.recovered.gap:
+        raise CorruptLog(names[-1], 0, f"entries before {scan.recovered.base_index + 1} are missing")
     return scan
+
+
+def _scan_segment(reader: _SegmentReader, scan: _Scan) -> None:
+    """Replay the batches of the next segment, and add it to `scan`."""
+    segment = _Segment(reader.name, last_index=0)
+    batches = reader.batches()
+    for offset, sequence, records in batches:
+        if scan.sequence is not None and sequence != scan.sequence + 1:
+            raise CorruptLog(reader.name, offset, f"batch {sequence} follows batch {scan.sequence}")
+        scan.sequence = sequence
+        try:
+            highest_index = _replay(records, scan.recovered)
+        except (ValueError, struct.error) as error:
+            raise CorruptLog(reader.name, offset, str(error)) from None
+        segment.last_index = max(segment.last_index, highest_index)
+    if reader.torn_at is not None:
+        scan.is_torn = True
+        used_bytes = len(reader.data.rstrip(b"\0"))
+        scan.recovered.torn_bytes = used_bytes - reader.torn_at
+    if reader.is_last:
+        # `open_wal` writes the last batch again, because it may not be durable.
+        offset, _, records = batches[-1]
+        end = offset + BATCH_HEADER.size + len(records)
+        scan.last_offset = offset
+        scan.last_batch = reader.data[offset:end]
+    scan.segments.append(segment)
 
 
 def _read(directory: Directory, name: str) -> bytes:
@@ -411,12 +462,34 @@ class _SegmentReader:
     """Splits a segment into batches, and distinguishes a torn write from corruption."""
 
     def __init__(self, name: str, data: bytes, is_last: bool) -> None:
-        self.name, self.data, self.is_last = name, data, is_last
-        self.torn_at: int | None = None
+        self.name = name
+        self.data = data
+        self.is_last = is_last
+        self.torn_at: int | None = None  # The offset of an unfinished write, if the segment ends in one.
         self._salt = b""
 
     def batches(self) -> list[tuple[int, int, bytes]]:
         """Return each batch's offset, sequence number and records, and set `torn_at`. Raises CorruptLog."""
+        self._read_header()
+        found: list[tuple[int, int, bytes]] = []
+        last_sequence = 0
+        offset = SEGMENT_HEADER.size
+        end = len(self.data.rstrip(b"\0"))  # Trailing zeros are unused space.
+        while offset < end:
+            batch = self._batch_at(offset)
+            if batch is None:
+                self._check_torn_write(offset, last_sequence, "a batch does not match its checksum")
+                break
+            last_sequence, records = batch
+            found.append((offset, last_sequence, records))
+            offset += BATCH_HEADER.size + len(records)
+        if not found:
+            # A segment is created together with its first batch, so this is not a torn write.
+            raise CorruptLog(self.name, SEGMENT_HEADER.size, "the first batch does not match its checksum")
+        return found
+
+    def _read_header(self) -> None:
+        """Check the segment's header, and take the salt from it."""
         if len(self.data) < SEGMENT_HEADER.size:
             raise CorruptLog(self.name, 0, "the header is cut short")
         magic, version, self._salt, checksum = SEGMENT_HEADER.unpack_from(self.data)
@@ -429,23 +502,9 @@ class _SegmentReader:
                 f"{self.name}: format {version}, this program reads {FORMAT_VERSION}: start the version that "
                 "wrote it"
             )
-        found: list[tuple[int, int, bytes]] = []
-        offset = SEGMENT_HEADER.size
-        end = len(self.data.rstrip(b"\0"))  # Trailing zeros are unused space.
-        while offset < end:
-            batch = self._batch_at(offset)
-            if batch is None:
-                last = found[-1][1] if found else 0
-                self._check_torn_write(offset, last, "a batch does not match its checksum")
-                break
-            found.append((offset, *batch))
-            offset += BATCH_HEADER.size + len(batch[1])
-        if not found:
-            # A segment is created together with its first batch, so this is not a torn write.
-            raise CorruptLog(self.name, SEGMENT_HEADER.size, "the first batch does not match its checksum")
-        return found
 
     def _batch_at(self, offset: int) -> tuple[int, bytes] | None:
+        """Return the sequence number and the records of the batch at `offset`, or None if it is not valid."""
         if offset + BATCH_HEADER.size > len(self.data):
             return None
         marker, sequence, length, checksum = BATCH_HEADER.unpack_from(self.data, offset)
@@ -453,18 +512,21 @@ class _SegmentReader:
         if marker != marker_of(self._salt) or start + length > len(self.data):
             return None
         records = self.data[start : start + length]
-        return (sequence, records) if _checksum(self._salt, sequence, records) == checksum else None
+        if _checksum(self._salt, sequence, records) != checksum:
+            return None
+        return sequence, records
 
     def _check_torn_write(self, offset: int, last: int, reason: str) -> None:
         """Set `torn_at` if no valid batch newer than batch `last` follows, and otherwise raise CorruptLog."""
         if not self.is_last:
             raise CorruptLog(self.name, offset, reason)
+        # The length of the broken batch cannot be trusted, so search for the marker of a later one.
         marker = marker_of(self._salt)
         later = self.data.find(marker, offset + 1)
         while 0 <= later <= len(self.data) - BATCH_HEADER.size:
             # A copy of an old batch in a user's value has an old number, and is not even read.
-            is_newer = BATCH_HEADER.unpack_from(self.data, later)[1] > last
-            if is_newer and self._batch_at(later) is not None:
+            _, sequence, _, _ = BATCH_HEADER.unpack_from(self.data, later)
+            if sequence > last and self._batch_at(later) is not None:
                 raise CorruptLog(self.name, offset, f"{reason}, and a valid batch follows at byte {later}")
             later = self.data.find(marker, later + 1)
         self.torn_at = offset
@@ -472,7 +534,8 @@ class _SegmentReader:
 
 def _replay(records: bytes, into: RecoveredLog) -> Index:
     """Apply one batch's records. Returns its highest entry index, 0 if it has none."""
-    offset, highest = 0, 0
+    offset = 0
+    highest = 0
     while offset < len(records):
         match records[offset]:
             case 1:  # RECORD_HARD_STATE

@@ -77,6 +77,7 @@ class Log:
         assert start > self.base_index, f"entry {start} is compacted (base {self.base_index})"
         offset = start - self.base_index - 1
         end = min(stop, self.last_index + 1) - self.base_index - 1
+        # The sizes need no adding up if there is only one entry, or if the whole log is within the limit.
         if end > offset + 1 and self._bytes > max_bytes:
             size = 0
             for position in range(offset, end):
@@ -159,7 +160,9 @@ class Log:
         """The last entry of `term` at or below `below`, or None if there is none."""
         end = max(0, min(below, self.last_index) - self.base_index)
         position = bisect_right(self._entries, term, hi=end, key=_term)
-        return self.base_index + position if position and self._entries[position - 1].term == term else None
+        if position == 0 or self._entries[position - 1].term != term:
+            return None
+        return self.base_index + position
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Whether a candidate's log is at least as up to date as ours (§5.4.1): compare terms first."""

@@ -55,9 +55,10 @@ class Membership:
 
     def describe(self) -> str:
         """Format the membership for log lines, as in "1, 2, 4; 3 leaves; 5 learns"."""
-        kinds = (("leaves", self.outgoing - self.voters), ("learns", self.learners))
-        others = [f"{node} {what}" for what, nodes in kinds for node in sorted(nodes)]
-        return "; ".join([", ".join(map(str, sorted(self.voters))) or "not known yet", *others])
+        voters = ", ".join(str(node) for node in sorted(self.voters)) or "not known yet"
+        leaving = [f"{node} leaves" for node in sorted(self.outgoing - self.voters)]
+        learning = [f"{node} learns" for node in sorted(self.learners)]
+        return "; ".join([voters, *leaving, *learning])
 
     def leave_joint(self) -> Membership:
         """Return the membership that follows a joint one, without the outgoing voters."""
@@ -163,6 +164,7 @@ def quorum_index(membership: Membership, match: Mapping[NodeId, Index]) -> Index
     """
     result: Index | None = None
     for voter_set in membership.voter_sets():
+        # In descending order, a majority has reached the value of its last member.
         ranked = sorted([match.get(node, 0) for node in voter_set], reverse=True)
         reached = ranked[majority(len(voter_set)) - 1]
         result = reached if result is None else min(result, reached)
@@ -210,7 +212,12 @@ def next_membership(current: Membership, target: Membership) -> Membership:
     if target.voters == current.voters:
         return replace(target, incarnations=incarnations, abandoned=abandoned).members_only()
     return Membership(
-        target.voters, current.voters, target.learners - current.voters, addresses, incarnations, abandoned
+        voters=target.voters,
+        outgoing=current.voters,
+        learners=target.learners - current.voters,  # A demoted voter still votes in the joint membership.
+        addresses=addresses,
+        incarnations=incarnations,
+        abandoned=abandoned,
     )
 
 
@@ -221,7 +228,8 @@ class MembershipHistory:
         self._history = [(index, membership)]
         # The newest membership and the index of its entry are cached, because every message needs them. If that
         # entry is compacted, the index is at most the log's base.
-        self.index, self.current = index, membership
+        self.index = index
+        self.current = membership
         self.extend(entries)
 
     def may_campaign(self, node: NodeId, commit_index: Index) -> bool:
@@ -249,17 +257,24 @@ class MembershipHistory:
     def truncate(self, index: Index) -> bool:
         """Undo the memberships from `index` on, after a truncation. Returns whether the current one changed."""
         before = len(self._history)
-        while len(self._history) > 1 and self._history[-1][0] >= index:
+        while len(self._history) > 1:
+            newest_index, _ = self._history[-1]
+            if newest_index < index:
+                break
             self._history.pop()
         self.index, self.current = self._history[-1]
         return len(self._history) < before
 
     def compact(self, index: Index) -> None:
         """Drop the memberships that were superseded at or before `index`, after a compaction."""
-        while len(self._history) > 1 and self._history[1][0] <= index:
+        while len(self._history) > 1:
+            superseded_at, _ = self._history[1]
+            if superseded_at > index:
+                break
             del self._history[0]
 
     def restore(self, index: Index, membership: Membership) -> None:
         """Restart the history from a snapshot's `membership` at `index`. Later ones in the log still apply."""
-        self._history = [(index, membership), *(item for item in self._history if item[0] > index)]
+        later = [(at, each) for at, each in self._history if at > index]
+        self._history = [(index, membership), *later]
         self.index, self.current = self._history[-1]

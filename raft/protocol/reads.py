@@ -68,7 +68,8 @@ def _request_read_index(raft: RaftState, follower: Follower) -> None:
 def on_read_index_reply(raft: RaftState, sender: NodeId, message: ReadIndexReply) -> None:
     if not isinstance(raft.role, Follower) or raft.role.leader != sender:
         return
-    _release(raft, raft.role.reads.take_confirmed(message.seq), message.index)
+    confirmed = raft.role.reads.take_confirmed(message.seq)
+    _release(raft, confirmed, message.index)
     if raft.role.reads.waiting and not raft.role.reads.in_flight:
         _request_read_index(raft, raft.role)
 
@@ -84,10 +85,10 @@ def on_read_index(raft: RaftState, sender: NodeId, message: ReadIndex) -> None:
     were lost.
     """
     if isinstance(raft.role, Leader):
-        request, reads = ReadRequest(message.seq, sender), raft.role.reads
-        if raft.commit_index >= raft.role.term_start and has_quorum(
-            raft.membership, {raft.id: True, sender: True}
-        ):
+        request = ReadRequest(message.seq, sender)
+        reads = raft.role.reads
+        commit_index_is_current = raft.commit_index >= raft.role.term_start
+        if commit_index_is_current and has_quorum(raft.membership, {raft.id: True, sender: True}):
             _release(raft, [request], raft.commit_index)
             return
         # The follower repeats its request when the reply takes long.
@@ -99,6 +100,8 @@ def on_read_index(raft: RaftState, sender: NodeId, message: ReadIndex) -> None:
 def begin_round(raft: RaftState, leader: Leader) -> bool:
     """Release the waiting reads under the lease, or start a round for them. Returns whether to send a round."""
     reads = leader.reads
+    # Until a leader has committed an entry of its own term, its commit index may be behind writes that an
+    # earlier leader has acknowledged (§8).
     if not reads.waiting or raft.commit_index < leader.term_start:
         return False
     if has_valid_lease(raft, leader):
@@ -106,7 +109,7 @@ def begin_round(raft: RaftState, leader: Leader) -> bool:
         _release(raft, released, raft.commit_index)
         return False
     if reads.in_flight:
-        return False
+        return False  # That round was sent before the waiting reads began, so it proves nothing for them.
     reads.start_round(raft.commit_index, raft.now)
     return True
 
@@ -118,7 +121,9 @@ def confirm(raft: RaftState, leader: Leader) -> None:
         return
     seqs = {node: peer.read_seq for node, peer in leader.progress.items()}
     seqs[raft.id] = reads.seq
-    if confirmed := reads.take_confirmed(quorum_index(raft.membership, seqs)):
+    echoed_by_quorum = quorum_index(raft.membership, seqs)
+    confirmed = reads.take_confirmed(echoed_by_quorum)
+    if confirmed:
         if raft.thrifty_reads:
             reads.fastest = [node for node in leader.progress if seqs[node] >= reads.round_seq]
         _release(raft, confirmed, reads.in_flight_index)
@@ -133,7 +138,8 @@ def _release(raft: RaftState, requests: list[ReadRequest], index: Index) -> None
         raft.send(request.requester, ReadIndexReply(request.number, index))
         if isinstance(raft.role, Leader) and request.requester in raft.role.progress:
             # The follower must apply up to `index`, and may not know yet that this index is committed.
-            leader, peer = raft.role, raft.role.progress[request.requester]
+            leader = raft.role
+            peer = raft.role.progress[request.requester]
             heartbeat = heartbeat_for(peer, raft.log, raft.commit_index, leader.reads.seq, leader.quiescent)
             raft.send(request.requester, heartbeat)
 
@@ -148,7 +154,8 @@ def lease_start(membership: Membership, confirmed_at: Mapping[NodeId, float]) ->
     so a pause can end a lease but not extend it.
     """
     # Convert to µs, because `quorum_index` compares integers.
-    return quorum_index(membership, {node: int(at * 1e6) for node, at in confirmed_at.items()}) / 1e6
+    confirmed_at_us = {node: int(at * 1e6) for node, at in confirmed_at.items()}
+    return quorum_index(membership, confirmed_at_us) / 1e6
 
 
 def has_valid_lease(raft: RaftState, leader: Leader) -> bool:
@@ -156,7 +163,8 @@ def has_valid_lease(raft: RaftState, leader: Leader) -> bool:
     seconds = raft.options.lease_seconds
     if seconds <= 0 or leader.lease_forfeited:
         return False
-    confirmed_at = {node: peer.confirmed_at for node, peer in leader.progress.items()} | {raft.id: raft.now}
+    confirmed_at = {node: peer.confirmed_at for node, peer in leader.progress.items()}
+    confirmed_at[raft.id] = raft.now
     start = lease_start(raft.membership, confirmed_at)
     # A start of 0 means that no quorum has confirmed a round yet.
     return start > 0 and raft.now < start + seconds

@@ -26,10 +26,13 @@ from shardkv.raft.protocol.state import Leader, RaftState
 
 def on_arriving(raft: RaftState, sender: NodeId, term: Term) -> None:
     """Send a receipt if the arriving bytes are from the leader of our term, and delay its heartbeat."""
-    if (sender, term) != (raft.term_leader, raft.term) or raft.is_leader:
+    is_from_our_leader = sender == raft.term_leader and term == raft.term
+    if not is_from_our_leader or raft.is_leader:
         return
     if raft.timer.ticks_since_leader_contact < raft.options.heartbeat_ticks:
-        return
+        return  # No heartbeat is overdue yet.
+    # `raft.leader` is cleared when the connection breaks, and `has_leader_contact` ends an election timeout
+    # after the last complete message. So bytes from a buffer cannot postpone an election for long.
     if raft.leader == sender and raft.timer.has_leader_contact:
         raft.timer.reset()
     raft.send(sender, receipt(raft))
@@ -37,7 +40,14 @@ def on_arriving(raft: RaftState, sender: NodeId, term: Term) -> None:
 
 def receipt(raft: RaftState) -> AppendReply:
     """Return a receipt. To a leader before 0.8 it is a stale reply, which also counts only for CheckQuorum."""
-    return AppendReply(True, 0, 0, low_on_space=raft.low_on_space, state_lost=raft.state_lost, is_receipt=True)
+    return AppendReply(
+        success=True,
+        match_index=0,
+        read_seq=0,
+        low_on_space=raft.low_on_space,
+        state_lost=raft.state_lost,
+        is_receipt=True,
+    )
 
 
 def on_receipt(raft: RaftState, envelope: Envelope) -> None:
@@ -50,6 +60,13 @@ def on_receipt(raft: RaftState, envelope: Envelope) -> None:
     peer.rtt.on_receipt(raft.now)
     # This heartbeat matches every log. One that named the entry in flight would overtake it and be rejected,
     # and the entry would be sent again.
-    raft.send(envelope.sender, AppendEntries(0, 0, (), raft.commit_index, leader.reads.seq))
+    heartbeat = AppendEntries(
+        prev_log_index=0,
+        prev_log_term=0,
+        entries=(),
+        leader_commit=raft.commit_index,
+        read_seq=leader.reads.seq,
+    )
+    raft.send(envelope.sender, heartbeat)
     if peer.snapshot_in_flight:
         raft.outbox.forward_to_driver(envelope)  # The driver postpones the retransmission of its chunk.

@@ -41,20 +41,23 @@ class Space(IntEnum):
 def classify_space(free_bytes: int, reserve_bytes: int, previous: Space) -> Space:
     """Classify the free space, with hysteresis: LOW and FULL end only 10% above their thresholds."""
 
-    def below(bound: int, was: bool) -> bool:
-        return free_bytes < (bound + bound // 10 if was else bound)
+    def is_below(threshold: int, was_below: bool) -> bool:
+        margin = threshold // 10 if was_below else 0
+        return free_bytes < threshold + margin
 
-    if below(reserve_bytes // FULL_RESERVE_DIVISOR, previous is Space.FULL):
+    if is_below(reserve_bytes // FULL_RESERVE_DIVISOR, was_below=previous is Space.FULL):
         return Space.FULL
-    return Space.LOW if below(reserve_bytes, previous is not Space.ENOUGH) else Space.ENOUGH
+    if is_below(reserve_bytes, was_below=previous is not Space.ENOUGH):
+        return Space.LOW
+    return Space.ENOUGH
 
 
 def quorum_has_space(core: RaftState) -> bool:
     """Return whether a quorum has enough disk space, according to the followers' last reports."""
-    has = {core.id: not core.low_on_space}
+    has_space = {core.id: not core.low_on_space}
     if isinstance(core.role, Leader):
-        has |= {node: not peer.low_on_space for node, peer in core.role.progress.items()}
-    return has_quorum(core.membership, has)
+        has_space |= {node: not peer.low_on_space for node, peer in core.role.progress.items()}
+    return has_quorum(core.membership, has_space)
 
 
 def filter_by_space(envelopes: Iterable[Envelope], core: Raft, space: Space) -> Iterable[Envelope]:
@@ -64,7 +67,7 @@ def filter_by_space(envelopes: Iterable[Envelope], core: Raft, space: Space) -> 
     snapshots are dropped too. To the leader this looks like message loss, so it sends them again.
     """
     if space is Space.FULL or _is_log_full(core):
-        return _without_payload(envelopes, space is not Space.FULL)
+        return _without_payload(envelopes, keep_snapshots=space is not Space.FULL)
     return envelopes
 
 
@@ -75,9 +78,11 @@ def _is_log_full(core: Raft) -> bool:
         return log.size_bytes > MAX_LOST_LOG_BYTES
     # A leader sends its backlog faster than a follower applies it. The entries' mean size is exact enough.
     unapplied = core.commit_index - core.delivered_index
-    return unapplied > 0 and (
-        unapplied * log.size_bytes > core.options.max_unapplied_bytes * (log.last_index - log.base_index)
-    )
+    if unapplied <= 0:
+        return False
+    entry_count = log.last_index - log.base_index
+    # This is `unapplied * mean size > max_unapplied_bytes`, with both sides multiplied by the count.
+    return unapplied * log.size_bytes > core.options.max_unapplied_bytes * entry_count
 
 
 def _without_payload(envelopes: Iterable[Envelope], keep_snapshots: bool) -> Iterable[Envelope]:

@@ -19,6 +19,8 @@ class StandingWait:
     """The shortest wait of the last few seconds, as in CoDel. The status reports it, as no burst raises it."""
 
     def __init__(self) -> None:
+        # This holds the shortest sample of each interval, newest last. The initial zeros keep the result at 0
+        # until every interval has a sample.
         self._minima = deque([0.0] * STANDING_INTERVALS, maxlen=STANDING_INTERVALS)
         self._interval_ends_at = -inf
 
@@ -45,6 +47,7 @@ class Wait:
     def __init__(self) -> None:
         self._began_at = inf  # It is infinite while no sample is in progress.
         self._goal = 0  # The value of the counter that ends the sample of `follow`, or 0.
+        # These are the durations of the last two complete samples, and the time at which the last one ended.
         self._last = 0.0
         self._before_last = 0.0
         self._ended_at = -inf
@@ -62,6 +65,7 @@ class Wait:
 
     def follow(self, reached: int, goal: int, now: float) -> None:  # Hot path: runs per `Ready`.
         """Time how long a counter, such as the applied index, takes to reach the present `goal`."""
+        # A sample keeps the goal with which it began. Under load, a goal that moved would never be reached.
         if self._goal:
             if reached < self._goal:
                 return
@@ -84,7 +88,9 @@ class Wait:
         return min(self._standing.seconds, self.low(now, hold_seconds))
 
     def _estimate(self, earlier: float, now: float, hold_seconds: float) -> float:
-        if self._began_at < inf:
+        """Combine the estimate from `earlier` samples with the one in progress, or let it expire."""
+        is_in_progress = self._began_at < inf
+        if is_in_progress:
             return max(now - self._began_at, earlier)
         return earlier if now - self._ended_at < hold_seconds else 0.0
 
@@ -94,7 +100,8 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self.min_seconds = inf  # This stands for the distance: what the link takes when nothing is wrong.
-        self.awaited_seq: float = inf  # The number of the heartbeat that is being timed, if any.
+        # The number of the heartbeat that is being timed. Without one it is infinite, so no reply reaches it.
+        self.awaited_seq: float = inf
         self._sent_at = 0.0
         self.standing = StandingWait()
         # These are the times of the first and the last receipt of the latest series.
@@ -122,4 +129,5 @@ class RoundTrips:
 
     def saturated_seconds(self, now: float) -> float:
         """For how long receipts have kept arriving, or 0 if they have stopped."""
-        return now - self._saturated_at if now - self._receipt_at < INTERVAL_SECONDS else 0.0
+        still_arrive = now - self._receipt_at < INTERVAL_SECONDS
+        return now - self._saturated_at if still_arrive else 0.0
