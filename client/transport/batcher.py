@@ -80,9 +80,13 @@ class Batcher:
         withdraw_at: Callable[[str], None] = lambda address: None,
     ) -> None:
         """`withdraw_at` fails the calls that still wait for a connection to an address."""
-        self._withdraw_at, self._is_first_frame = withdraw_at, True
-        self._clerk, self._gid, self._kind = clerk, gid, kind
-        self._send_request, self._replicas, self._options = send_request, replicas, options
+        self._clerk = clerk
+        self._gid = gid
+        self._kind = kind
+        self._send_request = send_request
+        self._replicas = replicas
+        self._options = options
+        self._withdraw_at = withdraw_at
         self._clock = asyncio.get_running_loop().time
         # Reads have no sequence numbers, but they name a session, so a server recognizes a blocked read's
         # retry.
@@ -90,8 +94,9 @@ class Batcher:
         self.queue: deque[Operation] = deque()
         self.flow = FlowControl(options)
         self._replies = ReplyHandler(clerk, gid, kind, rng, replicas, self.flow, options, self._release_slot)
+        self._is_first_frame = True
         self._is_flush_scheduled = False
-        self._is_pacing = False
+        self._is_pacing = False  # Whether the next frame to a slow group must wait (`_begin_pacing`).
 
     def close(self) -> None:
         """Ignore all further replies."""
@@ -175,7 +180,8 @@ class Batcher:
             self.flow.max_frames = self._options.frames_in_flight * replicas
         has_sent = False
         while self.queue and self._may_send():
-            if operations := self._take_batch():
+            operations = self._take_batch()
+            if operations:
                 self._send_frame(operations)
                 has_sent = True
         if has_sent and self.flow.base_latency >= self._options.slow_group_seconds:
@@ -199,15 +205,15 @@ class Batcher:
         """
         batch: list[Operation] = []
         queue, flow, options = self.queue, self.flow, self._options
-        max_operations, max_bytes = (
-            flow.frame_limits(len(queue), self._clerk.active_batchers)
-            if len(queue) > 1
-            else (1, options.max_frame_bytes)
-        )
+        if len(queue) > 1:
+            max_operations, max_bytes = flow.frame_limits(len(queue), self._clerk.active_batchers)
+        else:
+            max_operations, max_bytes = 1, options.max_frame_bytes
         if self._replies.rejects_conditions:
             max_operations = leading_run(islice(queue, max_operations))
         # Operations with a deadline before `min_deadline` are shed. 0 turns that check off.
-        frame, size, latency, min_deadline = next(_frame_numbers), 0, flow.expected_latency, 0.0
+        min_deadline = 0.0
+        latency = flow.expected_latency
         if latency > options.target_delay_seconds / 2 or flow.throughput:
             now = self._clock()
             if flow.frames_in_flight == 0 and now - flow.last_reply_at > latency:
@@ -218,7 +224,10 @@ class Batcher:
                 min_deadline = 0.0
             elif flow.frames_in_flight == 0:
                 # Always keep one frame in flight, to measure whether replies are still that slow.
-                min_deadline = min(min_deadline, max(operation.deadline for operation in queue))
+                latest_deadline = max(operation.deadline for operation in queue)
+                min_deadline = min(min_deadline, latest_deadline)
+        frame = next(_frame_numbers)
+        size = 0
         while queue and len(batch) < max_operations and size < max_bytes:  # Hot path: runs per operation.
             operation = queue.popleft()
             waiter = operation.waiter
@@ -248,7 +257,7 @@ class Batcher:
         kept = [operation for members in islice(sections.values(), MAX_SECTIONS) for operation in members]
         for key in reversed(list(sections)[MAX_SECTIONS:]):
             for operation in reversed(sections.pop(key)):
-                operation.sent = operation.outcome_unknown
+                operation.sent = operation.outcome_unknown  # Only an earlier attempt can have been sent.
                 self.queue.appendleft(operation)
         return tuple(kept)
 
@@ -259,7 +268,7 @@ class Batcher:
             if session is None:
                 session = self._clerk.session_of(shard)
                 session.assign_numbers(members)
-            if len(sections) == 1:
+            if len(sections) == 1:  # There is nothing to merge, so the list need not be copied.
                 return {(shard, session): members}
             numbered.setdefault((shard, session), []).extend(members)
         return numbered
@@ -279,16 +288,20 @@ class Batcher:
         if self._kind == frames.WRITE:
             sections = self._assign_sequence_numbers(sections)
         self._take_slot(operations)
-        # Without a recent clock reading, use a retry's issue time: a frame without one would make it look
-        # expired.
-        issued_ms = oldest_ms = clerk.clocks.issue_ms(self._gid) or min(
-            (operation.issued_ms for operation in operations if operation.issued_ms), default=0
-        )
+
+        # New operations get their issue time, and retries keep theirs. The frame carries the oldest one.
+        issued_ms = clerk.clocks.issue_ms(self._gid)
+        if not issued_ms:
+            # Without a recent clock reading, use a retry's issue time: a frame without one would make it look
+            # expired.
+            issued_ms = min((operation.issued_ms for operation in operations if operation.issued_ms), default=0)
+        oldest_ms = issued_ms
         for operation in operations:  # Hot path: runs per operation.
             if not operation.issued_ms:
                 operation.issued_ms = issued_ms
             elif operation.issued_ms < oldest_ms:
                 oldest_ms = operation.issued_ms
+
         now = self._clock()
         first, last = operations[0], operations[-1]
         remaining = max(first.deadline, last.deadline) - now
@@ -297,7 +310,10 @@ class Batcher:
         # serve it.
         timeout_ms = 0
         if not first.failures and not last.failures:
-            timeout_ms = max(1, int(1000 * min(remaining - flow.min_rtt, options.max_reported_timeout_seconds)))
+            timeout_seconds = min(remaining - flow.min_rtt, options.max_reported_timeout_seconds)
+            timeout_ms = max(1, int(1000 * timeout_seconds))
+
+        # The frame gets the lowest version that can express its operations, so that older servers can read it.
         kinds = bytes(map(kind_of, operations))
         version = frame_version(kinds, map(value_of, operations))
         if version == frames.TTL_VERSION and any(map(has_short_ttl, kinds, map(value_of, operations))):
@@ -313,13 +329,15 @@ class Batcher:
         )
         if version == frames.SHORT_TTL_VERSION:
             frame = self._replies.ttl_rounding.apply(frame, now)
+
         address, method = self._replicas.select(addresses)
         on_reply = partial(self._replies.on_reply, operations, sections, addresses, address, now, len(frame))
         self._send_request(address, method, frame, max(remaining, options.min_attempt_seconds), on_reply)
         if self._is_first_frame:
             self._is_first_frame = False
             # This replica is a guess, and its machine may be off. A short call must leave time for another.
-            if len(addresses) > 1 and (connect_seconds := remaining / 3) < CONNECT_SECONDS:
+            connect_seconds = remaining / 3
+            if len(addresses) > 1 and connect_seconds < CONNECT_SECONDS:
                 asyncio.get_running_loop().call_later(connect_seconds, self._withdraw_at, address)
         for excluded in self._replicas.due_probes(addresses):
             on_reply = partial(self._on_probe_reply, excluded)
@@ -333,7 +351,8 @@ class Batcher:
     def _take_slot(self, operations: tuple[Operation, ...]) -> None:
         """Count a frame as in flight."""
         flow = self.flow
-        self._clerk.active_batchers += not flow.frames_in_flight
+        if flow.frames_in_flight == 0:
+            self._clerk.active_batchers += 1
         flow.frames_in_flight += 1
         flow.operations_in_flight += len(operations)
 
@@ -341,7 +360,8 @@ class Batcher:
         """Count a frame as no longer in flight, and send the next one."""
         flow = self.flow
         flow.frames_in_flight -= 1
-        self._clerk.active_batchers -= not flow.frames_in_flight
+        if flow.frames_in_flight == 0:
+            self._clerk.active_batchers -= 1
         flow.operations_in_flight -= len(operations)
         if flow.frames_in_flight:
             self._flush()
@@ -361,7 +381,9 @@ class Batcher:
         self, operation: Operation, address: str, rtt: float, size: int, reply: bytes | Unreachable
     ) -> None:
         """Handle the reply to a frame of `size` bytes that a caller has sent itself, like any other reply."""
-        operations, addresses, now = (operation,), self._clerk.addresses(self._gid), self._clock()
+        operations = (operation,)
+        addresses = self._clerk.addresses(self._gid)
+        now = self._clock()
         self._replicas.plan(len(addresses), now)
         self._take_slot(operations)
         sections = group_into_sections(operations)

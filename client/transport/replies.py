@@ -73,15 +73,17 @@ _deadline_of = attrgetter("deadline")
 
 
 def _is_one_slice(sections: Sections, served: int, reply_bytes: int) -> bool:
-    """Whether the replica read a frame's keys at one instant, without yielding
-    (`shardkv/server/reads/reader.py`).
+    """Whether the replica read a frame's keys at one instant, without yielding.
 
-    It may yield at the limits of a slice, during a range read, and before a section that has more than gets.
+    Its reader (`shardkv/server/reads/reader.py`) may yield at the limits of a slice, during a range read, and
+    before a section that has more than gets.
     """
     if served >= frames.SLICE_PAIRS or reply_bytes >= frames.SLICE_BYTES:
         return False
     kinds = set(map(kind_of, chain.from_iterable(sections.values())))
-    return kinds <= ({frames.GET, frames.TTL} if len(sections) == 1 else {frames.GET})
+    if len(sections) == 1:
+        return kinds <= {frames.GET, frames.TTL}
+    return kinds <= {frames.GET}
 
 
 def _cause_of_busy(rejection: Rejection) -> WaitCause | None:
@@ -142,8 +144,14 @@ class ReplyHandler:
         release_slot: Callable[[tuple[Operation, ...]], None],
     ) -> None:
         """`release_slot` is called with a frame's operations when the frame is no longer in flight."""
-        self._clerk, self._gid, self._kind, self._rng = clerk, gid, kind, rng
-        self._replicas, self._flow, self._options, self._release_slot = replicas, flow, options, release_slot
+        self._clerk = clerk
+        self._gid = gid
+        self._kind = kind
+        self._rng = rng
+        self._replicas = replicas
+        self._flow = flow
+        self._options = options
+        self._release_slot = release_slot
         self._clock = asyncio.get_running_loop().time
         # These count what went unanswered since the last reply.
         self._unanswered_frames = self._unanswered_operations = 0
@@ -176,7 +184,8 @@ class ReplyHandler:
             # Record this before the reply is queued, because the callers may time out meanwhile.
             reason = self._explain(reply)
             for operation in operations:
-                operation.sent, operation.reason = operation.outcome_unknown, reason
+                operation.sent = operation.outcome_unknown  # Only an earlier attempt can have been sent.
+                operation.reason = reason
         try:
             if isinstance(reply, Unreachable):
                 raise reply
@@ -219,14 +228,17 @@ class ReplyHandler:
         """
         while self._pending and not self._is_delivering:
             operations, deliver = self._pending.popleft()
-            self._is_delivering, self._slot_hold_seconds = True, 0.0
+            self._is_delivering = True
+            self._slot_hold_seconds = 0.0
             try:
                 deliver()
             finally:
                 if self._slot_hold_seconds:
+                    # The group was busy. The frame keeps its slot, but other replies need not wait for that.
                     self._is_delivering = False
                     asyncio.get_running_loop().call_later(self._slot_hold_seconds, self._finish, operations)
                 elif self._flow.frames_in_flight > 1:
+                    # The callers that were just woken run first, and submit their next operations.
                     asyncio.get_running_loop().call_soon(self._finish, operations)
                 else:
                     self._finish(operations)
@@ -247,9 +259,9 @@ class ReplyHandler:
                 for operation in chain.from_iterable(sections.values()):
                     operation.on_sliced_reply()
         if self.rejects_conditions and any(map(has_condition, chain.from_iterable(sections.values()))):
-            self.rejects_conditions = False
-        for (key, members), reply in zip(sections.items(), replies, strict=True):
-            self._on_section(key[0], members, reply)
+            self.rejects_conditions = False  # This server has accepted a condition.
+        for ((shard, _), members), reply in zip(sections.items(), replies, strict=True):
+            self._on_section(shard, members, reply)
 
     def _on_unanswered(
         self,
@@ -270,15 +282,18 @@ class ReplyHandler:
         self._clerk.on_group_unavailable(self._gid, operations if is_unreachable else ())
         for operation in operations:
             operation.was_unanswered = True
-        # If thousands of callers kept retrying at a dead group, the clerk would have no time for the other
-        # groups.
-        delay = options.unreachable_backoff_seconds * self._unanswered_operations if is_unreachable else 0.0
-        delay = min(delay, options.max_unreachable_backoff_seconds)
+        delay = 0.0
+        if is_unreachable:
+            # If thousands of callers kept retrying at a dead group, the clerk would have no time for the other
+            # groups.
+            delay = options.unreachable_backoff_seconds * self._unanswered_operations
+            delay = min(delay, options.max_unreachable_backoff_seconds)
         self.retry(operations, reason, outcome_unknown=was_sent, min_delay=delay, cause=WaitCause.NO_LEADER)
 
     def _on_frame_rejected(
         self, operations: tuple[Operation, ...], code: Code, text: str, addresses: tuple[str, ...], address: str
     ) -> None:
+        """Handle a reply without results. With `Code.NOT_LEADER`, `text` is the leader's address, if known."""
         rejection = Rejection.parse(code, text)
         match code:
             case Code.NOT_LEADER if text in addresses and text != address:
@@ -303,11 +318,7 @@ class ReplyHandler:
                 )
             case Code.BUSY:
                 self._flow.on_busy()
-                wait, remaining = rejection.retry_after, max(map(_deadline_of, operations)) - self._clock()
-                # If the wait is too long for these operations, free the slot earlier: others may still be in
-                # time.
-                hold = wait if wait < remaining else wait - max(remaining, 0.0)
-                self._slot_hold_seconds = min(hold, self._options.max_slot_hold_seconds)
+                self._slot_hold_seconds = self._seconds_to_hold_slot(operations, rejection.retry_after)
                 with_address = replace(rejection, text=f"{address}: {code.name} {text}")
                 self._retry_when_free(operations, with_address, _cause_of_busy(rejection))
             case Code.RETRY:
@@ -326,6 +337,13 @@ class ReplyHandler:
                     outcome_unknown=code is Code.STOPPED,
                     cause=WaitCause.NO_LEADER,
                 )
+
+    def _seconds_to_hold_slot(self, operations: tuple[Operation, ...], wait: float) -> float:
+        """How long a frame keeps its slot after a busy group has asked for a pause of `wait` seconds."""
+        remaining = max(map(_deadline_of, operations)) - self._clock()
+        # If the wait is too long for these operations, free the slot earlier: others may still be in time.
+        hold = wait if wait < remaining else wait - max(remaining, 0.0)
+        return min(hold, self._options.max_slot_hold_seconds)
 
     def _on_conditions_rejected(self, operations: tuple[Operation, ...], address: str) -> None:
         """Fail the operations that an old server cannot read, and retry the others of their frame."""
@@ -356,7 +374,11 @@ class ReplyHandler:
         self._flow.completed += len(members)
         if max(reply.statuses) <= Status.CAS_FAILED:  # The fast path: every operation has a result.
             self._clerk.complete(members, reply.statuses, reply.values)
-            return
+        else:
+            self._on_mixed_statuses(shard, members, reply)
+
+    def _on_mixed_statuses(self, shard: int, members: list[Operation], reply: SectionReply) -> None:
+        """Complete or fail the operations whose status is final, and retry the others, grouped by status."""
         moved: list[Operation] = []
         expired: list[Operation] = []
         skipped: list[Operation] = []
@@ -386,26 +408,21 @@ class ReplyHandler:
                 self._clerk.fail(operation, self._error_for(operation, status, value))
             else:
                 # A status from a newer server may mean anything.
-                operation.outcome_unknown |= status > max(Status)
+                if status > max(Status):
+                    operation.outcome_unknown = True
                 self._clerk.on_rejected(operation, self._error_for(operation, status, value))
         if skipped:
             self._flow.completed -= len(skipped)
-            self.retry(
-                tuple(skipped),
-                "the results before it used up the size limit of one reply"
-                if self._kind == frames.READ
-                else "an earlier write of this clerk was not done yet",
-                immediately=True,
-                made_progress=len(skipped) < len(members),
-            )
+            if self._kind == frames.READ:
+                reason = "the results before it used up the size limit of one reply"
+            else:
+                reason = "an earlier write of this clerk was not done yet"
+            self.retry(tuple(skipped), reason, immediately=True, made_progress=len(skipped) < len(members))
         for status, rejected in throttled.items():
             self._flow.completed -= len(rejected)
             wait = busy_seconds(status)
-            self._retry_when_free(
-                tuple(rejected),
-                Rejection(busy_text("the quota of its key prefix is used up", wait), retry_after=wait),
-                WaitCause.QUOTA,
-            )
+            rejection = Rejection(busy_text("the quota of its key prefix is used up", wait), retry_after=wait)
+            self._retry_when_free(tuple(rejected), rejection, WaitCause.QUOTA)
         if expired:
             # No attempt of these was applied: they were sent only once, or never with an issue time. The reply
             # has corrected the clerk's clock.
@@ -450,7 +467,8 @@ class ReplyHandler:
         retry_at = self._clock() + delay
         too_late = [operation for operation in operations if wait and operation.deadline <= retry_at]
         self._reject(too_late, lambda text: busy_error(text, rejection), rejection.text)
-        if in_time := tuple(operation for operation in operations if not wait or operation.deadline > retry_at):
+        in_time = tuple(operation for operation in operations if not wait or operation.deadline > retry_at)
+        if in_time:
             self.retry(in_time, rejection, min_delay=delay, cause=cause)
 
     def retry(
@@ -474,25 +492,22 @@ class ReplyHandler:
         failures = 0
         for operation in operations:
             if reason:
-                operation.reason, operation.cause = reason, cause
+                operation.reason = reason
+                operation.cause = cause
             operation.outcome_unknown = operation.outcome_unknown or outcome_unknown
             operation.sent = operation.outcome_unknown
             if not operation.outcome_unknown:  # No attempt was applied, so the next one counts as the first.
                 operation.issued_ms = 0
-                if (
-                    operation.waiter is not None
-                    and operation.session is not None
-                    and operation.session.is_ordered
-                ):
+                session = operation.session
+                if operation.waiter is not None and session is not None and session.is_ordered:
                     # Release the sequence number, so that a waiting write does not hold back the low-water
                     # mark.
-                    operation.session.finish((operation.seq,))
+                    session.finish((operation.seq,))
                     operation.session = None
             operation.failures = 0 if made_progress else operation.failures + 1
             failures = max(failures, operation.failures)
         delay = 0.0
         if not (immediately and failures <= 2):
-            delay = backoff.with_jitter(
-                backoff.delay_after(failures - 1, self._options.backoff_seconds), self._rng
-            )
+            delay = backoff.delay_after(failures - 1, self._options.backoff_seconds)
+            delay = backoff.with_jitter(delay, self._rng)
         self._clerk.reroute(list(operations), max(delay, min_delay))

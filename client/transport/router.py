@@ -36,14 +36,15 @@ class Router:
         self._controller = controller
         self.config: Config | None = None
         self._addresses: dict[Gid, tuple[str, ...]] = {}  # This includes groups that have left the cluster.
-        self._redirects: dict[ShardId, Gid] = {}
+        self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
         self._refreshing: asyncio.Task[None] | None = None
+        # Each shard's rejections without a redirect, since they last caused a search for previous owners.
         self._rejections: dict[ShardId, int] = {}
         self._owner_search: asyncio.Task[None] | None = None
         # The configuration changes that moved shards to unreachable groups, by number.
         self._moved_by: dict[int, Change] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None  # It starts the next periodic refresh.
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
     async def load(self, timeout: float) -> None:
@@ -75,7 +76,8 @@ class Router:
     def in_one_group(self, keys: Iterable[bytes], ranges: Iterable[tuple[bytes, bytes]]) -> bool:
         """Return whether the map assigns these keys and ranges to one group, ignoring unassigned shards."""
         assert self.config is not None
-        lookup, gid = self.config.lookup, NO_GROUP
+        lookup = self.config.lookup
+        gid = NO_GROUP  # The one group that has been found so far.
         for key in keys:  # Hot path: runs per transaction.
             other = lookup(key).gid
             if other != gid:
@@ -121,8 +123,10 @@ class Router:
 
     def on_call_failed(self, gid: Gid, address: str, hint: str, rng: Random) -> None:
         """Choose another presumed leader. A `hint` counts only if it names a known replica of the group."""
-        if addresses := self.addresses(gid):
-            self.leader(gid, rng).on_failure(address, addresses, hint if hint in addresses else "")
+        addresses = self.addresses(gid)
+        if addresses:
+            known_hint = hint if hint in addresses else ""
+            self.leader(gid, rng).on_failure(address, addresses, known_hint)
 
     def learn_addresses(self, gid: Gid, addresses: tuple[str, ...]) -> None:
         """Record a group's addresses as reported by another group. Those in the shard map take precedence."""
@@ -158,8 +162,11 @@ class Router:
         serves it.
         """
         self._rejections[shard] = self._rejections.get(shard, 0) + 1
-        if self._rejections[shard] >= MAX_REJECTIONS and self.config is not None and shard in self.config.by_id:
-            self.find_previous_owners(self.config.by_id[shard].gid, {*self._rejections})
+        if self._rejections[shard] < MAX_REJECTIONS:
+            return
+        if self.config is not None and shard in self.config.by_id:
+            owner = self.config.by_id[shard].gid
+            self.find_previous_owners(owner, set(self._rejections))
             self._rejections.clear()
 
     def drop_redirects_to(self, gid: Gid) -> None:
@@ -181,24 +188,32 @@ class Router:
     async def _find_previous_owners(self, gid: Gid, shards: set[ShardId]) -> None:
         assert self.config is not None
         config = self.config
-        moved = [config.by_id[shard] for shard in sorted(shards) if shard in config.by_id]
-        moved = [shard for shard in moved if shard.gid == gid and shard.epoch]
+        in_map = [config.by_id[shard] for shard in sorted(shards) if shard in config.by_id]
+        # A shard's epoch is the number of the configuration in which its last migration began.
+        moved = [shard for shard in in_map if shard.gid == gid and shard.epoch]
         try:
-            for epoch in sorted({shard.epoch for shard in moved} - self._moved_by.keys())[:MAX_EPOCHS]:
-                for change in await self._controller.changes(epoch - 1, 0.0, 2.0, limit=1):
-                    if len(self._moved_by) >= MAX_EPOCHS:
-                        self._moved_by.clear()
-                    self._moved_by[change.num] = change
+            await self._fetch_changes({shard.epoch for shard in moved})
         except Exception as error:  # As in `_refresh`, operations that time out report this error.
             self.error = error
         for shard in moved:
             source = _migration_source(self._moved_by.get(shard.epoch), shard)
-            if source is not None and source.gid != gid and config.by_id.get(shard.id) == shard:
-                addresses = self._addresses.get(source.gid, source.addresses)
-                if addresses and shard.id not in self._redirects:
-                    self._addresses.setdefault(source.gid, addresses)
-                    self._redirects[shard.id] = source.gid
-        await asyncio.sleep(PREVIOUS_OWNER_SEARCH_SECONDS)
+            # A refresh may have changed the shard while the controllers were replying.
+            if source is None or source.gid == gid or config.by_id.get(shard.id) != shard:
+                continue
+            addresses = self._addresses.get(source.gid, source.addresses)
+            if addresses and shard.id not in self._redirects:
+                self._addresses.setdefault(source.gid, addresses)
+                self._redirects[shard.id] = source.gid
+        await asyncio.sleep(PREVIOUS_OWNER_SEARCH_SECONDS)  # No other search starts until this task has ended.
+
+    async def _fetch_changes(self, epochs: set[int]) -> None:
+        """Add the configuration changes with these numbers to `_moved_by`."""
+        missing = sorted(epochs - self._moved_by.keys())
+        for epoch in missing[:MAX_EPOCHS]:
+            for change in await self._controller.changes(epoch - 1, 0.0, 2.0, limit=1):
+                if len(self._moved_by) >= MAX_EPOCHS:
+                    self._moved_by.clear()
+                self._moved_by[change.num] = change
 
     def refresh(self) -> None:
         """Start to fetch the changes of the shard map, unless a refresh is already running."""
@@ -218,10 +233,10 @@ class Router:
         except Exception as error:  # Operations keep waiting, and report this error if they time out.
             self.error = error
             if isinstance(error, ControllerUnavailable):
-                await self._controller.discover(
-                    [address for group in self._addresses.values() for address in group]
-                )
-        await asyncio.sleep(REFRESH_SECONDS)
+                # The controllers may have moved, and the groups' replicas may know where they are now.
+                replicas = [address for group in self._addresses.values() for address in group]
+                await self._controller.discover(replicas)
+        await asyncio.sleep(REFRESH_SECONDS)  # No other refresh starts until this task has ended.
 
     def _remember_addresses(self, config: Config) -> None:
         for group in config.groups.values():
@@ -234,7 +249,9 @@ class Router:
 
 def _migration_source(change: Change | None, shard: Shard) -> Group | None:
     """Return the group from which `change` migrated the shard. The shard may have been split since."""
-    for move in change.moves if change is not None else ():
+    if change is None:
+        return None
+    for move in change.moves:
         if move.contains(shard.start):
             return move.source
     return None

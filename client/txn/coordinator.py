@@ -114,6 +114,8 @@ KEYS_LOCKED_REASON = "other transactions held its keys"
 MAX_UNACKED = 4096  # With more unacknowledged sequence numbers than this, the coordinator starts a new session.
 
 Span = tuple[bytes, bytes]
+# A shard's share of a body: its expectations, its ranges and its writes, with the items of `Body`.
+Share = tuple[list[Any], list[Any], list[Any]]
 
 
 class Part(NamedTuple):
@@ -130,7 +132,8 @@ class Part(NamedTuple):
 
 
 def _make_part(piece: Body, spans: tuple[Span, ...]) -> Part:
-    return Part(PREPARE_FULL if piece.is_full or len(spans) > 1 else PREPARE, pack(piece), spans)
+    kind = PREPARE_FULL if piece.is_full or len(spans) > 1 else PREPARE
+    return Part(kind, pack(piece), spans)
 
 
 class CoordinatorOwner(Protocol):
@@ -152,9 +155,11 @@ class Coordinator:
     """
 
     def __init__(self, owner: CoordinatorOwner, router: Router, rng: Random) -> None:
-        self._owner, self._router, self._rng = owner, router, rng
+        self._owner = owner
+        self._router = router
+        self._rng = rng
         self._loop = asyncio.get_running_loop()
-        self._session: PartSession | None = None
+        self._session: PartSession | None = None  # It numbers the parts of new attempts.
         # The fast-path transactions whose prepares are in flight. They get a task only if that attempt does not
         # commit.
         self._fast_path: dict[CommitState, TransactionOperation] = {}
@@ -164,10 +169,11 @@ class Coordinator:
         # An ordered set, which keeps simulations repeatable.
         self._tasks: dict[asyncio.Task[tuple[int, bytes]], None] = {}
         self._resolving: set[Attempt] = set()  # Attempts that are decided, but not yet resolved at all shards.
-        self._all_resolved: asyncio.Future[None] | None = None
+        self._all_resolved: asyncio.Future[None] | None = None  # `close` waits for it.
         self._is_closing = False
         # Bind the callbacks once, because each lookup of a method creates a new object.
-        self._vote_callback, self._resolve_callback = self._on_vote_reply, self._on_resolve_reply
+        self._vote_callback = self._on_vote_reply
+        self._resolve_callback = self._on_resolve_reply
 
     def begin(self, transaction: TransactionOperation | IdempotentTransaction | OutcomeQuery) -> None:
         """Start a transaction. Later writes to its keys wait for its outcome, even if its caller is gone."""
@@ -177,7 +183,10 @@ class Coordinator:
             return
         deadline = transaction.deadline
         state = CommitState(transaction.waiter, deadline)
-        transaction.waiter, transaction.deadline = DETACHED, inf
+        # From here on `state` notifies the caller. The operation stays outstanding until `finish_transaction`,
+        # even past the caller's deadline, so that later writes to its keys keep waiting.
+        transaction.waiter = DETACHED
+        transaction.deadline = inf
         if isinstance(transaction, OutcomeQuery):
             state.begin(_attempt_from_claim(transaction.claim))
             self._start_task(transaction, state, self._query_outcome(deadline, state))
@@ -219,13 +228,13 @@ class Coordinator:
     def _check_deadlines(self) -> None:
         """Fail the fast-path transactions whose deadline has passed. They share one timer, which costs less."""
         now = self._loop.time()
-        for state in [state for state in self._fast_path if state.deadline <= now]:
+        overdue = [state for state in self._fast_path if state.deadline <= now]
+        for state in overdue:
             state.on_deadline()
-        self._deadline_timer = (
-            self._loop.call_later(OPTIONS.deadline_check_seconds, self._check_deadlines)
-            if self._fast_path
-            else None
-        )
+        if self._fast_path:
+            self._deadline_timer = self._loop.call_later(OPTIONS.deadline_check_seconds, self._check_deadlines)
+        else:
+            self._deadline_timer = None
 
     async def close(self, timeout: float) -> None:
         """End the undecided transactions, and spend up to `timeout` seconds on resolving the decided ones."""
@@ -253,7 +262,7 @@ class Coordinator:
             parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small)
         except TransactionTooLarge:
             return False
-        if isinstance(parts, bytes):
+        if isinstance(parts, bytes):  # A range that it has read no longer lies in one shard.
             return False
         if self._committed:
             self._resolve_committed()  # Send these first, because the new parts may use the same keys.
@@ -261,32 +270,38 @@ class Coordinator:
         return True
 
     def _must_queue(self, body: Body) -> bool:
-        return self._owner.reservations.should_wait_first(body) and not self._owner.reservations.is_reserved(
-            body
-        )
+        reservations = self._owner.reservations
+        return reservations.should_wait_first(body) and not reservations.is_reserved(body)
 
     async def _wait_for_turn(
         self, state: CommitState, transaction: TransactionOperation | IdempotentTransaction, has_lost: bool
     ) -> bool:
-        """Wait for a turn, unless the caller has one. Return whether that makes a backoff needless."""
-        transaction.reason, transaction.cause = KEYS_LOCKED_REASON, WaitCause.LOCKED_KEY
+        """Wait for a turn, unless the caller has one. Return whether that makes a backoff needless.
+
+        `has_lost` means that the last attempt found a key locked.
+        """
+        transaction.reason = KEYS_LOCKED_REASON
+        transaction.cause = WaitCause.LOCKED_KEY
         body = transaction.body
         if self._owner.reservations.is_reserved(body):
             return False
         if state.reservation is None or state.reservation.has_left:
             state.reservation = Reservation(self._owner.reservations, is_for_commit=True)
         reservation = state.reservation
-        footprint, guard = footprint_of(body), reservation.has_turn
+        footprint = footprint_of(body)
+        # A transaction that has lost in its own turn asks for a guard, which holds back other writers.
+        guard = reservation.has_turn
         if has_lost:
             reservation.on_conflict(footprint)
             state.losses += 1
             is_early = not guard and state.losses <= OPTIONS.backoffs_before_queueing
             if is_early and (body.expected or body.ranges):
                 return False
-        reason, state.reason = state.reason, KEYS_LOCKED_REASON
+        earlier_reason = state.reason
+        state.reason = KEYS_LOCKED_REASON  # The caller's error names this if its deadline passes meanwhile.
         has_turn = await reservation.wait(footprint, state.deadline - self._loop.time(), guard)
         await reservation.open_guard(body)
-        state.reason = reason
+        state.reason = earlier_reason
         return has_turn and reservation.has_waited
 
     def _send_parts(self, state: CommitState, parts: list[Part]) -> None:
@@ -303,25 +318,26 @@ class Coordinator:
         Returns its status, and the key that the status refers to. `is_started` means that the prepares of the
         first attempt are already sent.
         """
-        delay, deadline = OPTIONS.conflict_backoff_seconds[0], state.deadline
+        delay = OPTIONS.conflict_backoff_seconds[0]
+        deadline = state.deadline
         if not is_started and self._must_queue(transaction.body):
             await self._wait_for_turn(state, transaction, has_lost=False)
         # Stop if the caller already has an error that says that nothing was applied.
         while is_started or not state.is_notified():
             if not is_started:
                 parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small)
-                if isinstance(parts, bytes):
+                if isinstance(parts, bytes):  # The range that begins at this key cannot be validated.
                     return Status.CAS_FAILED, parts
                 await self._probe_unreachable_groups(state, parts, deadline)
                 if state.is_notified():
                     break
                 self._send_parts(state, parts)
             is_started = False
-            outcome = self._outcome(
-                state, await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
-            )
+            decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
+            outcome = self._outcome(state, decision)
             if outcome is not None:
                 return outcome
+            # The attempt was aborted, and another may succeed. The only rejection that allows one is a lock.
             if state.attempt.first_rejection():
                 state.reason = KEYS_LOCKED_REASON
                 if await self._wait_for_turn(state, transaction, has_lost=True):
@@ -341,10 +357,13 @@ class Coordinator:
         updates the clerk's clock, so a group whose time is unknown is probed in the same way. Raises
         ShardKVError.
         """
-        unreachable, clocks = dict[Gid, bytes](), self._owner.clocks
-        for part in parts if clocks.unreachable or clocks.lags() else ():
+        clocks = self._owner.clocks
+        if not clocks.unreachable and not clocks.lags():
+            return
+        unreachable: dict[Gid, bytes] = {}  # Each of these groups has a key that routes a probe to it.
+        for part in parts:
             key = part.span[0]
-            gid = self._router.lookup(key)[1]
+            _, gid = self._router.lookup(key)
             if clocks.needs_probe(gid):
                 unreachable.setdefault(gid, key)
         for gid, key in unreachable.items():
@@ -367,7 +386,8 @@ class Coordinator:
         The first part votes before the others are sent. Its vote fixes the participant list, so no process can
         send a different list under these numbers, even if the shard map has changed. Raises ShardKVError.
         """
-        first, delay = 1, OPTIONS.conflict_backoff_seconds[0]
+        first = 1  # The sequence number of the attempt's first part.
+        delay = OPTIONS.conflict_backoff_seconds[0]
         while True:
             parts = self._split(transaction.body, transaction.max_bytes, is_small=False)
             assert not isinstance(parts, bytes), (
@@ -395,10 +415,12 @@ class Coordinator:
             delay = next_delay(delay, OPTIONS.conflict_backoff_seconds)
         attempt.record_status(first, status, detail)
         if attempt.decision is None:
-            self._prepare(state, list(zip(attempt.participants.numbers, parts, strict=True))[1:], deadline)
+            numbered_parts = list(zip(attempt.participants.numbers, parts, strict=True))
+            self._prepare(state, numbered_parts[1:], deadline)
         else:
             state.decide()
-        outcome = self._outcome(state, await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds))
+        decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
+        outcome = self._outcome(state, decision)
         if outcome is None:
             raise TransactionConflict(
                 "other transactions held its keys: nothing was done, run the transaction again"
@@ -413,27 +435,30 @@ class Coordinator:
         If a server rejects the prepare, query the part's status, because another process may have sent it.
         """
         attempt = state.attempt
-        first, key = attempt.participants.first, attempt.participants.spans[0][0]
+        first = attempt.participants.first
+        key = attempt.participants.spans[0][0]
         prepare = pack_prepare(Prepare(attempt.issued_ms, attempt.participants, part.packed))
         try:
             _, future = self._send(attempt, first, key, part.kind, prepare, deadline)
             try:
-                return unpack_participant_reply((await future)[1])
+                _, reply = await future
             except DeadlineExceeded:
                 raise
             except ShardKVError as error:
-                state.rejection, query = error, pack_resolve(ResolveAction.QUERY_OR_ABORT, attempt.issued_ms)
+                state.rejection = error
+                query = pack_resolve(ResolveAction.QUERY_OR_ABORT, attempt.issued_ms)
                 _, future = self._send(attempt, first, key, SETTLE, query, deadline)
-                return unpack_participant_reply((await future)[1])
+                _, reply = await future
+            return unpack_participant_reply(reply)
         except (ShardKVError, MalformedFrame) as error:
             state.reason = str(error)
             raise state.outcome_unknown_error() from None
 
     def _prepare(self, state: CommitState, parts: Iterable[tuple[int, Part]], deadline: float) -> None:
         """Send a prepare for each of these parts, under its sequence number."""
-        until = deadline - min(
-            OPTIONS.query_lead_seconds, OPTIONS.query_lead_fraction * max(0.0, deadline - self._loop.time())
-        )
+        # The prepares time out early, so that queries can still find the outcome before the caller's deadline.
+        remaining = max(0.0, deadline - self._loop.time())
+        until = deadline - min(OPTIONS.query_lead_seconds, OPTIONS.query_lead_fraction * remaining)
         for seq, part in parts:
             prepare = Prepare(state.attempt.issued_ms, state.attempt.participants, part.packed)
             self._request_vote(state, seq, part.kind, pack_prepare(prepare), until)
@@ -448,12 +473,15 @@ class Coordinator:
         if state.rejection is not None:
             raise state.rejection
         rejection = state.attempt.first_rejection()
-        if not rejection or rejection[0] == Status.LOCKED:
+        if not rejection:
             return None
-        if rejection[0] == Status.CAS_FAILED:
-            return rejection[0], rejection[1:]
-        error = error_for_status(rejection[0])
-        raise type(error)(f"key {quoted(rejection[1:])}, in a transaction: {error}")
+        status, key = rejection[0], rejection[1:]
+        if status == Status.LOCKED:
+            return None
+        if status == Status.CAS_FAILED:
+            return status, key
+        error = error_for_status(status)
+        raise type(error)(f"key {quoted(key)}, in a transaction: {error}")
 
     def _split(self, body: Body, max_bytes: int, is_small: bool) -> list[Part] | bytes:
         """Split a body into parts by shard, or by group if there are too many shards.
@@ -461,34 +489,44 @@ class Coordinator:
         If a range was read from one shard that has since been split, this returns the range's start key
         instead. `is_small` means that each part is known to fit into one operation. Raises TransactionTooLarge.
         """
-        by_shard: dict[bytes, tuple[list[Any], list[Any], list[Any]]] = {}
+        by_shard: dict[bytes, Share] = {}  # A shard is identified by its start key, which sorts in key order.
         lookup = self._router.lookup
         for expectation in body.expected:  # Hot path: runs per transaction.
-            shard_start = lookup(expectation[0])[0].start
-            if shard_start in by_shard:
-                by_shard[shard_start][0].append(expectation)
+            key, _ = expectation
+            shard, _ = lookup(key)
+            if shard.start in by_shard:
+                expected, _, _ = by_shard[shard.start]
+                expected.append(expectation)
             else:
-                by_shard[shard_start] = [expectation], [], []
+                by_shard[shard.start] = [expectation], [], []
         for expected_range in body.ranges:
-            shard, _ = lookup(expected_range[0] or FIRST_KEY)
-            if shard.end and not (expected_range[1] and expected_range[1] <= shard.end):
-                return expected_range[0] or FIRST_KEY
-            by_shard.setdefault(shard.start, ([], [], []))[1].append(expected_range)
+            start, end, _ = expected_range
+            shard, _ = lookup(start or FIRST_KEY)
+            ends_in_shard = not shard.end or b"" < end <= shard.end  # An empty end is unbounded.
+            if not ends_in_shard:
+                return start or FIRST_KEY
+            _, ranges, _ = by_shard.setdefault(shard.start, ([], [], []))
+            ranges.append(expected_range)
         for write in body.writes:
-            shard_start = lookup(write[1])[0].start
-            if shard_start in by_shard:
-                by_shard[shard_start][2].append(write)
+            _, key, _ = write
+            shard, _ = lookup(key)
+            if shard.start in by_shard:
+                _, _, writes = by_shard[shard.start]
+                writes.append(write)
             else:
-                by_shard[shard_start] = [], [], [write]
+                by_shard[shard.start] = [], [], [write]
         if is_small and not (body.ranges or body.is_full or len(by_shard) > MAX_PARTS):
             # In the common case, each shard gets one plain part, which is encoded without building a `Body`.
             parts = []
             for _, (expected, _, writes) in sorted(by_shard.items()):
                 keys = [key for key, _ in expected] + [key for _, key, _ in writes]
-                parts.append(
-                    Part(PREPARE, pack_fields(expected, (), writes), ((min(keys), max(keys) + b"\0"),))
-                )
+                span = min(keys), max(keys) + b"\0"
+                parts.append(Part(PREPARE, pack_fields(expected, (), writes), (span,)))
             return parts
+        return self._fit_into_parts(by_shard, max_bytes, is_small)
+
+    def _fit_into_parts(self, by_shard: dict[bytes, Share], max_bytes: int, is_small: bool) -> list[Part]:
+        """Turn the shards' shares into at most `MAX_PARTS` parts. Raises TransactionTooLarge."""
         bodies = {
             shard_start: Body(tuple(expected), tuple(ranges), tuple(writes))
             for shard_start, (expected, ranges, writes) in sorted(by_shard.items())
@@ -497,16 +535,18 @@ class Coordinator:
         if not is_small:
             pieces = [piece for shard_body in pieces for piece in split_to_fit(shard_body, max_bytes)]
         parts = [_make_part(piece, (span_of(piece),)) for piece in pieces]
-        if len(parts) > MAX_PARTS:
-            by_group = defaultdict[Gid, list[Body]](list)
-            for shard_start, body in bodies.items():
-                by_group[lookup(shard_start or FIRST_KEY)[0].gid].append(body)
-            pieces = [
-                piece
-                for group_bodies in by_group.values()
-                for piece in split_to_fit(merge_bodies(group_bodies), max_bytes)
-            ]
-            parts = [_make_part(piece, self._spans_of(piece)) for piece in sorted(pieces, key=span_of)]
+        if len(parts) <= MAX_PARTS:
+            return parts
+
+        # There are too many shards, so the shards of each group share their parts.
+        by_group = defaultdict[Gid, list[Body]](list)
+        for shard_start, body in bodies.items():
+            shard, _ = self._router.lookup(shard_start or FIRST_KEY)
+            by_group[shard.gid].append(body)
+        pieces = []
+        for group_bodies in by_group.values():
+            pieces += split_to_fit(merge_bodies(group_bodies), max_bytes)
+        parts = [_make_part(piece, self._spans_of(piece)) for piece in sorted(pieces, key=span_of)]
         if len(parts) > MAX_PARTS:
             raise TransactionTooLarge(
                 f"the transaction has {len(parts)} parts in {len(by_group)} groups: it may have at most "
@@ -516,14 +556,15 @@ class Coordinator:
 
     def _spans_of(self, piece: Body) -> tuple[Span, ...]:
         """Return, for each shard, the smallest range that contains the part's keys there."""
-        spans = dict[bytes, Span]()
-        for start, end in sorted(
-            [(key, key + b"\0") for key in piece.keys]
-            + [(start or FIRST_KEY, end) for start, end, _ in piece.ranges]
-        ):
-            shard_start = self._router.lookup(start)[0].start
-            first, last = spans.get(shard_start, (start, end))
-            spans[shard_start] = first, b"" if b"" in (last, end) else max(last, end)
+        ranges = [(key, key + b"\0") for key in piece.keys]
+        ranges += [(start or FIRST_KEY, end) for start, end, _ in piece.ranges]
+        spans: dict[bytes, Span] = {}
+        for start, end in sorted(ranges):
+            shard, _ = self._router.lookup(start)
+            span_start, span_end = spans.get(shard.start, (start, end))
+            is_unbounded = b"" in (span_end, end)
+            span_end = b"" if is_unbounded else max(span_end, end)
+            spans[shard.start] = span_start, span_end
         return tuple(spans.values())
 
     def _begin_attempt(self, parts: list[Part]) -> Attempt:
@@ -542,17 +583,13 @@ class Coordinator:
 
         Raises OutcomeUnknown or PermissionDenied.
         """
-        attempt, query = state.attempt, pack_resolve(ResolveAction.QUERY_OR_ABORT, state.attempt.issued_ms)
+        attempt = state.attempt
+        query = pack_resolve(ResolveAction.QUERY_OR_ABORT, attempt.issued_ms)
         # As for a single-group transaction, only the permission for the primary key counts, whatever the other
         # shards reply.
-        primary = attempt.participants.first, attempt.participants.spans[0][0]
-        _, future = self._send(
-            attempt,
-            *primary,
-            SETTLE,
-            query,
-            min(deadline, self._loop.time() + OPTIONS.permission_check_seconds),
-        )
+        primary_key = attempt.participants.spans[0][0]
+        until = min(deadline, self._loop.time() + OPTIONS.permission_check_seconds)
+        _, future = self._send(attempt, attempt.participants.first, primary_key, SETTLE, query, until)
         try:
             await future
         except PermissionDenied:
@@ -601,6 +638,7 @@ class Coordinator:
     def _on_vote_reply(
         self, state: CommitState, seq: int, operation: Operation, reply: bytes | Exception
     ) -> None:
+        """Record a part's reply. Then end the attempt if it is decided, or query a part without a status."""
         # Hot path: runs per part.
         if state.is_decided:
             return
@@ -615,11 +653,13 @@ class Coordinator:
             state.record_reply(seq, operation, reply)
         elif isinstance(error, ShardKVError):
             state.record_error(seq, operation, error)
+        # A query has timed out or is not allowed, so the outcome stays unknown.
         gives_up = operation.kind == SETTLE and isinstance(error, DeadlineExceeded | PermissionDenied)
         decision = state.attempt.decision
         if decision is not None or gives_up:
             state.decide()
-            if (transaction := self._fast_path.pop(state, None)) is not None:
+            transaction = self._fast_path.pop(state, None)
+            if transaction is not None:
                 self._end_fast_path(transaction, state, decision)
         elif seq not in state.attempt.statuses:
             delay = OPTIONS.query_retry_seconds if operation.kind == SETTLE else 0.0
@@ -663,51 +703,57 @@ class Coordinator:
         return operation, future
 
     def _submit(self, attempt: Attempt, seq: int, operation: Operation) -> None:
-        operation.session, operation.seq, operation.outcome_unknown = attempt.session, seq, attempt.is_shared
+        operation.session = attempt.session
+        operation.seq = seq
+        operation.outcome_unknown = attempt.is_shared  # Another process may have sent the same part.
         self._owner.submit_internal(operation)
 
     # ---- Resolving a decided transaction
 
     def _resolve(self, attempt: Attempt, action: ResolveAction) -> None:
         """Send the decision to every shard that may hold locks of a part, until all those keys are resolved."""
-        targets = [
-            (seq, *span)
-            for seq, spans in zip(attempt.participants.numbers, attempt.spans, strict=True)
-            if action is ResolveAction.COMMIT or not attempt.voted_no(seq)
-            for span in spans
-        ]
-        resolution = Resolution(
-            attempt, pack_resolve(action, attempt.issued_ms), self._loop.time() + OPTIONS.give_up_seconds
-        )
-        resolution.remaining = len(targets)
-        for part in targets:
-            self._send_decision(resolution, part, part[1])
+        targets: list[ResolveTarget] = []
+        for seq, spans in zip(attempt.participants.numbers, attempt.spans, strict=True):
+            if action is ResolveAction.COMMIT or not attempt.voted_no(seq):  # A no vote locks nothing.
+                for start, end in spans:
+                    targets.append((seq, start, end))
+        until = self._loop.time() + OPTIONS.give_up_seconds
+        resolution = Resolution(attempt, pack_resolve(action, attempt.issued_ms), until, len(targets))
+        for target in targets:
+            _, start, _ = target
+            self._send_decision(resolution, target, start)
         if not targets:
             self._finish_resolution(resolution)
 
-    def _send_decision(self, resolution: Resolution, part: ResolveTarget, key: bytes) -> None:
+    def _send_decision(self, resolution: Resolution, target: ResolveTarget, key: bytes) -> None:
+        """Send the decision to the shard that has `key`, which is the target's first unresolved key."""
+        seq, _, _ = target
         request = PartRequest(
-            self._resolve_callback, resolution, part, SETTLE, key, resolution.value, resolution.until
+            self._resolve_callback, resolution, target, SETTLE, key, resolution.value, resolution.until
         )
-        self._submit(resolution.attempt, part[0], request)
+        self._submit(resolution.attempt, seq, request)
 
     def _on_resolve_reply(
-        self, resolution: Resolution, part: ResolveTarget, _: Operation, reply: bytes | Exception
+        self, resolution: Resolution, target: ResolveTarget, _: Operation, reply: bytes | Exception
     ) -> None:
         resolved_up_to: bytes | None = None
         if isinstance(reply, bytes):
             with suppress(MalformedFrame):
-                resolved_up_to = (
-                    reply[1:] if reply[:1] == RESOLVED_PREFIX else unpack_participant_reply(reply)[1]
-                )
+                if reply[:1] == RESOLVED_PREFIX:  # The usual reply needs no parsing.
+                    resolved_up_to = reply[1:]
+                else:
+                    _status, resolved_up_to = unpack_participant_reply(reply)
         if resolved_up_to is None:
             # The servers will derive the outcome themselves, so these sequence numbers must never be
             # acknowledged.
             resolution.has_failed = True
-        elif (unresolved := unresolved_start(resolved_up_to, part[2])) is not None:
-            # The shard was split, and another one has the remaining keys.
-            self._loop.call_soon(self._send_decision, resolution, part, unresolved)
-            return
+        else:
+            _seq, _start, end = target
+            unresolved = unresolved_start(resolved_up_to, end)
+            if unresolved is not None:
+                # The shard was split, and another one has the remaining keys.
+                self._loop.call_soon(self._send_decision, resolution, target, unresolved)
+                return
         resolution.remaining -= 1
         if not resolution.remaining:
             self._finish_resolution(resolution)
@@ -731,14 +777,18 @@ class Resolution:
 
     __slots__ = ("attempt", "has_failed", "remaining", "until", "value")
 
-    def __init__(self, attempt: Attempt, value: bytes, until: float) -> None:
-        self.attempt, self.value, self.until = attempt, value, until
-        self.remaining, self.has_failed = 0, False
+    def __init__(self, attempt: Attempt, value: bytes, until: float, remaining: int) -> None:
+        self.attempt = attempt
+        self.value = value
+        self.until = until
+        self.remaining = remaining
+        self.has_failed = False  # Whether a shard may have missed the decision.
 
 
 def _new_attempt(parts: Sequence[Part], session: PartSession, issued_ms: int, now: float) -> Attempt:
-    spans = tuple([part.spans for part in parts])
-    return Attempt(session, tuple([part.span for part in parts]), issued_ms, now, spans)
+    part_spans = tuple([part.span for part in parts])
+    shard_spans = tuple([part.spans for part in parts])
+    return Attempt(session, part_spans, issued_ms, now, shard_spans)
 
 
 def _attempt_from_claim(claim: Claim) -> Attempt:
@@ -797,7 +847,8 @@ class PartRequest(Operation):
 
 NO_REPLY_REASON = "no reply came in time"
 YES_VOTE = ParticipantStatus.YES, b""
-YES_REPLY, RESOLVED_PREFIX = bytes([ParticipantStatus.YES]), bytes([ParticipantStatus.SETTLED])
+YES_REPLY = bytes([ParticipantStatus.YES])
+RESOLVED_PREFIX = bytes([ParticipantStatus.SETTLED])
 
 
 class CommitState:
@@ -825,20 +876,24 @@ class CommitState:
 
     def __init__(self, waiter: Waiter, deadline: float) -> None:
         self._waiter, self.deadline = waiter, deadline  # Both belong to the caller.
-        self._is_notified = self.is_decided = False
+        self._is_notified = False
+        self.is_decided = False  # Whether the attempt collects no more votes. Its outcome may still be unknown.
         self._decided: asyncio.Future[None] | None = None  # The future exists while a task awaits the decision.
         self.is_open = False  # Whether prepares were sent and the decision is not known yet.
         # The error with which a request for a part was rejected, if any.
         self.rejection: ShardKVError | None = None
-        self.reason = NO_REPLY_REASON
-        self.give_up_at = 0.0
+        self.reason = NO_REPLY_REASON  # The caller's error names it if the deadline passes now.
+        self.give_up_at = 0.0  # The deadline of the queries.
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
         # The requests to cancel when the attempt ends. A timer stands for a query that is about to be repeated.
         self.requests: list[PartRequest | asyncio.TimerHandle] = []
 
     def begin(self, attempt: Attempt) -> None:
-        self.attempt, self.is_open, self.rejection, self.is_decided = attempt, True, None, False
+        self.attempt = attempt
+        self.is_open = True
+        self.is_decided = False
+        self.rejection = None
 
     def decide(self) -> None:
         """Stop collecting votes for this attempt."""
@@ -853,7 +908,8 @@ class CommitState:
             try:
                 await self._decided
             finally:
-                self.is_decided, self._decided = True, None
+                self.is_decided = True
+                self._decided = None
 
     def cancel_requests(self) -> None:
         for request in self.requests:
@@ -879,7 +935,8 @@ class CommitState:
         self.reason = str(error)
         if not isinstance(error, DeadlineExceeded | Unavailable):
             self.rejection = error
-        if operation.kind in PREPARES and not operation.outcome_unknown and not (is_late and operation.sent):
+        may_be_applied = operation.outcome_unknown or (is_late and operation.sent)
+        if operation.kind in PREPARES and not may_be_applied:
             # No server can have prepared the part, or ever will.
             self.attempt.record_status(seq, ParticipantStatus.NO)
 
@@ -916,8 +973,11 @@ class CommitState:
             return SessionExpired("the transaction was begun so long ago that the servers have forgotten it")
         attempt.is_claimed = True
         error = OutcomeUnknown(f"a transaction over several groups was begun, and {self.reason}")
-        key, spans = attempt.participants.spans[0][0], attempt.participants.spans
-        error.claim = Claim(attempt.session.id, attempt.participants.first, key, attempt.issued_ms, spans)
+        spans = attempt.participants.spans
+        primary_key = spans[0][0]
+        error.claim = Claim(
+            attempt.session.id, attempt.participants.first, primary_key, attempt.issued_ms, spans
+        )
         return error
 
     def on_deadline(self) -> None:
@@ -942,9 +1002,12 @@ class CommitState:
         if task.cancelled():
             closed = ClerkClosed("the clerk was closed with the transaction outstanding")
             self.reason = "the clerk was closed before all groups had replied"
-            error: ShardKVError = self.outcome_unknown_error() if self.is_open else closed
-            error.__cause__ = closed if self.is_open else None
-            self._fail(error)
+            if self.is_open:
+                error = self.outcome_unknown_error()
+                error.__cause__ = closed
+                self._fail(error)
+            else:
+                self._fail(closed)
         elif failure is not None:
             self._fail(failure)
         else:
