@@ -66,6 +66,8 @@ async def scenario(seed: int) -> None:
             long_delay=rng.choice([0, 0.1, 0.3]),
             flip=rng.choice([0, 0, 0.02]),
         ),
+        # In the other seeds, every crash is a power loss, so no process ever reads an unsynced batch.
+        process_death=0.5 if seed % 5 == 3 else 0.0,
     )
     # Small segments are rolled over and removed at every kind of entry.
     world.options = replace(world.options, segment_bytes=rng.choice([300, 1000, 4096]))
