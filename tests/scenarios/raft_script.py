@@ -79,8 +79,12 @@ class RaftScript(Cores):
 
     def start(self, voters, spares=0):
         """Start a group with the voters 1 to `voters`, and some empty replicas that are no members yet."""
-        # Each Append has at most one command.
-        options = Options(heartbeat_ticks=1, max_append_bytes=1, lease_seconds=self._lease_seconds)
+        options = Options(
+            heartbeat_ticks=1,
+            quiescent_heartbeat_ticks=1,  # The group never becomes quiescent, which would extend its timeouts.
+            max_append_bytes=1,  # Each Append has at most one command.
+            lease_seconds=self._lease_seconds,
+        )
         super().__init__(Random(0), Membership(frozenset(range(1, voters + 1))), options)
         for node in range(1, voters + spares + 1):
             self._boot(node, Replica(None, 1.0))
