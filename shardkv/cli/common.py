@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import math
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import wraps
@@ -16,9 +17,9 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, Failed, convert_errors, explain_error
+from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, REJECTED, Failed, convert_errors, explain_error
 from shardkv.cli.output import escaped, print_json, printed_json
-from shardkv.wire.util.address import without_credentials
+from shardkv.wire.util.address import bare_host, without_credentials
 
 T = TypeVar("T")
 # The largest group, shard or replica number: it must fit into a signed 64-bit integer.
@@ -61,6 +62,19 @@ def report_failure(text: str, status: int, kind: str, as_json: bool) -> None:
             print_json({"ok": False, "error": {"kind": kind, "message": text, "status": status}})
 
 
+def report_outcome(output: str, succeeded: bool, reason: str, **fields: object) -> None:
+    """Print `fields` if the output is JSON. Unless the command succeeded, exit with 1.
+
+    Without JSON, such a failure prints `reason` on stderr.
+    """
+    if output == "json":
+        print_json(fields)
+        if not succeeded:
+            sys.exit(REJECTED)
+    elif not succeeded:
+        raise Failed(reason)
+
+
 def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
     """Turn a command's expected errors into `Failed`, which `cli/main.py` reports without a traceback."""
 
@@ -90,6 +104,11 @@ def _is_on_this_machine(controllers: object) -> bool:
 def parsed_with(parse: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], object]:
     """Return a click callback that converts a value with `parse`, and reports a ValueError as a usage error."""
     return convert_errors(ValueError, click.BadParameter)(lambda _, __, value: parse(value))
+
+
+def parse_nodes(values: Sequence[str]) -> tuple[str, ...]:
+    """Return the hosts of a repeated option `--node HOST,…`. Raises ValueError."""
+    return tuple(bare_host(host.strip()) for value in values for host in value.split(","))
 
 
 class NonEmptyPath(click.Path):

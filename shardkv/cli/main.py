@@ -65,9 +65,9 @@ SECTIONS = {
     },
     "Back up and recover": {
         "backup": "backup:backup",
-        "restore": "backup:restore",
+        "restore": "restore:restore",
         "recover": "recover:recover",
-        "upgrade": "backup:upgrade",
+        "upgrade": "restore:upgrade",
     },
 }
 COMMANDS = {name: where for section in SECTIONS.values() for name, where in section.items()}

@@ -242,6 +242,11 @@ def find_login() -> Login | Operator | None:
     return Operator(read_secrets(found)[0], found) if found is not None else None
 
 
+def encryption_login() -> Login | Operator | None:
+    """Return the login that encrypts secrets in transit, or None if TLS does that."""
+    return find_login() if find_tls() is None else None
+
+
 def find_secret_file() -> Path | None:
     """Return the secret file from the options, the environment, or ./data. Returns None if there is none."""
     given: Path | None = _login.get("secret_file")

@@ -344,7 +344,7 @@ def test_an_interrupted_restore_can_be_repeated(
         kill_restore(other, url)
         with monkeypatch.context() as patch:
             patch.setattr(
-                "shardkv.cli.commands.backup._restore_users", Mock(side_effect=BackupError("cut off"))
+                "shardkv.cli.commands.restore.restore_users", Mock(side_effect=BackupError("cut off"))
             )
             cut = CliRunner().invoke(main, ["restore", url], env=other.environment)
         assert cut.exit_code == 1 and "cut off" in cut.stderr, cut.output

@@ -28,7 +28,7 @@ from shardkv.backup.manifest import (
 )
 from shardkv.backup.open import open_store
 from shardkv.backup.store import chunk_name, compress
-from shardkv.cli.commands.backup import restore
+from shardkv.cli.commands.restore import restore
 from tests.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]

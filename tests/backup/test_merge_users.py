@@ -7,8 +7,9 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.restore_settings import restore_users, warn_of_skipped_users
 from shardkv.backup.manifest import BackupError, Damaged
-from shardkv.cli.commands import backup
+from shardkv.cli.output import warn
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
@@ -25,9 +26,7 @@ def user(name, role, token, *prefixes):
     )
 
 
-def test_the_cluster_wins_and_revocations_are_united(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(backup, "find_tls", lambda: None)
-    monkeypatch.setattr(backup, "encryption_login", lambda: None)
+def test_the_cluster_wins_and_revocations_are_united(capsys) -> None:
     saved = Accounts().with_revocations(request(1), "")
     for each in (("root", "read-write"), ("old", "admin"), ("both", "read-write")):
         saved = saved.with_user(user(*each, "saved"))
@@ -41,7 +40,7 @@ def test_the_cluster_wins_and_revocations_are_united(monkeypatch, capsys) -> Non
     async def scenario(world: World) -> None:
         machine = (await world.leader(CONTROLLER)).controller.machine
         manifest = SimpleNamespace(controllers="digest")
-        await backup._warn_of_skipped_users(world, store, manifest)
+        await warn_of_skipped_users(world, store, manifest, None, warn)
         assert "--merge-users" not in capsys.readouterr().err
         for change in (
             {"set_user": user("root", "admin", "own")},
@@ -52,12 +51,12 @@ def test_the_cluster_wins_and_revocations_are_united(monkeypatch, capsys) -> Non
         ):
             await world.controller.admin(pb.AdminRequest(**change), 60.0)
         own = machine.accounts.users
-        await backup._warn_of_skipped_users(world, store, manifest)
+        await warn_of_skipped_users(world, store, manifest, None, warn)
         assert "repeat the command with --merge-users" in capsys.readouterr().err
-        done, left = await backup._restore_users(world, store, manifest, is_merging=False)
+        done, left = await restore_users(world, store, manifest, is_merging=False)
         assert "with --merge-users" in left and machine.accounts.users == own
         for added in ("2 users and 2 quotas", "0 users and 0 quotas"):
-            done, left = await backup._restore_users(world, store, manifest, is_merging=True)
+            done, left = await restore_users(world, store, manifest, is_merging=True)
             assert f"added {added}" in done and "restored 1 revocation" in done
             assert "later users and revocations are missing" in left and "is OFF here" in left
             assert "the quota of 'root' was not added" in left and "user 'root'" not in left
@@ -71,9 +70,7 @@ def test_the_cluster_wins_and_revocations_are_united(monkeypatch, capsys) -> Non
 
 
 @pytest.mark.parametrize("is_merging", [False, True])
-def test_no_user_returns_without_the_revocations(is_merging: bool, monkeypatch) -> None:
-    monkeypatch.setattr(backup, "find_tls", lambda: None)
-    monkeypatch.setattr(backup, "encryption_login", lambda: None)
+def test_no_user_returns_without_the_revocations(is_merging: bool) -> None:
     saved = Accounts().with_revocations(request(1), "").with_user(user("app", "read-write", "saved"))
     state = pb.ExportedState(format=1, accounts=saved.encode()).SerializeToString()
     store, manifest = SimpleNamespace(get_chunk=mock.AsyncMock(return_value=state)), mock.Mock()
@@ -84,14 +81,14 @@ def test_no_user_returns_without_the_revocations(is_merging: bool, monkeypatch) 
         rejection = AdminRejection(RejectionCode.UNSAFE, f"it would be locked out{FORCE_ADVICE}")
         server.guard = guard = mock.AsyncMock(side_effect=rejection)
         with pytest.raises(Failed, match=r"stays closed.*locked out\. Once that is solved, repeat the restore"):
-            await backup._restore_users(world, store, manifest, is_merging)
+            await restore_users(world, store, manifest, is_merging)
         assert not server.machine.accounts.users
         sent = pb.Revoke.FromString(guard.call_args.args[0].revoke)
         assert sent.allows_silent and not sent.force
 
         server.guard = mock.AsyncMock(return_value="")
         with mock.patch.object(server, "_allow_revocations", return_value="a controller was skipped"):
-            _, left = await backup._restore_users(world, store, manifest, is_merging)
+            _, left = await restore_users(world, store, manifest, is_merging)
         assert "a controller was skipped" in left
         assert server.machine.accounts.users == saved.users and server.machine.accounts.revoked == saved.revoked
 
@@ -100,7 +97,7 @@ def test_no_user_returns_without_the_revocations(is_merging: bool, monkeypatch) 
 
 def restore_unreadable_users(error: BackupError, is_merging: bool) -> tuple[str, str]:
     store = SimpleNamespace(get_chunk=mock.AsyncMock(side_effect=error))
-    return asyncio.run(backup._restore_users(None, store, mock.Mock(), is_merging))
+    return asyncio.run(restore_users(None, store, mock.Mock(), is_merging))
 
 
 @pytest.mark.parametrize(("kind", "is_merging"), [(BackupError, False), (BackupError, True), (Damaged, True)])

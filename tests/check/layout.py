@@ -277,6 +277,13 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
 
+def commands_stay_apart(source: Source) -> Iterator[str]:
+    """A module of commands is no library. Only `LazyGroup` loads it, so that commands start quickly."""
+    for found in source.imports:
+        if found.file.startswith("shardkv/cli/commands/"):
+            yield f"move what is shared out of {found.file}: operations to admin/, options and output to cli/"
+
+
 def files_lie_in_known_folders(source: Source) -> Iterator[str]:
     if source.layer and source.layer not in LAYERS:
         yield "add the new folder to LAYERS in tests/check/layout.py, and to the packages in pyproject.toml"
@@ -469,6 +476,7 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
     celery_stays_apart,
+    commands_stay_apart,
     files_lie_in_known_folders,
     dependencies_stay_confined,
     pure_files_are_pure,

@@ -73,7 +73,8 @@ names = [pytest.param(path, id=" ".join(path)) for path in COMMANDS]
 def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A directory without a cluster, and no state of earlier commands."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.commands.backup.CONTROLLER_TIMEOUT_SECONDS", 0.05)
+    for module in ("admin.backups", "admin.restore_settings", "cli.commands.backup"):
+        monkeypatch.setattr(f"shardkv.{module}.CONTROLLER_TIMEOUT_SECONDS", 0.05)
     forget()
 
 

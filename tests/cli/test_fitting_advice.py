@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.commands import backup
+from shardkv.admin.restore_settings import restore_users
 from shardkv.cli.main import main
 from shardkv.client.errors import DeadlineExceeded, Unavailable
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -44,11 +44,10 @@ def test_shardkv_up_is_suggested_only_for_a_cluster_on_this_machine(monkeypatch,
 
 
 @pytest.mark.parametrize("has_tls", [True, False])
-def test_a_restore_with_tls_warns_of_later_revocations(monkeypatch, has_tls):
-    monkeypatch.setattr(backup, "find_tls", lambda: object() if has_tls else None)
-    monkeypatch.setattr(backup, "encryption_login", lambda: None)
+def test_a_restore_with_tls_warns_of_later_revocations(has_tls):
+    tls = object() if has_tls else None
     session = SimpleNamespace(controller=SimpleNamespace(import_state=mock.AsyncMock(return_value=("", ""))))
     store = SimpleNamespace(get_chunk=mock.AsyncMock(return_value=b""))
     manifest = SimpleNamespace(controllers="digest")
-    _, warning = asyncio.run(backup._restore_users(session, store, manifest, is_merging=False))
+    _, warning = asyncio.run(restore_users(session, store, manifest, is_merging=False, tls=tls))
     assert ("revocations made after the backup were not restored" in warning) == has_tls

@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv.admin import load_dump
-from shardkv.cli.commands.data import KeyCounter
+from shardkv.cli.key_counter import KeyCounter
 from shardkv.client import Busy, Entry, PermissionDenied, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.commands.backup import put_back_command as put_back
-from shardkv.cli.commands.data import parse_range
-from shardkv.cli.commands.rebuild_map import put_back_command
+from shardkv.cli.key_ranges import parse_range
 from shardkv.cli.main import main
+from shardkv.cli.map_rebuild import put_back_command
 from shardkv.cli.output import format_bytes
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.key_text import escape_key, unescape_key

@@ -15,7 +15,7 @@ from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION, AccountsFo
 from shardkv.access.audit import AuditLog
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.unary import login_in
-from shardkv.cli.commands.users import new_token
+from shardkv.admin.tokens import new_token
 from shardkv.client import Login
 from shardkv.process.listeners import _confirm_membership
 from shardkv.raft.checked_file import pack_file

@@ -18,7 +18,6 @@ from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed, convert_error
 from shardkv.admin.retention import describe_change_logs, warnings_for_leave
 from shardkv.admin.session import Session
 from shardkv.admin.spread import spread_shards
-from shardkv.cli.commands.nodes import print_nodes
 from shardkv.cli.common import (
     MAX_NUMBER,
     LazyGroup,
@@ -30,6 +29,7 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.map_changes import changes_json, print_changes
+from shardkv.cli.node_table import print_nodes
 from shardkv.cli.options import controllers_option, find_local_cluster
 from shardkv.cli.output import (
     format_boundary,
@@ -398,7 +398,7 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
       shardkv admin leave 2 --wait
     """
     if data_is_lost:
-        from shardkv.cli.commands.rebuild_map import preview_or_rebuild
+        from shardkv.cli.map_rebuild import preview_or_rebuild
 
         num = preview_or_rebuild(options["controllers"], yes, options["timeout"], options["output"], lost=gids)
         if num is not None:

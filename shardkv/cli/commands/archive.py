@@ -2,34 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
-import time
-from collections.abc import Awaitable, Callable
 from functools import cache, partial
-from itertools import count
 from pathlib import Path
 from random import Random
 
 import click
 
-from shardkv.admin.errors import explain_error
+from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, ArchiveRunner, retry
+from shardkv.admin.backups import create_store
 from shardkv.admin.session import Session
 from shardkv.backup import catalog
-from shardkv.backup.account_records import AccountRecorder
-from shardkv.backup.archive import Archiver, ForeignArchive, RoundResult
+from shardkv.backup.archive import RoundResult
 from shardkv.backup.create import Backup
-from shardkv.backup.encryption import WrongKey
-from shardkv.backup.leases import RENEW_SECONDS
-from shardkv.backup.manifest import BackupError, first_error
+from shardkv.backup.manifest import first_error
 from shardkv.backup.schedule import Schedule
-from shardkv.backup.store import Store, StoreFull
+from shardkv.backup.store import Store
 from shardkv.cli.archive_service import install_archiver
-from shardkv.cli.commands.backup import (
-    CONTROLLER_TIMEOUT_SECONDS,
+from shardkv.cli.backup_options import (
     MEGABYTE,
-    create_store,
-    encryption_login,
     open_given_store,
     print_note,
     rate_option,
@@ -37,20 +28,12 @@ from shardkv.cli.commands.backup import (
     url_argument,
 )
 from shardkv.cli.common import AmbiguousSeconds, Seconds, handle_errors, output_option_with
-from shardkv.cli.options import controllers_option, find_controllers, run_async
-from shardkv.cli.output import print_json, print_line, print_result, warn
+from shardkv.cli.options import controllers_option, encryption_login, find_controllers, run_async
+from shardkv.cli.output import print_json, print_result, warn
 from shardkv.cli.server_options import config_option
 from shardkv.cli.session import in_session, load_tls, with_session
 from shardkv.node.systemd import notify_ready
-from shardkv.observe.backup_times import announce_periods, announcing_periods, report_backup
-from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
-from shardkv.wire.util.backoff import BackoffBounds, delay_after
 from shardkv.wire.util.text import plural
-
-# Archiving is retried soon, because the replicas keep their logs only for a while. A backup costs much more.
-ARCHIVE_BACKOFF_SECONDS, BACKUP_BACKOFF_SECONDS = (1.0, 15.0), (1.0, 300.0)
-PERMANENT_ERRORS = (WrongKey, ForeignArchive)  # Only other options can correct these.
-FULL_STORE_ADVICE = "If this persists, enlarge the store, use a smaller --keep, or run `shardkv backup delete`"
 
 
 @click.command()
@@ -133,46 +116,44 @@ def archive(
     if isinstance(backup_every, AmbiguousSeconds):
         consequence = ", and --keep deletes none of the backups that exist now" if keep else ""
         warn(backup_every.warning("--backup-every", consequence))
-    addresses = given = find_controllers(controllers)
+    given = find_controllers(controllers)
+    addresses = given  # A new session contacts these.
     spared: set[str] | None = None  # The store is listed only once, even if the command has to reconnect.
+    open_for_writing = partial(open_given_store, url, endpoint, region, key_file, create=True)
 
-    async def start(session: Session) -> Archiver:
-        archiver = _new_archiver(session, await create_store(session, url, endpoint, region, key_file))
-        await archiver.start()
-        return archiver
+    def new_runner(session: Session, store: Store) -> ArchiveRunner:
+        return ArchiveRunner(
+            session, store, interval, encryption_login, partial(_print_round, output), print_note
+        )
+
+    async def try_start(session: Session) -> None:
+        runner = new_runner(session, await create_store(session, open_for_writing))
+        await runner.archiver.start()
 
     async def run_plain(session: Session) -> None:
-        archiver = await start(session)
-        async with archiver.retaining_logs():
-            if once:
-                await _run_round(session, archiver, output)
-                return
-            async with announcing_periods(session.dialer, session.controller, {"archive": interval}):
-                while True:
-                    await _run_round(session, archiver, output)
-                    await asyncio.sleep(interval)
+        runner = new_runner(session, await create_store(session, open_for_writing))
+        if once:
+            await runner.run_once()
+        else:
+            await runner.run_until_failure()
 
     async def run_scheduled(store: Store, every: float, session: Session) -> None:
         nonlocal addresses, spared
         controller, dialer = session.controller, session.dialer
-        archiver = _new_archiver(session, store)
+        runner = new_runner(session, store)
 
         def new_backup() -> Backup:
-            speed, login = rate * MEGABYTE, encryption_login()
-            return Backup(controller, dialer, store, Random(), speed, on_note=print_note, login=login)
+            login = encryption_login()
+            return Backup(controller, dialer, store, Random(), rate * MEGABYTE, on_note=print_note, login=login)
 
-        periods = {"archive": interval, "backup": every}
         try:
-            await _start_or_announce(session, archiver, periods)
+            await runner.start_or_announce(every)
             if spared is None:
                 spared = await _backups_to_spare(store, every)
             schedule = Schedule(
-                controller, dialer, store, archiver, new_backup, every, keep, print_note, spared
+                controller, dialer, store, runner.archiver, new_backup, every, keep, print_note, spared
             )
-            announcing = announcing_periods(dialer, controller, periods)
-            async with announcing, archiver.retaining_logs(), asyncio.TaskGroup() as tasks:
-                tasks.create_task(_keep_backing_up(schedule))
-                await _keep_archiving(session, archiver, interval, output)
+            await runner.run_with_schedule(schedule)
         except ExceptionGroup as failed:
             raise first_error(failed) from None
         finally:  # The controllers may have left all of the given addresses.
@@ -180,7 +161,7 @@ def archive(
 
     if install:
         settings = {"interval": interval, "backup-every": _as_setting(backup_every), "keep": keep, "rate": rate}
-        check = partial(with_session, controllers, start)
+        check = partial(with_session, controllers, try_start)
         name = install_archiver(url, endpoint, region, key_file, given, settings, check)
         print_result(output, {"ok": True}, f"the service {name} runs: `journalctl -u {name}` shows its log")
         return
@@ -190,21 +171,29 @@ def archive(
         notify_ready()
         with_session(controllers, run_plain)
         return
-    work = partial(run_scheduled, open_given_store(url, endpoint, region, key_file, create=True), backup_every)
+    work = partial(run_scheduled, open_for_writing(), backup_every)
     notify_ready()
 
     # All sessions share the last good TLS files, because those on disk may be unusable when one begins.
     tls = cache(load_tls)
 
     async def connect() -> None:
-        await in_session(controllers and ",".join(addresses), work, tls=tls)
+        # Without --controllers, each session reads the addresses from ./data/cluster.json again.
+        option = ",".join(addresses) if controllers else None
+        await in_session(option, work, tls=tls)
 
-    run_async(partial(_retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS))
+    run_async(partial(retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS, print_note))
 
 
-def _new_archiver(session: Session, store: Store) -> Archiver:
-    accounts = AccountRecorder(session.controller, session.dialer, store, encryption_login)
-    return Archiver(session.controller, session.dialer, store, accounts=accounts)
+def _print_round(output: str, archived: list[RoundResult]) -> None:
+    for done in archived:
+        if done.gap_after:
+            warn(f"group {done.gid}: the archive misses entries after {done.gap_after}: make a new backup")
+        if output == "json":  # Print one document for each group and round.
+            fields = {"gid": done.gid, "entries": done.entries, "last": done.last}
+            print_json({"ok": True, **fields, "gap_after": done.gap_after or None})
+        elif done.entries:
+            click.echo(f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}")
 
 
 async def _backups_to_spare(store: Store, every: float) -> set[str]:
@@ -220,82 +209,3 @@ def _as_setting(seconds: float | None) -> float | str | None:
     if seconds is None or isinstance(seconds, AmbiguousSeconds) or seconds >= AmbiguousSeconds.BELOW:
         return seconds
     return f"{seconds}s"
-
-
-async def _start_or_announce(session: Session, archiver: Archiver, periods: dict[str, float]) -> None:
-    """Start the archiver. If the store fails and the command will retry, make sure that `status` reports it."""
-    try:
-        await archiver.start()
-    except BackupError as error:
-        if not isinstance(error, PERMANENT_ERRORS):
-            # This call replaces the addresses of nodes with those of the controllers.
-            await session.controller.changes(0, 0.0, CONTROLLER_TIMEOUT_SECONDS, limit=1)
-            await announce_periods(session.dialer, session.controller.addresses, periods)
-        raise
-
-
-async def _run_round(session: Session, archiver: Archiver, output: str) -> list[RoundResult]:
-    began_ms = int(time.time() * 1000)
-    archived = await archiver.run_round()
-    if archiver.is_complete(archived):
-        await report_backup(session.dialer, session.controller.addresses, "archive", began_ms)
-    for done in archived:
-        if done.gap_after:
-            print_line(
-                f"group {done.gid}: the archive misses entries after {done.gap_after}: make a new backup",
-                err=True,
-            )
-        if output == "json":  # Print one document for each group and round.
-            fields = {"gid": done.gid, "entries": done.entries, "last": done.last}
-            print_json({"ok": True, **fields, "gap_after": done.gap_after or None})
-        elif done.entries:
-            click.echo(f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}")
-    return archived
-
-
-async def _keep_archiving(session: Session, archiver: Archiver, interval: float, output: str) -> None:
-    """Run rounds until the whole cluster is unreachable, denies the login, or is replaced by another one.
-
-    Those need a new session. A failure of the store keeps this one, so that the replicas keep their logs.
-    """
-    known = await session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
-
-    async def run_round() -> None:
-        nonlocal known
-        try:
-            found = await session.controller.incarnations(RENEW_SECONDS)
-        except ControllerUnavailable:
-            if not await _run_round(session, archiver, output):
-                raise
-            return
-        if known and known.isdisjoint(found):
-            reason = "the controllers have lost their map, or belong to a new cluster"
-            raise ControllerUnavailable(reason, has_replied=True)
-        known = found
-        await _run_round(session, archiver, output)
-
-    while True:
-        await _retry("archiving", run_round, ARCHIVE_BACKOFF_SECONDS, ControllerUnavailable, AccessDenied)
-        await asyncio.sleep(interval)
-
-
-async def _keep_backing_up(schedule: Schedule) -> None:
-    while True:
-        await _retry("the schedule", schedule.run_once, BACKUP_BACKOFF_SECONDS)
-        await schedule.wait()
-
-
-async def _retry(
-    what: str, work: Callable[[], Awaitable[None]], backoff: BackoffBounds, *passed_on: type[Exception]
-) -> None:
-    """Repeat `work` until it succeeds, and report each failure. Bugs and permanent errors are raised."""
-    for failures in count():
-        try:
-            return await work()
-        except Exception as error:
-            if isinstance(error, (*PERMANENT_ERRORS, *passed_on)) or not (explained := explain_error(error)):
-                raise
-            advice = f". {FULL_STORE_ADVICE}" if isinstance(error, StoreFull) else ""
-        delay = delay_after(failures, backoff)
-        print_note(f"{what} has failed, and is retried in {delay:.0f} s: {explained[0]}{advice}")
-        await asyncio.sleep(delay)

@@ -14,7 +14,6 @@ from rich.table import Table
 from shardkv.admin.bench_boundaries import remove_boundaries
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
-from shardkv.cli.commands.data import TTL_SECONDS
 from shardkv.cli.common import (
     MAX_NUMBER,
     FiniteRange,
@@ -28,6 +27,7 @@ from shardkv.cli.options import controllers_option, find_controllers, find_login
 from shardkv.cli.output import console, print_json, print_line, print_table
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
+from shardkv.cli.ttl_options import TTL_SECONDS
 from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
 from shardkv.load.driver import LoadPlan, clear
 from shardkv.load.plot import plot

@@ -16,6 +16,7 @@ from shardkv.cli.common import (
     PrintableText,
     handle_errors,
     output_option_with,
+    parse_nodes,
     parsed_with,
 )
 from shardkv.cli.output import print_result, warn
@@ -59,10 +60,6 @@ def _renew_authority(authority: Authority, ca_days: int | None) -> None:
             f"its last {WARNING_DAYS} days, and to more than that. Otherwise it needs a new directory. An "
             "intermediate CA can be renewed only by its issuer"
         )
-
-
-def parse_nodes(values: Sequence[str]) -> tuple[str, ...]:
-    return tuple(bare_host(host.strip()) for value in values for host in value.split(","))
 
 
 @click.command()

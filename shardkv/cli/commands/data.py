@@ -4,50 +4,41 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 import sys
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import click
 
-from shardkv.admin.errors import INTERRUPTED, REJECTED, Failed
+from shardkv.admin.errors import Failed
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import (
     MAX_NUMBER,
-    Duration,
     NonEmptyPath,
     handle_errors,
     output_option_with,
+    report_outcome,
     timeout_option,
 )
+from shardkv.cli.key_counter import KeyCounter
+from shardkv.cli.key_ranges import parse_range, warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, is_escaped, key_bytes, warn_about_escapes
-from shardkv.cli.options import controllers_option, find_controllers, find_login, find_tls
+from shardkv.cli.options import controllers_option
 from shardkv.cli.output import (
     format_bytes,
     format_value,
     json_bytes,
     print_json,
-    print_line,
     print_result,
     print_table,
 )
-from shardkv.client import ShardClerk
-from shardkv.client.requests import key_range
-from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from shardkv.cli.ttl_options import TTL_SECONDS, ttl_option
 from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
-from shardkv.wire.util.text import plural
 
-PROGRESS_SECONDS = 0.5  # The interval between two updates of a progress counter.
 # The largest value that any server can allow with --max-value-bytes. Input is read only up to this size.
 MAX_VALUE_BYTES = 16 << 20
-
-
-def open_clerk(controllers: str | None, timeout: float) -> ShardClerk:
-    """Create a blocking clerk from the command's options."""
-    return ShardClerk(find_controllers(controllers), timeout=timeout, tls=find_tls(), login=find_login())
 
 
 def _report_ok(output: str, **fields: object) -> None:
@@ -55,10 +46,6 @@ def _report_ok(output: str, **fields: object) -> None:
         print_json({"ok": True, **fields})
 
 
-TTL_SECONDS = Duration(MIN_TTL_MS / 1000, MAX_TTL_MS // 1000)
-ttl_option = click.option(
-    "--ttl", type=TTL_SECONDS, help="Time to live: seconds, or a duration such as 250ms, 5m, 12h or 7d."
-)
 file_option = click.option("--file", type=NonEmptyPath(path_type=Path), help="Read the value from this file.")
 if_version_option = click.option(
     "--if-version",
@@ -85,44 +72,6 @@ def read_value(given: str | None, file: Path | None, name: str = "VALUE") -> byt
             f"the value has more than {MAX_VALUE_BYTES:,} bytes, which is the most that a server can allow"
         )
     return value
-
-
-def parse_range(start: str, end: str, prefix: str | None) -> tuple[bytes, bytes]:
-    """Return the key range given by START and END, or by --prefix."""
-    if prefix is not None and (start or end):
-        raise click.UsageError("--prefix cannot be combined with START or END")
-    first, last = key_bytes(start), key_bytes(end)
-    if last and first > last:  # A script may compute such a range, so only warn.
-        print_line("shardkv: no key is in this range, because START is after END", err=True)
-    return key_range(first, last, None if prefix is None else key_bytes(prefix))
-
-
-def warn_about_wildcard(clerk: ShardClerk, typed: str | None, for_all: str = "leave it out") -> None:
-    """Warn that `*` is not a wildcard, if `typed` contains one and no key begins with `typed`.
-
-    `for_all` is the advice for a star at the very beginning.
-    """
-    before, star, _ = (typed or "").partition("*")
-    if star and not list(clerk.scan(*key_range(None, None, key_bytes(typed or "")), 1, keys_only=True)):
-        advice = (
-            f"--prefix {shlex.quote(before)} names all keys that begin with {before}" if before else for_all
-        )
-        print_line(
-            f"shardkv: no key begins with {typed}: a star is an ordinary character here, so {advice}", err=True
-        )
-
-
-def report_outcome(output: str, succeeded: bool, reason: str, **fields: object) -> None:
-    """Print `fields` if the output is JSON. Unless the command succeeded, exit with 1.
-
-    Without JSON, such a failure prints `reason` on stderr.
-    """
-    if output == "json":
-        print_json(fields)
-        if not succeeded:
-            sys.exit(REJECTED)
-    elif not succeeded:
-        raise Failed(reason)
 
 
 @click.command()
@@ -246,42 +195,6 @@ def append(
     with open_clerk(controllers, timeout) as clerk:
         clerk.append(key_bytes(key), content)
     _report_ok(output)
-
-
-class KeyCounter:
-    """Shows how many keys a long command has processed, if stderr is a terminal. Pass it as `on_progress`.
-
-    As a context manager, it turns Ctrl-C into a failure that reports this number.
-    """
-
-    def __init__(self, verb: str, advice: str = "", fraction: Callable[[], float] | None = None) -> None:
-        """`verb` says what happens to the keys, such as "deleted". `advice` ends the message after Ctrl-C."""
-        self._verb, self._advice = verb, advice
-        self._keys, self._shown_at = 0, time.monotonic()
-        self._is_shown = False
-        self.fraction = fraction  # If it is set, it returns the completed fraction of the work, from 0 to 1.
-
-    def __call__(self, keys: int, _: bytes) -> None:
-        self._keys, now = keys, time.monotonic()
-        if now - self._shown_at >= PROGRESS_SECONDS and sys.stderr.isatty():
-            click.echo(f"\r{self._bar()}{keys:,} keys {self._verb} ", nl=False, err=True)
-            self._shown_at, self._is_shown = now, True
-
-    def _bar(self) -> str:
-        if self.fraction is None:
-            return ""
-        completed = min(1.0, self.fraction())
-        return f"[{'#' * int(20 * completed):.<20}] {completed:.0%}, "
-
-    def __enter__(self) -> KeyCounter:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if self._is_shown:
-            click.echo("\r\x1b[K", nl=False, err=True)
-        if kind is KeyboardInterrupt:
-            text = f"interrupted: {plural(self._keys, 'key was', 'keys were')} {self._verb}{self._advice}"
-            raise Failed(text, INTERRUPTED, "Interrupted") from None
 
 
 # The arguments of `KeyCounter` for a range deletion.

@@ -18,8 +18,9 @@ from shardkv.admin.retention import (
     set_rule,
 )
 from shardkv.admin.session import Session
-from shardkv.cli.commands.data import open_clerk, warn_about_wildcard
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import AmbiguousSeconds, Duration, handle_errors, output_option_with, timeout_option
+from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_json, print_line, warn

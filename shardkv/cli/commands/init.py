@@ -14,10 +14,10 @@ import click
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
-from shardkv.cli.commands.nodes import node_login
-from shardkv.cli.commands.users import new_token, verifier_of
+from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_errors, output_option_with
-from shardkv.cli.options import controllers_option, find_controllers, find_tls
+from shardkv.cli.node_login import node_login
+from shardkv.cli.options import controllers_option, encryption_login, find_controllers, find_tls
 from shardkv.cli.output import print_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
@@ -108,7 +108,7 @@ def init(
         """Only a new founding calls this, so a repeated command needs neither option."""
         if admin and login is None:
             raise click.UsageError("--admin needs nodes with TLS or a secret, and the same for this command")
-        return verifier_of(token) if admin else b""
+        return verifier_of(token, encryption_login()) if admin else b""
 
     def on_exposed() -> None:
         if not admin and not no_access_control:

@@ -16,8 +16,9 @@ import click
 
 from shardkv.admin.errors import Failed, convert_errors
 from shardkv.admin.load_dump import BatchLoader, LoadInput, dump_keys, entries_to_dump, open_output
-from shardkv.cli.commands.data import KeyCounter, open_clerk
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import MAX_NUMBER, NonEmptyPath, handle_errors, output_option_with, timeout_option
+from shardkv.cli.key_counter import KeyCounter
 from shardkv.cli.keys import escaped_option, key_bytes, warn_about_escapes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, format_value, print_json, print_line, print_result

@@ -12,13 +12,14 @@ from contextlib import closing, contextmanager, suppress
 import click
 
 from shardkv.admin.errors import REJECTED, Failed, convert_errors
-from shardkv.cli.commands.data import open_clerk, report_outcome
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import (
     MAX_NUMBER,
     Duration,
     handle_errors,
     output_option,
     output_option_with,
+    report_outcome,
     timeout_option,
 )
 from shardkv.cli.keys import escaped_option, format_key, key_bytes, warn_about_escapes

@@ -4,63 +4,36 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 import click
-from rich.filesize import decimal
 
 from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.common import PrintableText, Seconds, handle_errors, output_option_with, timeout_option
-from shardkv.cli.options import controllers_option, find_login, find_tls
-from shardkv.cli.output import print_json, print_line, print_result, print_table, warn
+from shardkv.cli.node_login import node_login
+from shardkv.cli.node_table import print_nodes
+from shardkv.cli.options import controllers_option, find_tls
+from shardkv.cli.output import print_json, print_line, print_result, warn
 from shardkv.cli.progress import MAX_REASONS, ProgressLine
 from shardkv.cli.session import with_session
-from shardkv.observe.nodes import node_notes, node_problems, node_rows, nodes_json
+from shardkv.observe.nodes import node_notes, node_problems, nodes_json
 from shardkv.observe.pods import pod_of
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
 from shardkv.shardctrler.nodes.names import choose_node, describe_identities, id_of, on_host, stopped_with
-from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.shortages import Shortage, find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.calls import Dialer
-from shardkv.wire.security.auth import Credentials, Login, Member, NodeLogin, node_names_in
-from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.address import host_of
 from shardkv.wire.util.text import plural
 
 POLL_SECONDS = 1.0
 
 FetchList = Callable[[], Awaitable[pb.NodeList]]
-
-
-def node_login() -> Credentials:
-    """Return the login of a supervisor if the certificate is a node's, unless the options name a user."""
-    login, tls = find_login(), find_tls()
-    if tls is not None and not isinstance(login, Login):
-        with suppress(ImportError):  # Without the package cryptography, this machine is no node.
-            for name in node_names_in(tls.shown()):
-                if name.group is None:
-                    return NodeLogin(Member(name.cluster, SUPERVISORS, 1), Secrets())
-    return login
-
-
-def print_nodes(listed: pb.NodeList) -> None:
-    """Print the table of nodes, if there are any."""
-    rows = [
-        (
-            *(row["address"], row["state"], row["zone"] or "-", f"{row['used_slots']} of {row['slots']}"),
-            *(row["leaders"], "yes" if row["has_controller"] else "-"),
-            *(decimal(row["spare_bytes"]) if row["is_reachable"] else "-", row["id"]),
-        )
-        for row in node_rows(listed)
-    ]
-    if rows:
-        print_table(("node", "state", "zone", "slots", "leaders", "controller", "spare disk", "id"), rows)
 
 
 @click.group()

@@ -8,8 +8,14 @@ import click
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
-from shardkv.cli.commands.certs import parse_nodes
-from shardkv.cli.common import NonEmptyPath, handle_errors, output_option_with, parsed_with, timeout_option
+from shardkv.cli.common import (
+    NonEmptyPath,
+    handle_errors,
+    output_option_with,
+    parse_nodes,
+    parsed_with,
+    timeout_option,
+)
 from shardkv.cli.options import controllers_option, find_tls
 from shardkv.cli.output import print_fields, print_line, print_result
 from shardkv.cli.session import with_session

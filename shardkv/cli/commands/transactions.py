@@ -14,7 +14,7 @@ import click
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
-from shardkv.cli.commands.data import open_clerk
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, parse_seconds, timeout_option
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import print_json, print_line, print_table

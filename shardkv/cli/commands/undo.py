@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import click
 
 from shardkv.admin.errors import Failed
-from shardkv.cli.commands.data import open_clerk
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option

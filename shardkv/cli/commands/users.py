@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import secrets
-
 import click
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.cli.common import PrintableText, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
-from shardkv.cli.options import controllers_option, find_login, find_tls
+from shardkv.cli.options import controllers_option, encryption_login
 from shardkv.cli.output import print_fields, print_json, print_result, print_table
 from shardkv.cli.session import with_session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Role
-from shardkv.wire.security.sealing import sealed_verifier
-from shardkv.wire.security.secrets import Verifier
 
 role_choice = click.Choice([role.value for role in Role])
 prefix_option = click.option(
@@ -34,11 +31,6 @@ def user() -> None:
     Example:
       shardkv admin user add app --role read-write --prefix app/
     """
-
-
-def verifier_of(token: str) -> bytes:
-    """Return the verifier that the controllers store for a token. Without TLS, it is encrypted for transit."""
-    return sealed_verifier(Verifier.of(token).encode(), find_login() if find_tls() is None else None)
 
 
 def _send_request(request: pb.AdminRequest, controllers: str | None, timeout: float, done: str = "") -> None:
@@ -83,7 +75,7 @@ def add(
     """
     token = "" if certificate_only else new_token()
     change = pb.SetUser(name=name, create=True, role=role, prefixes=map(key_bytes, prefixes))
-    change.verifier = verifier_of(token) if token else b""
+    change.verifier = verifier_of(token, encryption_login()) if token else b""
     _send_request(pb.AdminRequest(set_user=change), controllers, timeout)
     _report_success(output, token or f"{name} logs in by certificate", **({"token": token} if token else {}))
 
@@ -141,7 +133,7 @@ def token(name: str, controllers: str | None, timeout: float, output: str) -> No
       shardkv admin user token app
     """
     fresh = new_token()
-    change = pb.SetUser(name=name, verifier=verifier_of(fresh))
+    change = pb.SetUser(name=name, verifier=verifier_of(fresh, encryption_login()))
     _send_request(pb.AdminRequest(set_user=change), controllers, timeout)
     _report_success(output, fresh, token=fresh)
 
@@ -241,13 +233,6 @@ def enable(force: bool, controllers: str | None, timeout: float, output: str) ->
     request = pb.AdminRequest(access_control=pb.SetAccessControl(enabled=True, force=force))
     _send_request(request, controllers, timeout, "access control is on")
     _report_success(output, "access control is on")
-
-
-def new_token() -> str:
-    """Return a random token. It never begins with a dash, so no command mistakes it for an option."""
-    while (token := secrets.token_urlsafe(32)).startswith("-"):
-        pass
-    return token
 
 
 @access.command("renew-secret")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from shardkv.admin.errors import INTERRUPTED, Failed
-from shardkv.cli.commands.data import open_clerk, warn_about_wildcard
+from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import MAX_NUMBER, handle_errors, output_option_with, timeout_option
+from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_json

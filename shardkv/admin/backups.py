@@ -1,0 +1,24 @@
+"""What the operations that write, restore and archive backups share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardkv.admin.session import Session
+from shardkv.backup.store import Store
+from shardkv.wire.security.auth import Login, Operator
+
+CONTROLLER_TIMEOUT_SECONDS = 10.0  # The timeout of one request to the controllers.
+
+# Such a function returns the login that encrypts secrets in transit, or None if TLS does that. It is called for
+# each use, because the cluster's secret may be renewed during a long operation.
+FindLogin = Callable[[], Login | Operator | None]
+
+
+async def create_store(session: Session, open_for_writing: Callable[[], Store]) -> Store:
+    """Open a store for writing, but only once the cluster has replied, so that no empty store is left behind.
+
+    Raises BackupError, ControllerUnavailable.
+    """
+    await session.controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
+    return open_for_writing()

@@ -1,0 +1,107 @@
+"""The options that name a backup store, and the output that all commands for backups share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import TypeVar
+
+import click
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    TextColumn,
+    TimeElapsedColumn,
+    TransferSpeedColumn,
+)
+
+from shardkv.backup.encryption import EncryptedStore, read_key_file
+from shardkv.backup.open import open_store
+from shardkv.backup.store import Store
+from shardkv.cli.common import FiniteRange, NonEmptyPath
+from shardkv.cli.output import console, print_line
+from shardkv.wire.util.text import plural
+
+T = TypeVar("T")
+MEGABYTE = 1_000_000
+
+url_argument = click.argument("url", metavar="URL")
+rate_option = click.option(
+    "--rate", type=FiniteRange(0, 1e6), default=0.0, help="Speed limit in MB/s; 0 is no limit."
+)
+
+_opened_stores: list[Store] = []  # The stores that this command has opened.
+
+
+def _reporting_foreign_files(command: Callable[..., T]) -> Callable[..., T]:
+    """Decorate a command so that it reports the unknown files (`.DS_Store`, copies) ignored in a store."""
+
+    @wraps(command)
+    def run(*arguments: object, **options: object) -> T:
+        try:
+            return command(*arguments, **options)
+        finally:
+            while _opened_stores:
+                store = _opened_stores.pop()
+                if store.foreign:
+                    others = len(store.foreign) - 1
+                    more = f" and {plural(others, 'other')} are" if others else " is"
+                    print_line(
+                        f"! {store.url}: {min(store.foreign)}{more} not from shardkv, and ignored", err=True
+                    )
+
+    return run
+
+
+def store_options(command: Callable[..., T]) -> Callable[..., T]:
+    """Add the options that configure a backup store, as `open_given_store` takes them."""
+    command = _reporting_foreign_files(command)
+    command = click.option(
+        "--key-file",
+        envvar="SHARDKV_BACKUP_KEY_FILE",
+        type=NonEmptyPath(path_type=Path, dir_okay=False),
+        help="File with the key that encrypts everything at URL. `shardkv backup key` creates one.",
+    )(command)
+    command = click.option(
+        "--region",
+        envvar="AWS_REGION",
+        default="",
+        help="Region of the S3 bucket. Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.",
+    )(command)
+    return click.option(
+        "--endpoint",
+        envvar="AWS_ENDPOINT_URL",
+        default="",
+        help="URL of the S3 server, if it is not Amazon's.",
+    )(command)
+
+
+def open_given_store(
+    url: str, endpoint: str, region: str, key_file: Path | None, create: bool = False
+) -> Store:
+    """Open the store at `url`, with encryption if there is a key. Writers pass `create`. Raises BackupError."""
+    store = open_store(url, endpoint, region, create)
+    store.on_wait = print_note
+    _opened_stores.append(store)
+    return store if key_file is None else EncryptedStore(store, read_key_file(key_file))
+
+
+def print_note(line: str) -> None:
+    """Print a line on stderr about a wait, a retry or a scheduled step."""
+    click.echo(f"backup: {line}", err=True)
+
+
+def transfer_bar() -> Progress:
+    """Return a progress bar for bytes, which shows only on a terminal."""
+    return Progress(
+        TextColumn("{task.description}"),
+        BarColumn(),
+        DownloadColumn(),
+        TransferSpeedColumn(),
+        TimeElapsedColumn(),
+        console=console(),
+        transient=True,
+        disable=not console().is_terminal,
+    )

@@ -1,0 +1,319 @@
+"""The commands `restore` and `upgrade`, which fill an empty cluster from a backup or from shardkv 0.1."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+from rich.filesize import decimal
+
+from shardkv.admin.restore_settings import import_user, restore_retention, restore_users, warn_of_skipped_users
+from shardkv.admin.session import Session
+from shardkv.backup import catalog
+from shardkv.backup.manifest import format_time
+from shardkv.backup.recovery_window import RecoveryWindows
+from shardkv.backup.release_0_1 import accounts_of
+from shardkv.backup.restore import Restore
+from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime, choose_restore_point
+from shardkv.backup.restored_accounts import read_accounts
+from shardkv.backup.store import Store
+from shardkv.cli.backup_options import (
+    MEGABYTE,
+    open_given_store,
+    rate_option,
+    store_options,
+    transfer_bar,
+    url_argument,
+)
+from shardkv.cli.common import NonEmptyPath, handle_errors, output_option_with
+from shardkv.cli.options import (
+    controllers_option,
+    encryption_login,
+    find_controllers,
+    find_secret_file,
+    find_tls,
+)
+from shardkv.cli.output import print_json, print_line, print_table, warn
+from shardkv.cli.restore_options import (
+    cluster_option,
+    describe_newer_archive,
+    parse_target_time,
+    point_json,
+    scratch_directory,
+    scratch_option,
+    warn_and_keep,
+)
+from shardkv.cli.session import with_session
+from shardkv.wire.util.text import plural
+
+
+@dataclass
+class _RestoreReport:
+    """What `restore` prints at its end. Its steps fill this in."""
+
+    warnings: list[str] = field(default_factory=list)  # These were printed when they arose.
+    keys: int = 0
+    size: int = 0  # The bytes of the restored keys and values.
+    users: str = ""  # This says which users, quotas and revocations were restored.
+    left_out: str = ""  # This says which of them were not.
+    applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
+    skipped_grants: list[str] = field(default_factory=list)  # Access granted after the restored time.
+    later_writes: str = ""  # This says how to restore the archive's later writes, if there are any.
+
+
+async def _how_to_restore_later_writes(store: Store, point: RestorePoint, command: str) -> str:
+    """How `command` restores everything, or "" if the archive has nothing after `point`.
+
+    The archive does not show whether a group was lost or has left.
+    """
+    windows = RecoveryWindows(store)
+    backups = point.cluster.backups
+    # Any backup counts, because an older one reaches further than one whose last writes `recover` has lost.
+    archived_ms = max([await windows.end_ms(each) or 0 for each in backups])
+    if archived_ms <= point.time_ms:
+        return ""
+    everything = f"`{command} --at {LATEST}`"
+    left_ms = await windows.last_end_ms(
+        point.manifest, lambda each: bool(each.watermark and each.watermark.has_left)
+    )
+    if left_ms and left_ms < archived_ms:
+        return (
+            f"A group has left since. If its data was lost, use `--at {format_time(left_ms)}`, when its "
+            f"archive ends. Otherwise {everything} includes all later writes"
+        )
+    latest_ms = max(archived_ms, backups[-1].time_ms)
+    return f"To include the later writes, use `--at {format_time(latest_ms)}`, or run {everything}"
+
+
+def _restore_arguments() -> list[str]:
+    """The running `restore` command, without its login and its choice of a backup."""
+    context = click.get_current_context()
+    words = ["shardkv", "restore", context.params["url"]]
+    for option in context.command.params:
+        name = str(option.name)
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given and name in ("endpoint", "region", "key_file", "controllers", "scratch"):
+            words += [option.opts[0], str(context.params[name])]
+    if context.params["is_merging"]:
+        words.append("--merge-users")
+    return words
+
+
+@click.command()
+@url_argument
+@click.argument("id", required=False, default="")
+@click.option(
+    "--at",
+    callback=parse_target_time,
+    metavar="TIME",
+    help="Restore to this point in time, from the archived log. Give a time in ISO 8601, UTC by default, or "
+    "`latest` for the latest time that the backups and the archive cover.",
+)
+@cluster_option
+@click.option(
+    "--merge-users",
+    "is_merging",
+    is_flag=True,
+    help="Add the backup's users and quotas that the cluster lacks. Existing users and access control stay as "
+    "they are.",
+)
+@scratch_option
+@rate_option
+@store_options
+@controllers_option
+@output_option_with(
+    "applied_changes, bytes, cluster, cluster_label, id, keys, moment, ok, skipped_grants, users, warnings "
+    "(users: a sentence, or null; applied_changes and skipped_grants: lists that describe the access that was "
+    "withdrawn and granted after that moment)"
+)
+@handle_errors
+def restore(
+    url: str,
+    id: str,
+    at: TargetTime,
+    cluster: str,
+    is_merging: bool,
+    scratch: Path | None,
+    rate: float,
+    endpoint: str,
+    region: str,
+    key_file: Path | None,
+    controllers: str | None,
+    output: str,
+) -> None:
+    """Restore a backup into an empty cluster. The default is the newest backup.
+
+    Without --at, the archive's later writes are left out, with a warning. `--at latest` restores them too.
+
+    The number of groups and replicas may differ from the original. Until the restore is complete, the cluster
+    rejects clients. If the restore is interrupted, run it again: it starts from the beginning. Or delete what
+    it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
+    fails before it adds a user or admits a client, and can be repeated.
+
+    Users and quotas are those of the restored time. Later revocations, removals of users or permissions, and
+    replaced tokens apply too, if the archive or a later backup has them. Later grants are only listed.
+
+    If URL has backups of several clusters, choose one with --cluster, or give the ID of a backup.
+
+    With --at, the command fails if the archive lacks a log entry that it needs. If the archive ends too early,
+    choose an earlier time, or wait for the archiver. If it has a gap, choose a time before the gap, or use a
+    backup from after it. If writes may have been lost in a recovery, choose one of the times that the error
+    names. If the archive lacks its last entries, restart the archiver, which copies them again if the group
+    still has them.
+
+    The first fencing token after a restore is about twice the current Unix time in microseconds.
+
+    \b
+    Examples:
+      shardkv restore s3://bucket/prefix --at latest
+      shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
+    """
+    store = open_given_store(url, endpoint, region, key_file)
+    arguments = _restore_arguments()
+    report = _RestoreReport()
+    add_warning = partial(warn_and_keep, report.warnings)
+
+    async def run(session: Session, directory: Path) -> RestorePoint:
+        point = await choose_restore_point(store, id, at, cluster, warn=add_warning)
+        manifest = point.manifest
+        accounts = await read_accounts(store, point, add_warning)
+        if accounts is not None:
+            report.applied_changes.extend(accounts.applied_changes())
+            report.skipped_grants.extend(accounts.skipped_grants())
+
+        async def finish() -> None:
+            """This runs after the keys are written, and before the cluster admits clients."""
+            await restore_retention(session, store, manifest, add_warning)
+            report.users, report.left_out = await restore_users(
+                session, store, manifest, is_merging, accounts, find_tls(), encryption_login
+            )
+
+        with transfer_bar() as bar:
+            loading = bar.add_task("load", total=None)
+            writing = bar.add_task("write", total=None)
+            work = Restore(
+                store,
+                directory,
+                rate * MEGABYTE,
+                lambda size: bar.advance(loading, size),
+                lambda size: bar.advance(writing, size),
+            )
+            try:
+                if at is None:
+                    selection = ["--cluster", point.cluster.label] if id or cluster else []
+                    command = shlex.join([*arguments, *selection])
+                    report.later_writes = await _how_to_restore_later_writes(store, point, command)
+                if report.later_writes:
+                    add_warning(f"{describe_newer_archive(manifest)}. {report.later_writes}")
+                if not is_merging:
+                    await warn_of_skipped_users(session, store, manifest, accounts, warn)
+                async with catalog.reading(store, manifest):
+                    ranges = await work.rebuild(manifest, point.time_ms)
+                name = manifest.id if at is None else f"{manifest.id} at {format_time(point.time_ms)}"
+                report.keys, report.size = await work.write(
+                    session.controller, session.dialer, ranges, name, finish
+                )
+                return point
+            finally:
+                work.close()
+
+    with scratch_directory(scratch) as directory:
+        point = with_session(controllers, lambda session: run(session, Path(directory)))
+    if output == "json":
+        print_json(_report_json(point, report))
+    else:
+        _print_report(point, report)
+
+
+def _report_json(point: RestorePoint, report: _RestoreReport) -> dict[str, object]:
+    warnings = list(report.warnings)
+    if report.left_out:
+        warnings.append(report.left_out)
+    return {
+        "ok": True,
+        **point_json(point),
+        "keys": report.keys,
+        "bytes": report.size,
+        "users": report.users or None,
+        "applied_changes": report.applied_changes,
+        "skipped_grants": report.skipped_grants,
+        "warnings": warnings,
+    }
+
+
+def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
+    print_line(
+        f"restored {plural(report.keys, 'key')} ({decimal(report.size)}) as they were at "
+        f"{format_time(point.time_ms)}, from backup {point.manifest.id}"
+    )
+    print_line(f"it is a backup of cluster {point.cluster.label}")
+    if report.users:
+        print_line(report.users)
+    for change in report.applied_changes:
+        print_line(f"applied a later change to the restored accounts: {change}")
+    for grant in report.skipped_grants:
+        print_line(f"! not restored, because it was first recorded after that time: {grant}")
+    if report.left_out:
+        print_line(f"! {report.left_out}")
+    if report.later_writes:  # The warning may have scrolled away by now.
+        print_line(
+            f"! the archive's later writes are NOT restored, and need an empty cluster. {report.later_writes}"
+        )
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=NonEmptyPath(path_type=Path, file_okay=False))
+@scratch_option
+@rate_option
+@controllers_option
+@output_option_with(
+    "access, bytes, keys, ok, tokens (tokens: the users' new tokens; access: whether access control was on)"
+)
+@handle_errors
+def upgrade(directory: Path, scratch: Path | None, rate: float, controllers: str | None, output: str) -> None:
+    """Import the data of shardkv 0.1 into a new cluster.
+
+    DIR is the directory of the old cluster, which must be stopped. It is not modified. The new cluster must be
+    empty. Users keep their names, roles and prefixes, and get new tokens, which the command prints. Later
+    versions need no such step: `shardkv up` starts their clusters.
+
+    \b
+    Example:
+      mv data old
+      shardkv up --detach
+      shardkv upgrade old
+    """
+    find_controllers(controllers)
+    secret = find_secret_file()
+    if secret is not None and secret.parent.resolve() == directory.resolve():
+        raise click.UsageError(
+            f"commands here take {directory} for the directory of the cluster that runs: `mv {directory} old`, "
+            "start the new cluster with `shardkv up --detach`, and run `shardkv upgrade old`"
+        )
+
+    async def run(session: Session, work_directory: Path) -> tuple[int, int, dict[str, str]]:
+        work = Restore(None, work_directory, rate * MEGABYTE)
+        try:
+            ranges = await work.rebuild_stopped(directory)
+            tokens = {user.name: await import_user(session, user, encryption_login) for user in accounts.users}
+            keys, size = await work.write(session.controller, session.dialer, ranges, str(directory))
+            return keys, size, tokens
+        finally:
+            work.close()
+
+    accounts = accounts_of(directory)
+    with scratch_directory(scratch) as work_directory:
+        keys, size, tokens = with_session(controllers, lambda session: run(session, Path(work_directory)))
+    if output == "json":
+        print_json({"ok": True, "keys": keys, "bytes": size, "tokens": tokens, "access": accounts.enabled})
+        return
+    verb = "is" if keys == 1 else "are"
+    print_line(f"{plural(keys, 'key')} ({decimal(size)}) of {directory} {verb} in the new cluster")
+    if tokens:
+        print_table(("user", "role", "new token"), [(u.name, u.role, tokens[u.name]) for u in accounts.users])
+    if accounts.enabled:
+        print_line("! access control was on: hand out the tokens, and run `shardkv admin access enable`")

@@ -1,0 +1,85 @@
+"""Previews a rebuilt shard map, and writes it only with --yes.
+
+Both `admin rebuild-map` and `admin leave --data-is-lost` work in these two steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from shardkv.admin.errors import Failed
+from shardkv.admin.session import Session
+from shardkv.cli.options import find_login
+from shardkv.cli.output import json_bytes, print_json, print_line
+from shardkv.cli.session import with_session
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.security.auth import Credentials
+from shardkv.wire.util.key_text import range_arguments
+
+
+def put_back_command(start: bytes, end: bytes) -> str:
+    """The command that recovers a lost range. Only the location of the backups is left to fill in."""
+    return f"shardkv backup put-back URL {range_arguments(start, end)} --before-loss"
+
+
+def preview_or_rebuild(
+    controllers: str | None,
+    yes: bool,
+    timeout: float,
+    output: str,
+    group_addresses: Sequence[str] = (),
+    data_is_lost: bool = True,
+    lost: Sequence[int] = (),
+    login: Callable[[], Credentials] = find_login,
+) -> int | None:
+    """Print the rebuilt map, and write it if `yes` is set. `lost` has the groups whose disks are lost.
+
+    Returns the new configuration's number, or None if nothing was written or the output is JSON.
+    """
+
+    async def run(session: Session) -> dict[str, Any]:
+        preview = await session.controller.rebuild(group_addresses, data_is_lost, "", timeout, lost)
+        if yes and "plan" in preview:
+            return await session.controller.rebuild(
+                group_addresses, data_is_lost, preview["plan"], timeout, lost
+            )
+        return preview
+
+    reply = with_session(controllers, run, login)
+    lost_spans = [(bytes.fromhex(start), bytes.fromhex(end)) for start, end in reply.get("lost", ())]
+    lost_ranges = KeyRanges.of(lost_spans).spans
+    if output == "json":
+        print_json(_reply_json(reply, lost_ranges))
+    else:
+        for line in reply["lines"]:
+            print_line(line)
+    if "refused" in reply:
+        raise Failed(reply["refused"])
+    if output == "json":
+        return None
+    if "done" not in reply:
+        print_line("nothing is written yet. If this is right, run the command again with --yes")
+    elif lost_ranges:
+        print_line("to bring back the lost keys, run this with the URL of your backups:")
+        for start, end in lost_ranges:
+            print_line(f"  {put_back_command(start, end)}")
+    elif lost and "lost" not in reply:  # Controllers before 0.6 do not list the ranges.
+        print_line(
+            "`shardkv backup put-back URL START END --escaped --before-loss` brings back the lost keys, and "
+            "`shardkv admin query --escaped` shows START and END of each shard"
+        )
+    return reply.get("done")
+
+
+def _reply_json(reply: dict[str, Any], lost_ranges: Sequence[tuple[bytes, bytes]]) -> dict[str, object]:
+    return {
+        "ok": "refused" not in reply,
+        "found": reply["lines"],
+        "configuration": reply.get("done"),
+        "refused": reply.get("refused", ""),
+        "lost": [
+            {"start": json_bytes(start), "end": json_bytes(end), "command": put_back_command(start, end)}
+            for start, end in lost_ranges
+        ],
+    }

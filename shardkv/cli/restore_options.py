@@ -1,0 +1,70 @@
+"""The options and the output that `restore` and `backup put-back` share. Both rebuild an earlier state."""
+
+from __future__ import annotations
+
+import tempfile
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from shardkv.backup.manifest import Manifest, format_time
+from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime
+from shardkv.cli.common import NonEmptyPath
+from shardkv.cli.output import print_line
+
+scratch_option = click.option(
+    "--scratch",
+    type=NonEmptyPath(path_type=Path, file_okay=False, exists=True),
+    help=(
+        "Directory with space for the data of all groups. The default is the system's directory for "
+        "temporary files."
+    ),
+)
+cluster_option = click.option(
+    "--cluster",
+    default="",
+    metavar="CLUSTER",
+    help="Use the backups of this cluster, as `shardkv backup list` shows it, if URL has those of several.",
+)
+
+
+def scratch_directory(parent: Path | None) -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(prefix="shardkv-restore-", dir=parent, ignore_cleanup_errors=True)
+
+
+def parse_target_time(context: click.Context, parameter: click.Parameter, value: str | None) -> TargetTime:
+    """Parse an ISO 8601 time, UTC by default, into milliseconds since the epoch, or the word "latest"."""
+    if value is None:
+        return None
+    if value == LATEST:
+        return LATEST
+    try:
+        when = datetime.fromisoformat(value)
+        if when.tzinfo is None:
+            when = when.replace(tzinfo=UTC)
+        at_ms = int(when.timestamp() * 1000)
+        format_time(at_ms)  # This raises if the time zone shifts the time out of the years 1 to 9999.
+        return at_ms
+    except (ValueError, OverflowError):
+        raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z, or `latest`") from None
+
+
+def warn_and_keep(warnings: list[str], line: str) -> None:
+    """Print a warning at once, while the user can still interrupt, and keep it for the JSON output."""
+    warnings.append(line)
+    print_line(f"! {line}", err=True)
+
+
+def point_json(point: RestorePoint) -> dict[str, object]:
+    """Return the JSON fields that say where restored keys come from."""
+    return {
+        "id": point.manifest.id,
+        "cluster": point.cluster.name,
+        "cluster_label": point.cluster.label,
+        "moment": format_time(point.time_ms),
+    }
+
+
+def describe_newer_archive(manifest: Manifest) -> str:
+    return f"the archive is newer than backup {manifest.id}, which shows {format_time(manifest.time_ms)}"
