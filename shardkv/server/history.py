@@ -7,7 +7,7 @@ from math import inf
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
-from shardkv.state.change_log import previous_ttls_of, values_of
+from shardkv.state.change_rows import previous_ttls_of, values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
@@ -33,8 +33,8 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, 
     is_trimmed = bool(request.through) and after < log.state.base
     with replica.guard_read():
         if not request.through:
-            after = log.index_before(request.since_ms)
-        rows, upto = log.rows_after(min(after, machine.applied.index))
+            after = log.reader.index_before(request.since_ms)
+        rows, upto = log.reader.rows_after(min(after, machine.applied.index))
     changes = [
         LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl)
         for index, row in rows
@@ -45,7 +45,7 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, 
         if inside(key, *request.span)
     ]
     if request.through:  # The caller has already accounted for the keys that came from elsewhere.
-        covered_from_ms = log.covered_from_ms(request.span)
+        covered_from_ms = log.reader.covered_from_ms(request.span)
     else:
         covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
     first_join = machine.ownership.joins[0]
@@ -64,7 +64,7 @@ def _summarize(machine: ShardMachine, request: HistoryRequest) -> LogSummary:
     return LogSummary(
         served=KeyRanges.of(all_served.clip(*request.span)),
         arrivals=_arrivals(machine, request.span),
-        after=max(log.index_before(request.since_ms), log.state.base),
+        after=max(log.reader.index_before(request.since_ms), log.state.base),
         through=machine.applied.index,
         trimmed_ms=log.state.base_wall_ms,
         tail=(log.size_bytes, log.newest_ms),
@@ -103,7 +103,7 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     """The time from which this group's log has no gap. Keys also have one if they came from a group whose log
     the caller does not read, because it has left the cluster, or if they came from a restore.
     """
-    times = [machine.change_log.covered_from_ms(request.span)]
+    times = [machine.change_log.reader.covered_from_ms(request.span)]
     first_joins = dict(sorted(request.joins, reverse=True))  # An earlier join of that id was another group's.
     for arrival in _arrivals(machine, request.span):
         if arrival.joined < first_joins.get(arrival.source, inf):
@@ -120,5 +120,5 @@ def change_log_status(machine: ShardMachine) -> ChangeLogStatus:
         for each in log.state.arrivals
         if not each.source and any(overlap(each.start, each.end, *span) for span in spans)
     ]
-    since_ms = max([*map(log.complete_from_ms, log.state.coverage), *losses])
+    since_ms = max([*map(log.reader.complete_from_ms, log.state.coverage), *losses])
     return ChangeLogStatus(size_bytes=log.size_bytes, since_ms=since_ms, newest_ms=log.newest_ms)

@@ -35,7 +35,7 @@ from shardkv.raft.replica import Replica
 from shardkv.server.reads.pages import scan_page
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.state.change_buffer import ChangeBuffer, ChangesGone, ShardLeft, size_of
-from shardkv.state.change_log import PAGE_BYTES
+from shardkv.state.change_log_reader import PAGE_BYTES
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import value_in, version_in
 from shardkv.storage.tombstones import TooManyTombstones
@@ -326,10 +326,10 @@ class WatchService:
             try:
                 after, delivered = buffer.arrival_index(position.shard, position.epoch), 0
             except ChangesGone:
-                after, delivered = log.arrival_index(position.shard, position.epoch), 0
+                after, delivered = log.reader.arrival_index(position.shard, position.epoch), 0
         if is_stored := 0 <= after - bool(delivered) < buffer.base:
             with self._replica.guard_read():
-                buffer = log.page_after(segment.ranges, after - bool(delivered))
+                buffer = log.reader.page_after(segment.ranges, after - bool(delivered))
         if not position.epoch:
             buffer.check(after, position.term)
         found = buffer.changes_after(segment.ranges, after, delivered, max_bytes, with_previous)

@@ -51,6 +51,10 @@ def change_key(index: int) -> bytes:
     return b"c" + index.to_bytes(8, "big")
 
 
+def change_index(item: bytes) -> int:
+    return int.from_bytes(item[1:], "big")
+
+
 def change_range(first: int) -> tuple[bytes, bytes]:
     """The engine range of the change log's rows from this index on."""
     return change_key(first), b"d"

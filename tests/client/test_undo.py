@@ -9,7 +9,7 @@ import pytest
 
 from shardkv import JSON, ChangesLost, ShardKVError
 from shardkv.client.undo import plan, results
-from shardkv.state import change_log
+from shardkv.state import change_log_reader, change_rows
 from tests.server.test_group_levels import request_level, supporting
 from tests.server.test_history_trail import begin, commit_and_abandon, three_groups
 from tests.server.test_retained_changes import retain
@@ -125,7 +125,7 @@ async def test_rows_of_level_6_need_an_option_even_after_a_move_to_level_7(world
     assert await stored(clerk) == {"a": "1", "later": "2", "same": "1"}
 
 
-@mock.patch.object(change_log, "MAX_PREVIOUS_BYTES", 1)
+@mock.patch.object(change_rows, "MAX_PREVIOUS_BYTES", 1)
 @one_group
 async def test_an_unknown_value_is_reported_before_any_write(world):
     clerk = await retaining(world, **dict.fromkeys("abcde", "1"))
@@ -191,7 +191,7 @@ async def test_a_write_after_the_comparison_is_kept_and_a_failed_write_raises(wo
         await clerk.undo("", since=since, timeout=2)
 
 
-@mock.patch.object(change_log, "PAGE_BYTES", 1)
+@mock.patch.object(change_log_reader, "PAGE_BYTES", 1)
 @mock.patch.object(results, "MAX_LISTED_KEYS", 1)
 @one_group
 async def test_a_namespace_reports_its_own_keys_and_repairs_undecodable_values(world):

@@ -8,7 +8,7 @@ from shardkv.client.coordination.watches import TokenSource
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.state import writes
 from shardkv.state.change_buffer import ChangesGone
-from shardkv.state.change_log import ChangeLog
+from shardkv.state.change_log_reader import ChangeLogReader
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.versions import ANY_VERSION
 
@@ -61,13 +61,13 @@ def a_transaction_ignores_its_version(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_page_of_the_change_log_lacks_its_first_row(patch: pytest.MonkeyPatch) -> None:
-    original = ChangeLog.rows_after
+    original = ChangeLogReader.rows_after
 
     def rows_after(self, after):
         rows, last = original(self, after)
         return rows[bool(rows and rows[0][1].keys) :], last
 
-    patch.setattr(ChangeLog, "rows_after", rows_after)
+    patch.setattr(ChangeLogReader, "rows_after", rows_after)
 
 
 def a_token_resumes_before_its_change(patch: pytest.MonkeyPatch) -> None:
@@ -79,4 +79,4 @@ def the_change_log_is_never_read(patch: pytest.MonkeyPatch) -> None:
     def page_after(self, ranges, after):
         raise ChangesGone
 
-    patch.setattr(ChangeLog, "page_after", page_after)
+    patch.setattr(ChangeLogReader, "page_after", page_after)

@@ -10,7 +10,7 @@ from shardkv.server import watching
 from shardkv.server.history import change_log_status, read_history
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state import commands
-from shardkv.state.change_log import PAGE_BYTES
+from shardkv.state.change_log_reader import PAGE_BYTES
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.frames import PUT

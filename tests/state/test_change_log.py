@@ -11,7 +11,7 @@ from shardkv.server.holdings import holdings
 from shardkv.shardctrler.codec import change_from_pb, retention_to_pb
 from shardkv.shardctrler.recovery.rebuild import plan
 from shardkv.shardctrler.shard_map import Retention
-from shardkv.state import change_log, commands
+from shardkv.state import change_log, change_rows, commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.read_sets import WriteSampler
 from shardkv.storage.memory import MemoryEngine
@@ -50,7 +50,7 @@ def entries(timed_commands):
 
 
 def rows(machine):
-    return [row for _, row in machine.change_log.rows_after(0)[0]]
+    return [row for _, row in machine.change_log.reader.rows_after(0)[0]]
 
 
 def test_the_log_depends_neither_on_batching_nor_on_restarts():
@@ -85,7 +85,7 @@ def test_a_jump_of_the_clock_counts_as_one_minute():
 
 
 def test_previous_values_beyond_the_limit_are_unknown(monkeypatch):
-    monkeypatch.setattr(change_log, "MAX_PREVIOUS_BYTES", 8)
+    monkeypatch.setattr(change_rows, "MAX_PREVIOUS_BYTES", 8)
     machine, puts = new_machine(), [(PUT, b"a/1", b"%04d" % n) for n in range(4)]
     machine.apply(entries((1000, step) for step in [*BEGINNING, writes(*puts), writes(puts[0])]))
     assert [list(row.previous) for row in rows(machine)] == [
@@ -124,4 +124,4 @@ def test_an_arrival_is_kept_while_the_log_has_every_later_entry():
     groups.write(PUT, b"a/1", b"1")
     groups.log(2, commands.trim_changes(500))
     log = groups.machine(2).change_log
-    assert log.arrival_index(1, groups.num) == log.state.base
+    assert log.reader.arrival_index(1, groups.num) == log.state.base

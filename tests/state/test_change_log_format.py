@@ -9,7 +9,7 @@ import pytest
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.shard_map import Change, Move, Shard
-from shardkv.state import change_log, commands, layout
+from shardkv.state import change_log_reader, change_rows, commands, layout
 from shardkv.state.change_buffer import ChangesGone, ShardLeft
 from shardkv.state.change_log import MINUTE_MS, SLICES
 from shardkv.state.machine import ShardMachine
@@ -73,7 +73,7 @@ def test_a_row_has_only_the_retained_writes_of_its_entry():
 
 @pytest.mark.parametrize(("limit", "third"), [(6, b""), (7, b"\x010001")])
 def test_previous_values_end_when_they_have_reached_the_limit(monkeypatch, limit, third):
-    monkeypatch.setattr(change_log, "MAX_PREVIOUS_BYTES", limit)
+    monkeypatch.setattr(change_rows, "MAX_PREVIOUS_BYTES", limit)
     group = Group()
     group.apply(writes(*[(PUT, b"a/1", b"%04d" % number) for number in range(3)]))
     assert [list(row.previous) for row in rows(group.machine)] == [[b"\0", b"\x010000", third]]
@@ -118,7 +118,7 @@ def test_a_trim_keeps_only_the_terms_in_which_a_watch_can_still_resume():
     group.put(b"a/2", term=3)
     group.apply(commands.trim_changes(500), term=3)
     assert [(each.index, each.term) for each in group.log.state.terms] == [(3, 2), (4, 3)]
-    group.log.page_after([RETAINED], 3).check(3, 2)
+    group.log.reader.page_after([RETAINED], 3).check(3, 2)
 
 
 @pytest.mark.parametrize(("newest_ms", "covered_from_ms"), [(99, 51), (100, 101)])
@@ -127,16 +127,16 @@ def test_the_date_of_a_trimmed_slice_is_doubted_only_if_all_others_are_earlier(n
     for key, wall_ms in (b"a/1", 100), (b"a/2", 50), (b"a/3", newest_ms):
         group.put(key, 10_000, wall_ms=wall_ms)
     group.apply(commands.trim_changes(25_000))
-    assert group.log.covered_from_ms(RETAINED) == START_MS + covered_from_ms
+    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + covered_from_ms
 
 
 @pytest.mark.parametrize(("missing_bytes", "indexes"), [(0, [3]), (1, [3, 4])])
 def test_a_page_ends_with_the_row_that_fills_it(monkeypatch, missing_bytes, indexes):
-    monkeypatch.setattr(change_log, "PAGE_BYTES", row_bytes(0) + missing_bytes)
+    monkeypatch.setattr(change_log_reader, "PAGE_BYTES", row_bytes(0) + missing_bytes)
     group = Group()
     for key in b"a/1", b"a/2", b"a/3":
         group.put(key)
-    page, last = group.log.rows_after(0)
+    page, last = group.log.reader.rows_after(0)
     assert [index for index, _ in page] == indexes and last == indexes[-1]
 
 
@@ -165,7 +165,7 @@ def test_a_new_term_begins_at_its_first_entry_also_if_that_is_a_step():
     group = Group()
     group.put(b"a/1")
     group.apply(NOTHING, term=2)
-    page = group.log.page_after([RETAINED], 2)
+    page = group.log.reader.page_after([RETAINED], 2)
     assert [page.term_of(index) for index in (2, 3, 4)] == [1, 1, 2]
 
 
@@ -202,17 +202,17 @@ def test_an_empty_rule_deletes_the_log_and_a_later_rule_begins_a_new_one():
     group.retain()
     assert group.stored_rows() == group.log.size_bytes == 0
     assert ShardMachine(1, group.machine.engine).change_log.size_bytes == 0
-    assert group.log.covered_from_ms(RETAINED) == NOT_COVERED and not group.log.state.slices
+    assert group.log.reader.covered_from_ms(RETAINED) == NOT_COVERED and not group.log.state.slices
     group.retain(b"a/", wall_ms=50)
-    assert group.log.covered_from_ms(RETAINED) == START_MS + 50
+    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + 50
     with pytest.raises(ChangesGone):
-        group.log.page_after([RETAINED], 4)
+        group.log.reader.page_after([RETAINED], 4)
 
 
 def test_a_narrower_rule_keeps_the_history_of_its_own_keys_only():
     group = Group()
     group.retain(b"a/1", wall_ms=50)
-    assert [group.log.covered_from_ms(span) for span in [(b"a/1", b"a/2"), RETAINED]] == [0, NOT_COVERED]
+    assert [group.log.reader.covered_from_ms(span) for span in [(b"a/1", b"a/2"), RETAINED]] == [0, NOT_COVERED]
 
 
 @pytest.mark.parametrize(
@@ -223,12 +223,12 @@ def test_a_search_skips_a_slice_if_the_next_is_in_order_and_too_old_as_well(date
     group = Group()
     for wall_ms in dates:
         group.put(b"a/1", 10_000, wall_ms=wall_ms)
-    assert group.log.index_before(START_MS + since_ms) == after
+    assert group.log.reader.index_before(START_MS + since_ms) == after
 
 
 def test_a_watch_that_resumes_from_the_log_learns_where_its_shard_has_gone():
     group = Group()
     for step in learn(LOST), commands.freeze(1, 2), commands.release(1, 2):
         group.apply(step)
-    page = group.log.page_after([RETAINED], 2).changes_after([RETAINED], 2, 0, 1000)
+    page = group.log.reader.page_after([RETAINED], 2).changes_after([RETAINED], 2, 0, 1000)
     assert page.ended == [(RETAINED, ShardLeft(b"", b"", 1, 2, TWO))]

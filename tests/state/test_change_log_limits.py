@@ -17,7 +17,7 @@ from shardkv.server.watching import WatchService
 from shardkv.shardctrler.shard_map import Change, Group, Move, Shard
 from shardkv.state import commands
 from shardkv.state import writes as write_limits
-from shardkv.state.change_log import PAGE_BYTES
+from shardkv.state.change_log_reader import PAGE_BYTES
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT

@@ -4,7 +4,7 @@ import pytest
 
 from shardkv.shardctrler.shard_map import Change, Retention
 from shardkv.state import commands
-from shardkv.state.change_log import previous_ttls_of
+from shardkv.state.change_rows import previous_ttls_of
 from shardkv.state.expiry import MAX_TICK_MS
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
@@ -39,7 +39,7 @@ def register(group):
 
 
 def recorded(group):
-    return [ttl for _, row in group.machine.change_log.rows_after(0)[0] for ttl in previous_ttls_of(row)]
+    return [ttl for _, row in group.machine.change_log.reader.rows_after(0)[0] for ttl in previous_ttls_of(row)]
 
 
 @pytest.mark.parametrize("name", WRITES)
@@ -76,7 +76,7 @@ def test_only_the_first_write_of_a_key_in_an_entry_has_a_record():
 def test_level_6_stores_no_lifetimes_and_raising_it_keeps_the_log_and_the_versions():
     group = retaining(6)
     register(group)
-    ((_, row),), _ = group.machine.change_log.rows_after(0)
+    ((_, row),), _ = group.machine.change_log.reader.rows_after(0)
     assert not row.previous_ttls
     group.do(commands.raise_level(7))
     assert [group.machine.version_of(b"a")] == row.versions

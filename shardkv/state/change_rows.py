@@ -1,0 +1,141 @@
+"""The rows of the change log (`change_log.py`): what one entry of the Raft log stores there. Deterministic.
+
+A row is a `ChangeRow` (`proto/shardkv/shardkv.proto`), and describes one of three things:
+
+    writes              `keys`, `values`, `versions` and `previous` have one element for each write, in order.
+                        A protobuf list cannot hold None, so `deletions` lists the positions of the deletions.
+    a shard has left    `start`, `end`, `shard`, `epoch`, and the `target` of the migration.
+    a range is restored `start` and `end` only.
+
+From `Feature.PREVIOUS_TTLS` on, a row of writes also has `previous_ttls`. They say whether each replaced value
+was a lock or had a TTL, which `undo` needs. A change of only the TTL is no write, and has no row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.state.change_buffer import RangeRestored, ShardLeft
+from shardkv.state.codec import peer_from_pb, peer_to_pb
+from shardkv.state.expiry import EXPIRY_ENTRY, Expiry
+from shardkv.state.values import ValueBatch
+from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.history import PreviousTtl
+from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, pack_previous
+
+# A tiny entry can replace many large values. Once its row has this many bytes of previous values, the others
+# are recorded as unknown. This decides what an entry stores, so it is part of the format.
+MAX_PREVIOUS_BYTES = 16 << 20
+# Previous values are read this many at a time, which bounds the memory for those that exceed that limit.
+PREVIOUS_KEYS_PER_READ = 64
+
+
+class RowBuilder:
+    """Collects the row of the entry that is being applied."""
+
+    __slots__ = ("_batch", "_expiry", "_keys_with_previous_ttl", "_previous_bytes", "row")
+
+    def __init__(self, batch: ValueBatch, expiry: Expiry) -> None:
+        self._batch = batch
+        self._expiry = expiry
+        self.row = pb.ChangeRow()
+        self._previous_bytes = 0  # This counts against `MAX_PREVIOUS_BYTES`.
+        self._keys_with_previous_ttl: set[bytes] = set()
+
+    def set_event(self, event: ShardLeft | RangeRestored) -> None:
+        if isinstance(event, ShardLeft):
+            target = peer_to_pb(event.target)
+            self.row = pb.ChangeRow(
+                start=event.start, end=event.end, shard=event.shard, epoch=event.epoch, target=target
+            )
+        else:
+            self.row = pb.ChangeRow(start=event.start, end=event.end)
+
+    def add_writes(
+        self, keys: Sequence[bytes], values: Sequence[bytes | None], versions: Sequence[int]
+    ) -> list[bytes]:
+        """Add writes that are not in the batch yet. Returns the packed values that they replace."""
+        row = self.row
+        previous = self._read_previous_values(keys, values)
+        if None in values:
+            first = len(row.keys)
+            row.deletions.extend([at for at, value in enumerate(values, first) if value is None])
+        row.keys.extend(keys)
+        row.values.extend([value or b"" for value in values])
+        row.versions.extend(versions)
+        row.previous.extend(previous)
+        if self._expiry.level >= Feature.PREVIOUS_TTLS.level:
+            row.previous_ttls.extend(self._read_previous_ttls(keys))
+        return previous
+
+    def _read_previous_values(self, keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes]:
+        """The packed value that each write replaces, or `UNKNOWN_PREVIOUS` beyond `MAX_PREVIOUS_BYTES`."""
+        found: list[bytes] = []
+        # If a key is written twice, the second write replaces the first, which the batch does not have yet.
+        written: dict[bytes, bytes | None] = {}
+        for first in range(0, len(keys), PREVIOUS_KEYS_PER_READ):
+            if self._previous_bytes >= MAX_PREVIOUS_BYTES:
+                break
+            chunk = slice(first, first + PREVIOUS_KEYS_PER_READ)
+            stored_values = self._batch.values(keys[chunk])
+            for key, value, stored in zip(keys[chunk], values[chunk], stored_values, strict=True):
+                if self._previous_bytes >= MAX_PREVIOUS_BYTES:
+                    break
+                packed = pack_previous(written.get(key, stored))
+                found.append(packed)
+                written[key] = value
+                self._previous_bytes += len(packed)
+        unknown_count = len(keys) - len(found)
+        return found + [UNKNOWN_PREVIOUS] * unknown_count
+
+    def _read_previous_ttls(self, keys: Sequence[bytes]) -> list[int]:
+        """The `PreviousTtl` of each key.
+
+        Only a key's first write in the entry gets one. The fast paths update TTLs after all their writes, so
+        later ones would differ by path. `undo` reverts whole entries, and needs only the first.
+        """
+        expiry = self._expiry
+        expiry_entries = expiry.entries(keys) if expiry.any_ttls else [None] * len(keys)
+        found: list[int] = []
+        for key, expiry_entry in zip(keys, expiry_entries, strict=True):
+            if key in self._keys_with_previous_ttl:
+                found.append(PreviousTtl.UNKNOWN)
+            else:
+                found.append(_previous_ttl(expiry_entry, expiry.counted_ms))
+                self._keys_with_previous_ttl.add(key)
+        return found
+
+
+def _previous_ttl(expiry_entry: bytes | None, counted_ms: int) -> int:
+    if expiry_entry is None:
+        return PreviousTtl.NONE
+    due_ms, _, fencing_token = EXPIRY_ENTRY.unpack(expiry_entry)
+    if fencing_token:
+        return PreviousTtl.LOCK
+    remaining_ms = max(0, int(due_ms) - counted_ms)
+    return PreviousTtl.DUE + remaining_ms
+
+
+# ---- Decoding
+
+
+def values_of(row: pb.ChangeRow) -> list[bytes | None]:
+    """The new values of a row's keys. None is a deletion."""
+    values = list[bytes | None](row.values)
+    for at in row.deletions:
+        values[at] = None
+    return values
+
+
+def previous_ttls_of(row: pb.ChangeRow) -> Sequence[int]:
+    """The `PreviousTtl` of each of a row's keys."""
+    return row.previous_ttls or [PreviousTtl.UNKNOWN] * len(row.keys)
+
+
+def event_of(row: pb.ChangeRow) -> ShardLeft | RangeRestored:
+    """The event in a row without keys."""
+    if not row.shard:
+        return RangeRestored(row.start, row.end)
+    target = peer_from_pb(row.target) if row.HasField("target") else None
+    return ShardLeft(row.start, row.end, row.shard, row.epoch, target)
