@@ -11,7 +11,8 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.client.txn import covers
 from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.resp.transaction import MAX_OPERATIONS
-from shardkv.server.writes.turns import PROBATION_SECONDS, TICKET_GAP, Needs
+from shardkv.server.writes.turn_contender import Needs
+from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
@@ -142,7 +143,7 @@ async def test_after_a_turn_has_run_out_its_client_begins_without_a_turn_for_a_w
     assert (await serve_as(world, "slow", b"3", ticket=ticket))[0] is Outcome.FREE
     await asyncio.sleep(PROBATION_SECONDS)
     assert (await serve_as(world, "slow", b"4"))[0] is Outcome.FREE
-    assert not leader(world, 1).turns._probation_bytes, "otherwise probation would end for good at the limit"
+    assert not leader(world, 1).turns._fairness._probation_bytes, "probation would end for good at the limit"
 
 
 # ---- Wide transactions

@@ -7,16 +7,11 @@ import weakref
 
 import pytest
 
-from shardkv.server.writes import turns
+from shardkv.server.writes import turn_fairness, turn_line, turns
 from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, Waiters
-from shardkv.server.writes.turns import (
-    FREE_SECONDS,
-    PROBATION_SECONDS,
-    QUANTUM_SECONDS,
-    TICKET_GAP,
-    Needs,
-    Turns,
-)
+from shardkv.server.writes.turn_contender import Needs
+from shardkv.server.writes.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
+from shardkv.server.writes.turns import Turns
 from shardkv.state import commands
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
@@ -109,6 +104,33 @@ class Leader:
         return bool(self.waiters.abort_conflicts(frame, frames.check_frame(frame, WRITE, Limits()))[1])
 
 
+@in_virtual_time
+async def test_the_timeline_in_the_docstring_is_what_happens():
+    table = [line.split("|") for line in turns.__doc__.splitlines() if "|" in line]
+    _, *rows = table
+    leader, tickets, replies, polls = Leader(), {}, [], []
+
+    async def send(name, action):
+        client, number = name
+        outcome, tickets[name] = await leader.send(f"{client} {number}", action, tickets.get(name, 0))
+        if action is not LEAVE:
+            replies.append(f"{name} {outcome.name}")
+
+    assert len(rows) > 10
+    for ms, request, expected_replies, expected_line, _ in rows:
+        await asyncio.sleep((int(ms) - 0.5) / 1000 - world_time())
+        assert not replies, f"a reply came before {ms}"
+        await asyncio.sleep(int(ms) / 1000 - world_time())
+        if request.strip():
+            name, action = request.split()
+            polls.append(asyncio.create_task(send(name, Action[action])))
+        await asyncio.sleep(0.0005)
+        assert ", ".join(sorted(replies)) == expected_replies.strip(), ms
+        assert [each.id.decode().replace(" ", "") for each in leader.turns._line] == expected_line.split(), ms
+        replies.clear()
+    assert all(poll.done() for poll in polls)
+
+
 # ---- The order
 
 
@@ -171,7 +193,7 @@ async def test_a_poll_ends_at_the_turn_or_after_its_time_but_at_once_if_its_tick
 @pytest.mark.parametrize(("max_bytes", "outcome"), [(2 * KEY_BYTES, WAITING), (2 * KEY_BYTES - 1, DROPPED)])
 @in_virtual_time
 async def test_the_line_may_be_filled_to_its_last_byte(max_bytes, outcome, monkeypatch):
-    monkeypatch.setattr(turns, "MAX_RESERVED_BYTES", max_bytes)
+    monkeypatch.setattr(turn_line, "MAX_RESERVED_BYTES", max_bytes)
     leader = Leader()
     await leader.send("gone")
     await leader.send("gone", LEAVE)
@@ -552,7 +574,7 @@ async def test_each_probation_of_a_client_ends_at_its_own_time():
 
 @in_virtual_time
 async def test_the_memory_for_probations_is_bounded_and_is_reused(monkeypatch):
-    monkeypatch.setattr(turns, "MAX_PROBATION_BYTES", KEY_BYTES)
+    monkeypatch.setattr(turn_fairness, "MAX_PROBATION_BYTES", KEY_BYTES)
     leader = Leader()
     for _ in range(2):
         await overrun(leader, "a")

@@ -10,7 +10,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import DeadlineExceeded, TransactionConflict
 from shardkv.server.group import GroupServer
-from shardkv.server.writes import turns
+from shardkv.server.writes import turn_line
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
@@ -350,7 +350,7 @@ async def test_a_guard_holds_back_only_conflicting_writes_and_only_for_a_turn(wo
 
 
 def test_waiters_that_have_left_take_no_room_in_the_line(monkeypatch):
-    monkeypatch.setattr(turns, "MAX_RESERVED_BYTES", 1500)
+    monkeypatch.setattr(turn_line, "MAX_RESERVED_BYTES", 1500)
 
     @in_small_world
     async def scenario(world):
@@ -364,7 +364,7 @@ def test_waiters_that_have_left_take_no_room_in_the_line(monkeypatch):
 
 
 def test_the_line_is_bounded_and_malformed_requests_are_rejected(monkeypatch):
-    monkeypatch.setattr(turns, "MAX_WAITERS", 8)
+    monkeypatch.setattr(turn_line, "MAX_WAITERS", 8)
 
     @in_small_world
     async def scenario(world):

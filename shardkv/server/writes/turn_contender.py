@@ -1,0 +1,128 @@
+"""A *contender*: what a leader keeps for one transaction that waits for its turn, or has it (`turns.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from shardkv.server.writes.reservations import Footprint
+from shardkv.state.txn.lock_table import LockTable
+from shardkv.wire.kv.reservations import TURN_SECONDS, WIDE_TURN_SECONDS, WRITE_COVER, write_checksum
+from shardkv.wire.kv.transactions import Body
+
+
+class Needs:
+    """The locks that a transaction would hold, in a form that finds conflicts quickly.
+
+    A *wide* transaction has too many keys to name them all. It sends *covers* instead, which are ranges that
+    contain them, each tagged as read or written (`wire/kv/reservations.py`).
+    """
+
+    __slots__ = ("footprint", "is_wide", "keys", "locks", "written_ranges")
+
+    def __init__(self, body: Body) -> None:
+        self.footprint = Footprint.of(body)
+        self.keys = frozenset(self.footprint.writes + self.footprint.reads)
+        self.locks = LockTable()
+        self.locks.add(*self.footprint)
+        self.is_wide = any(tag for _, _, tag in body.ranges)
+        # A lock table takes every range for one that is read, so written covers need a check of their own.
+        self.written_ranges = [(start, end) for start, end, tag in body.ranges if tag == WRITE_COVER]
+
+    def conflicts_with(self, other: Needs) -> bool:
+        """Whether one of the two transactions writes what the other reads or writes."""
+        has_ranges = self.footprint.ranges or other.footprint.ranges
+        if not has_ranges and self.keys.isdisjoint(other.keys):
+            return False
+        # It is faster to look up the few keys among the many.
+        smaller, larger = (self, other) if len(self.keys) < len(other.keys) else (other, self)
+        return (
+            not larger.locks.allows(*smaller.footprint)
+            or self.covers_lock_in(other.locks)
+            or other.covers_lock_in(self.locks)
+        )
+
+    def covers_lock_in(self, locks: LockTable) -> bool:
+        """Whether a range that the transaction writes has one of these locks."""
+        return any(locks.first_locked(start, end) is not None for start, end in self.written_ranges)
+
+
+@dataclass(slots=True)
+class Usage:
+    """What the fairness policy knows about a contender (`turn_fairness.py`)."""
+
+    spans_groups: bool  # Whether its transaction waits in the lines of other groups too.
+    turn_began: float | None = None  # When it was last told that it has the turn, while that turn lasts.
+    # The time charged for its client's turns since it got its ticket: its own, and those that it waited for.
+    client_seconds: float = 0.0
+    has_seen_overrun: bool = False  # Whether it has waited for a turn that ran out.
+
+
+@dataclass(slots=True, eq=False)
+class Guard:
+    """The state of a contender's guard (`turn_guards.py`). It has an effect only while it is in `Guards`."""
+
+    needs: Needs
+    # A guard is closed from its beginning until its holder announces the commit.
+    is_closed: bool = False
+    checksums: frozenset[int] | None = None  # Those of the announced commit's writes, if the clerk sent them.
+    proposed_index: int = 0  # The writes up to this log index were proposed before the guard was closed.
+    # The writes that it holds back, each with the time at which it arrived.
+    held_writes: dict[asyncio.Future[None], float] = field(default_factory=dict)
+
+    def may_be_committing(self, body: Body) -> bool:
+        """Whether the body may be the holder's own commit or a part of that, and so must pass the guard."""
+        if self.is_closed:
+            return False
+        if self.checksums is None:
+            return True
+        return all(write_checksum(*write) in self.checksums for write in body.writes)
+
+    def stops(self, prepared: Body) -> bool:
+        """Whether the guard aborts the prepare of this body."""
+        if self.needs.written_ranges:
+            conflicts = self.needs.conflicts_with(Needs(prepared))
+        else:  # This saves building a lock table for each prepare.
+            conflicts = not self.needs.locks.allows(*Footprint.of(prepared))
+        return conflicts and not self.may_be_committing(prepared)
+
+
+@dataclass(slots=True, eq=False)
+class Contender:
+    """One entry in the line. If a request raises its ticket or changes its keys, a new entry replaces it."""
+
+    id: bytes  # The clerk chooses it, and keeps it for all attempts of the transaction.
+    owner: str  # The user whose share of `MAX_WAITERS` it takes.
+    client: Hashable  # The connection on which it has joined.
+    packed_footprint: bytes  # Comparing this shows whether a request has other keys, without unpacking them.
+    needs: Needs
+    usage: Usage
+    guard: Guard
+
+    # Its place in the line (`turn_line.py`).
+    ticket: int
+    joined_at: float  # When the transaction first joined. Contenders that move together keep this order.
+    blocker: Contender | None = None  # The conflicting contender ahead for which it waits.
+    blocked: dict[Contender, None] = field(default_factory=dict)  # An ordered set of those that it blocks.
+    is_dropped: bool = False  # Whether it has left the line for good.
+
+    poll: asyncio.Future[None] | None = None  # Resolving this makes its waiting request check again.
+    expiry: asyncio.TimerHandle | None = None  # This drops it if its clerk does not come back.
+
+    @property
+    def turn_seconds(self) -> float:
+        """The longest that its turn may last. A wide turn is longer, less what its client has used already."""
+        if not self.needs.is_wide:
+            return TURN_SECONDS
+        return max(TURN_SECONDS, WIDE_TURN_SECONDS - self.usage.client_seconds)
+
+    def conflicts_with(self, other: Contender) -> bool:
+        return self.needs.conflicts_with(other.needs)
+
+    def followers(self) -> list[Contender]:
+        """The contenders that wait for this one, directly or through others."""
+        found = list(self.blocked)
+        for follower in found:  # The loop also visits what it appends. Each has one blocker, so none repeats.
+            found += follower.blocked
+        return found

@@ -1,0 +1,104 @@
+"""Guards: they protect a transaction in its turn (`turns.py`) from writes that do not take turns.
+
+Plain writes and the transactions of older clerks ignore the line. If one of them makes the holder of a turn
+fail, the holder requests a guard for its next attempt. The guard goes through three steps:
+
+1. It is *closed* as soon as the holder is first in line. The leader now holds back conflicting writes before
+   it proposes them. It aborts conflicting prepares instead, which must never wait (`reservations.py`).
+2. The holder announces its commit with `Action.COMMIT`. A commit does not name its contender, so the guard now
+   lets every transaction pass that may be that commit. It still holds back the other writes.
+3. It ends when the holder loses its place, or no longer asks for it. Held writes go before the next turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from shardkv.server.writes.reservations import Footprint, Waiters, footprint
+from shardkv.server.writes.turn_contender import Contender, Guard
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACTIONS, WRITE, MalformedFrame
+from shardkv.wire.kv.reservations import unpack_checksums
+from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, unpack
+from shardkv.wire.util.tasks import resolve
+
+# Two-phase commit must never wait, and the other two kinds change no value.
+NEVER_HELD = TWO_PHASE_KINDS | {ABANDON, RENEW}
+
+
+class Guards:
+    """The guards that are in effect at one leader."""
+
+    def __init__(self, waiters: Waiters) -> None:
+        self._waiters = waiters
+        self._loop = asyncio.get_running_loop()
+        self.holders: dict[Guard, Contender] = {}
+
+    def close(self, holder: Contender, proposed_index: int) -> None:
+        """Begin to stop conflicting writes. Those up to `proposed_index` have passed already."""
+        holder.guard.is_closed = True
+        holder.guard.proposed_index = proposed_index
+        self.holders[holder.guard] = holder
+
+    def let_commit_pass(self, holder: Contender, packed_checksums: bytes) -> None:
+        """Handle `Action.COMMIT`. Raises MalformedFrame."""
+        guard = holder.guard
+        if guard.is_closed:
+            guard.checksums = unpack_checksums(packed_checksums) if packed_checksums else None
+            guard.is_closed = False
+
+    def end(self, contender: Contender) -> float | None:
+        """End the contender's guard, if it has one. If it was holding writes back, returns since when."""
+        guard = contender.guard
+        guard.is_closed = False
+        guard.checksums = None
+        self.holders.pop(guard, None)
+        held_since = min(guard.held_writes.values(), default=None)
+        for write in guard.held_writes:
+            resolve(write)
+        guard.held_writes.clear()
+        return held_since
+
+    async def hold_back(self, frame: bytes) -> None:
+        """If a write frame conflicts with a guard, wait until that ends, for one turn at most."""
+        try:
+            written, transactions = _writes_in(frame)
+        except MalformedFrame:
+            return  # The state machine rejects it.
+        holder = self._holder_that_stops(written, transactions)
+        if holder is None:
+            return
+        # A write that has a reservation of its own goes first, since the holder cannot prepare before it.
+        if not self._waiters.allows(Footprint(written, [], [])):
+            return
+        write: asyncio.Future[None] = self._loop.create_future()
+        holder.guard.held_writes[write] = self._loop.time()
+        timer = self._loop.call_later(holder.turn_seconds, resolve, write)
+        try:
+            await write
+        finally:
+            timer.cancel()
+            holder.guard.held_writes.pop(write, None)
+
+    def _holder_that_stops(self, written: list[bytes], transactions: list[Body]) -> Contender | None:
+        for guard, holder in self.holders.items():
+            if guard.needs.locks.allows_write(written):
+                continue
+            if not any(guard.may_be_committing(body) for body in transactions):
+                return holder
+        return None
+
+
+def _writes_in(frame: bytes) -> tuple[list[bytes], list[Body]]:
+    """The keys that a frame writes, and its single-group transactions. Raises MalformedFrame."""
+    written: list[bytes] = []
+    transactions: list[Body] = []
+    for section in frames.unpack_sections(frame):
+        for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
+            if kind in TRANSACTIONS:
+                body = unpack(value)
+                transactions.append(body)
+                written += [written_key for _, written_key, _ in body.writes]
+            elif kind in frames.OPERATIONS and kind not in NEVER_HELD:
+                written += footprint(WRITE, kind, key, value).writes
+    return written, transactions
