@@ -12,7 +12,7 @@ from shardkv.client.entries import EntryReader, to_entry
 from shardkv.client.errors import BadRequest
 from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.server.group import GroupServer
-from shardkv.server.reads import reader
+from shardkv.server.reads.operations import ReadOperations
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.storage.memory import MemoryEngine
@@ -81,14 +81,14 @@ async def test_entries_distinguish_permanent_expiring_absent_and_locked_keys(wor
 
 def like_version_03():
     """Servers reply to entry reads as 0.3 does."""
-    read_one = reader._read_one
+    read_one = ReadOperations._read_one
 
-    def old(machine, row, kind, key, value, *rest):
+    def old(self, row, kind, key, value, *rest):
         if kind == frames.RANGE and frames.unpack_range(value)[2] & frames.ENTRIES:
             return Status.BAD_OPERATION, b""
-        return read_one(machine, row, kind, key, b"" if kind == frames.TTL else value, *rest)
+        return read_one(self, row, kind, key, b"" if kind == frames.TTL else value, *rest)
 
-    return mock.patch.object(reader, "_read_one", old)
+    return mock.patch.object(ReadOperations, "_read_one", old)
 
 
 @pytest.mark.parametrize("servers", cases([contextlib.nullcontext, like_version_03], fast=1))

@@ -14,7 +14,7 @@ from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.replies import ReplyHandler
 from shardkv.raft.protocol.clock import ReplicatedClock
 from shardkv.raft.sessions import SessionEntry
-from shardkv.server.reads import reader
+from shardkv.server.reads.budget import Budget
 from shardkv.server.writes import admission
 from shardkv.shardctrler import machine
 from shardkv.state import deduplication, journal, layout
@@ -164,12 +164,12 @@ def one_rejection_fails_the_whole_frame(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_reply_has_no_size_limit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reader._Budget, "fits", lambda self, size: True)
-    patch.setattr(reader._Budget, "is_spent", property(lambda self: False))
+    patch.setattr(Budget, "fits", lambda self, size: True)
+    patch.setattr(Budget, "is_spent", property(lambda self: False))
 
 
 def a_long_frame_never_yields(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reader._Budget, "slice_is_spent", property(lambda self: False))
+    patch.setattr(Budget, "slice_is_spent", property(lambda self: False))
 
 
 def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,8 @@ import pytest
 
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import ReadBudget
-from shardkv.server.reads.reader import Reader, _Budget
+from shardkv.server.reads.budget import Budget
+from shardkv.server.reads.reader import Reader
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
 from tests.cases import cases
 from tests.resp.concurrency import alongside, spread
@@ -70,10 +71,10 @@ def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
                 await client("SET", key, bytes(SLICE_BYTES // 2))
         pause, writes = Reader._yield, [writer.atomic().delete("0/a").delete("0/h")]
 
-        async def write_meanwhile(self, budget):
+        async def write_meanwhile(self, *arguments):
             if writes and self._machine.loads[1].reads > reads_before[self._machine]:
                 await writes.pop().commit()
-            await pause(self, budget)
+            await pause(self, *arguments)
 
         machines = [process.group.machine for process in world.of(1)]
         reads_before = {machine: machine.loads[1].reads for machine in machines}
@@ -87,7 +88,7 @@ def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
                 with (
                     mock.patch("shardkv.wire.kv.frames.SLICE_PAIRS", slice_pairs),
                     mock.patch(
-                        "shardkv.server.reads.reader._Budget", partial(_Budget, slice_pairs=slice_pairs)
+                        "shardkv.server.reads.operations.Budget", partial(Budget, slice_pairs=slice_pairs)
                     ),
                 ):
                     assert (await client("MGET", "a", *between, "h"))[::3] == [None, None]

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -20,13 +19,12 @@ from shardkv.raft import errors
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
-from shardkv.server.reads import reader
+from shardkv.server.reads.operations import FrameRead, ReadOperations
 from shardkv.server.writes.backpressure import LATE_SECONDS, WriteBacklog
-from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import Section, count_operations
+from shardkv.wire.kv.frames import count_operations
 from tests.cases import cases
 from tests.sim.loop import Host, world_time
 from tests.sim.network import SimDialer
@@ -34,7 +32,7 @@ from tests.sim.processes import Process
 from tests.sim.workload import offer
 from tests.sim.world import World, in_world
 
-KEYS = reader.SLICE_PAIRS + 100
+KEYS = frames.SLICE_PAIRS + 100
 CAPACITY = 100  # The writes per second that a slow leader can do.
 
 
@@ -197,17 +195,15 @@ def test_an_overloaded_replica_counts_only_for_callers_who_still_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A hundred clerks request counts that together take longer than their timeout. Some must still succeed."""
-    read, page_seconds = reader._read_slice, 0.006
+    execute, page_seconds = ReadOperations.execute, 0.006
     host: Host | None = None
 
-    def read_slowly(
-        machine: ShardMachine, descriptor: ShardDescriptor, section: Section, budget: Any, *rest: Any
-    ) -> None:
-        read(machine, descriptor, section, budget, *rest)
-        if budget.slice_is_spent and host is not None:
+    def read_slowly(self: ReadOperations, read: FrameRead, descriptor: ShardDescriptor) -> None:
+        execute(self, read, descriptor)
+        if read.budget.slice_is_spent and host is not None:
             host.work(page_seconds)
 
-    monkeypatch.setattr(reader, "_read_slice", read_slowly)
+    monkeypatch.setattr(ReadOperations, "execute", read_slowly)
 
     @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
     async def scenario(world: World) -> None:

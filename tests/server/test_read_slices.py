@@ -9,7 +9,9 @@ import pytest
 
 from shardkv.raft.errors import Busy
 from shardkv.server.reads import validation
-from shardkv.server.reads.reader import MAX_MULTI_GET_KEYS, REPLY_BYTES, Reader
+from shardkv.server.reads.budget import REPLY_BYTES
+from shardkv.server.reads.operations import MAX_MULTI_GET_KEYS
+from shardkv.server.reads.reader import Reader
 from shardkv.storage.prefetch import TRIAL_KEYS, Prefetcher
 from shardkv.wire.kv.frames import COMPARE, GET, IF_VERSION, PUT, RANGE, SLICE_PAIRS, TTL, Status, pack_range
 from shardkv.wire.kv.transactions import NO_LOG_POSITION, Body, pack, pack_as_expected, pack_comparison

@@ -13,9 +13,10 @@ import pytest
 from shardkv.client import AsyncShardClerk
 from shardkv.raft.errors import Stopped
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.server.reads import reader
+from shardkv.server.reads.budget import REPLY_BYTES
+from shardkv.server.reads.operations import ReadOperations
 from shardkv.server.reads.pages import SCAN_PAGE_BYTES
-from shardkv.server.reads.reader import REPLY_BYTES, Reader
+from shardkv.server.reads.reader import Reader
 from shardkv.state.ownership import State
 from shardkv.storage.engine import Engine, WriteBatch
 from shardkv.storage.memory import MemoryEngine
@@ -143,14 +144,14 @@ def test_long_frames_yield_and_alternate(monkeypatch: pytest.MonkeyPatch) -> Non
         keys = fill(group, 1000, 900)
         slices = 0
         max_between = 0
-        original = reader._read_slice
+        original = ReadOperations.execute
 
         def counted(*arguments: object) -> None:
             nonlocal slices
             slices += 1
             original(*arguments)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(reader, "_read_slice", counted)
+        monkeypatch.setattr(ReadOperations, "execute", counted)
         frame = reads(group, GET, keys * 4)
         tasks = [asyncio.ensure_future(group.reader.read(frame)) for _ in range(10)]
         await asyncio.sleep(0)
