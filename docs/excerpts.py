@@ -105,7 +105,11 @@ def _select(lines: list[str], first: str | None, last: str | None) -> list[str]:
     if first is not None:
         lines = lines[_index_of(lines, first) :]
     if last is not None:
-        lines = lines[: _index_of(lines, last) + 1]
+        end = _index_of(lines, last) + 1
+        # A line that only closes a bracket belongs to the statement before it.
+        while end < len(lines) and lines[end].strip() in (")", "]", "}"):
+            end += 1
+        lines = lines[:end]
     return lines
 
 
