@@ -76,7 +76,8 @@ def diagram() -> str:
 
 
 def test_the_state_diagram_is_the_table() -> None:
-    assert diagram() in (ROOT / "docs/sharding.md").read_text(), f"docs/sharding.md should hold:\n{diagram()}"
+    chapter = "docs/tour/6-migration.md"
+    assert diagram() in (ROOT / chapter).read_text(), f"{chapter} should hold:\n{diagram()}"
 
 
 def children(command: click.Command) -> dict[str, click.Command]:
@@ -176,7 +177,7 @@ def manual() -> dict[str, str]:
 
 
 def test_the_manual_stays_short() -> None:
-    for_contributors = {"architecture.md", "raft.md", "sharding.md", "formats.md", "testing.md"}
+    for_contributors = {"architecture.md", "raft.md", "formats.md", "testing.md"}
     assert for_contributors <= manual().keys()
     for_users = [text for name, text in manual().items() if name not in for_contributors]
     assert sum(len(text.split()) for text in for_users) <= 28_000
@@ -230,7 +231,7 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
     )
     assert made.returncode == 0, made.stderr
     assert "OutcomeUnknown" in (tmp_path / "docs/api.html").read_text()
-    assert "highlight-mermaid" in (tmp_path / "docs/sharding.html").read_text(), (
+    assert "highlight-mermaid" in (tmp_path / "docs/tour/6-migration.html").read_text(), (
         "diagrams.js looks for this class"
     )
     for page in tmp_path.rglob("*.html"):

@@ -22,7 +22,7 @@ A group learns no configuration before its first claim, begins with the join tha
 later join of its id only after claiming that one too. So a group that lost its disks has no descriptors, and
 serves nothing.
 
-`TRANSITIONS` is the table, and the diagram in `docs/sharding.md` is drawn from it.
+`TRANSITIONS` is the table, and the diagram in `docs/tour/6-migration.md` is drawn from it.
 """
 
 from __future__ import annotations
