@@ -355,18 +355,40 @@ class NodeAdminReply(_message.Message):
     def __init__(self, refusal: _Optional[str] = ..., message: _Optional[str] = ..., node: _Optional[int] = ...) -> None: ...
 
 class NodeList(_message.Message):
-    __slots__ = ("nodes", "settings", "is_recovering", "doing", "waits")
+    __slots__ = ("nodes", "settings", "is_recovering", "doing", "waits", "doing_fields", "wait_fields")
     NODES_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     IS_RECOVERING_FIELD_NUMBER: _ClassVar[int]
     DOING_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
+    DOING_FIELDS_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELDS_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[NodeStatus]
     settings: Settings
     is_recovering: bool
     doing: _containers.RepeatedScalarFieldContainer[str]
     waits: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeStatus, _Mapping]]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., is_recovering: bool = ..., doing: _Optional[_Iterable[str]] = ..., waits: _Optional[_Iterable[str]] = ...) -> None: ...
+    doing_fields: _containers.RepeatedCompositeFieldContainer[LineFields]
+    wait_fields: _containers.RepeatedCompositeFieldContainer[LineFields]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeStatus, _Mapping]]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., is_recovering: bool = ..., doing: _Optional[_Iterable[str]] = ..., waits: _Optional[_Iterable[str]] = ..., doing_fields: _Optional[_Iterable[_Union[LineFields, _Mapping]]] = ..., wait_fields: _Optional[_Iterable[_Union[LineFields, _Mapping]]] = ...) -> None: ...
+
+class LineFields(_message.Message):
+    __slots__ = ("kind", "gids", "short_text")
+    class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        OTHER: _ClassVar[LineFields.Kind]
+        ADDING: _ClassVar[LineFields.Kind]
+        DECOMMISSIONING: _ClassVar[LineFields.Kind]
+    OTHER: LineFields.Kind
+    ADDING: LineFields.Kind
+    DECOMMISSIONING: LineFields.Kind
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    GIDS_FIELD_NUMBER: _ClassVar[int]
+    SHORT_TEXT_FIELD_NUMBER: _ClassVar[int]
+    kind: LineFields.Kind
+    gids: _containers.RepeatedScalarFieldContainer[int]
+    short_text: str
+    def __init__(self, kind: _Optional[_Union[LineFields.Kind, str]] = ..., gids: _Optional[_Iterable[int]] = ..., short_text: _Optional[str] = ...) -> None: ...
 
 class NodeStatus(_message.Message):
     __slots__ = ("node", "is_reachable", "silent_ms", "replicas", "used_slots", "leaders", "spare_bytes", "problems")

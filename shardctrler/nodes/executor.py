@@ -20,6 +20,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes import planner
 from shardkv.shardctrler.nodes.callbacks import call_back
+from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.planner import MemberChange, Plan, Transfer
@@ -47,7 +48,7 @@ class Executor:
         self._task: asyncio.Task[None] | None = None
         self._recalls: asyncio.Task[None] | None = None
         self._requests: dict[Gid, asyncio.Task[None]] = {}
-        self._failures: dict[Gid, str] = {}  # Why the last request to a group has failed.
+        self._failures: dict[Gid, PlannerLine] = {}  # Why the last request to a group has failed.
         self._woken = asyncio.Event()
 
     @property
@@ -56,7 +57,7 @@ class Executor:
         self._replica.check_leader()
         if self._term != self._replica.term:
             self._monitor, self._term = Monitor(self._clock(), self.options), self._replica.term
-            self.plan, self._failures = Plan(waits=[NEW_LEADER]), {}
+            self.plan, self._failures = Plan(waits=[PlannerLine(NEW_LEADER)]), {}
         return self._monitor
 
     def start_if_due(self) -> None:
@@ -111,7 +112,7 @@ class Executor:
         plan.waits += list(self._failures.values())[: planner.MAX_WAITS]
         self.plan = plan
         if plan.change is not None and (rejection := await self.commit(plan.change)):
-            plan.waits.append(rejection)
+            plan.waits.append(PlannerLine(rejection))
             return
         for request in plan.requests:
             if (gid := request.report.gid) not in self._requests:
@@ -176,7 +177,8 @@ class Executor:
             del self._requests[report.gid]
         self._failures.pop(report.gid, None)
         if failure:
-            self._failures[report.gid] = f"a request to {name_of(report.gid)} has failed: {failure}"
+            text = f"a request to {name_of(report.gid)} has failed: {failure}"
+            self._failures[report.gid] = PlannerLine(text, [report.gid])
         self.wake()
 
 

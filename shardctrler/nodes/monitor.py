@@ -12,8 +12,9 @@ from math import inf
 from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
+from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, retention_reason
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
 from shardkv.shardctrler.shard_map import Config, Gid
 
@@ -56,7 +57,7 @@ class Observations:
     # How long a replica has been unreachable for its group, failing, out of disk space, or stalled.
     down_seconds: Mapping[tuple[Gid, int], float] = field(default_factory=dict)
     # For each departed group, why it cannot be deleted yet. The reason is empty if it can.
-    departed: Mapping[Gid, str] = field(default_factory=dict)
+    departed: Mapping[Gid, PlannerLine] = field(default_factory=dict)
     transferred: Collection[Gid] = ()  # The leadership of these groups was transferred recently.
     stalled: Collection[int] = ()  # These replicas lag, and make no progress.
     # How long calls to a node's own port or to a new replica have failed while the node sent heartbeats, by
@@ -75,7 +76,7 @@ class Monitor:
         self._down_since: dict[tuple[Gid, int], float] = {}
         # For each departed group: since when nothing has used it, and its last entry at that time.
         self._unused_since: dict[Gid, tuple[float, int]] = {}
-        self._departed: dict[Gid, str] = {}
+        self._departed: dict[Gid, PlannerLine] = {}
         self.transferred_at: dict[Gid, float] = {}
         self._calls: dict[Callee, _Call | None] = {}
         self._advances: dict[int, _Advance] = {}
@@ -198,16 +199,17 @@ class Monitor:
 
     def _deletion_obstacle(
         self, gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float
-    ) -> str:
+    ) -> PlannerLine:
         """Why a departed group cannot be deleted yet: it is needed, or has not been unused for long enough."""
         own = reports[gid]
         since, last_index = self._unused_since.pop(gid, (now, own.applied_index if own else 0))
         is_overdue = now - since >= self._options.archiver_seconds
         reason = retention_reason(gid, reports, config_num, 0 if is_overdue else last_index)
-        if reason in ("", UNARCHIVED):
+        if reason in (NOT_NEEDED, UNARCHIVED):
             self._unused_since[gid] = since, last_index
-        is_early = now - since < self._options.departed_seconds
-        return reason or ("an archiver may still read its log" if is_early else "")
+        if not reason and now - since < self._options.departed_seconds:
+            return PlannerLine("an archiver may still read its log")
+        return reason
 
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds

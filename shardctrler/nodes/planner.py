@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.bookkeeping import Edits, reconcile, register, retire
 from shardkv.shardctrler.nodes.domains import Domain
+from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
 from shardkv.shardctrler.nodes.placement import Site, conflict
@@ -35,10 +36,11 @@ from shardkv.wire.util.text import plural
 
 State = pb.Assignment
 MAX_WAITS = 20  # A plan lists this many reasons for waiting.
-RECOVERING = (
+RECOVERING = PlannerLine(
     "the controllers were recovered: run `shardkv admin rebuild-map`, and then `shardkv admin node resume`"
 )
-PAUSED = "the planner is paused: run `shardkv admin node resume`"
+PAUSED = PlannerLine("the planner is paused: run `shardkv admin node resume`")
+JUST_LEFT = PlannerLine("it has only just left")  # The monitor has not looked at this departed group yet.
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +67,8 @@ class Plan:
 
     change: pb.NodeChange | None = None
     requests: list[MemberChange | Transfer] = field(default_factory=list)
-    doing: list[str] = field(default_factory=list)
-    waits: list[str] = field(default_factory=list)
+    doing: list[PlannerLine] = field(default_factory=list)  # The changes in progress.
+    waits: list[PlannerLine] = field(default_factory=list)  # What the planner cannot do now, and why.
 
 
 def plan(
@@ -85,7 +87,7 @@ def plan(
     if table.settings.is_paused:
         return Plan(edits.as_change(), waits=[PAUSED])
     if edits.nodes or edits.settings != table.settings or edits.replicas.keys() - table.replicas.keys():
-        return Plan(edits.as_change(), doing=["registering nodes"])
+        return Plan(edits.as_change(), doing=[PlannerLine("registering nodes")])
     return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups).run()
 
 
@@ -119,9 +121,17 @@ class _Round:
         self._plan.change = self._edits.as_change()
         return self._plan
 
-    def _wait(self, reason: str) -> None:
-        if len(self._plan.waits) < MAX_WAITS and reason not in self._plan.waits:
-            self._plan.waits.append(reason)
+    def _wait(self, text: str, gids: Collection[Gid] = (), short_text: str = "") -> None:
+        """Report why something cannot be done now. See `PlannerLine` for the arguments."""
+        if len(self._plan.waits) < MAX_WAITS and text not in self._plan.waits:
+            self._plan.waits.append(PlannerLine(text, gids, short_text=short_text))
+
+    def _report_addition(self, replica: pb.Assignment) -> None:
+        adding = f"adding {describe_replica(replica)}"
+        # A replica that replaces none is added because its group has too few voters, which its reason says.
+        short_text = "" if replica.replaces else adding
+        line = PlannerLine(f"{adding}: {replica.reason}", [replica.gid], pb.LineFields.ADDING, short_text)
+        self._plan.doing.append(line)
 
     # ---- Changes in progress
 
@@ -134,12 +144,12 @@ class _Round:
             return False
         reconcile(survey, edits, group)
         if group.pending is not None:
-            self._plan.doing.append(f"adding {describe_replica(group.pending)}: {group.pending.reason}")
+            self._report_addition(group.pending)
         if group.report is None:
             if survey.is_forming(group):
                 self._describe_start(group)
             elif group.voters or gid in survey.config.groups:
-                self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are")
+                self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False
         if before != (len(edits.replicas), len(edits.events)):
             group.is_busy = True
@@ -151,9 +161,9 @@ class _Round:
         """Say that a new group is starting, or which replica keeps it from joining."""
         for replica in group.replicas:
             if replica.state == State.MEMBER and (reason := hindrance(self._survey, group, replica)):
-                self._wait(f"{group.name} joins once {describe_replica(replica)} works: {reason}")
+                self._wait(f"{group.name} joins once {describe_replica(replica)} works: {reason}", [group.gid])
                 return
-        self._plan.doing.append(f"starting {group.name}")
+        self._plan.doing.append(PlannerLine(f"starting {group.name}", [group.gid]))
 
     def _retire(self, group: PlacedGroup) -> bool:
         """Stop a group that is no longer wanted. Returns whether it did."""
@@ -164,8 +174,8 @@ class _Round:
         if gid in self._lost_groups:
             reason = "an admin has declared its data lost"
         elif gid in survey.known_groups:
-            if needed := self._seen.departed.get(gid, "it has only just left"):
-                self._wait(f"{group.name} has left, but keeps running: {needed}")
+            if needed := self._seen.departed.get(gid, JUST_LEFT):
+                self._wait(f"{group.name} has left, but keeps running: {needed}", [gid, *needed.gids])
                 return False
             may_delete = gid not in table.forced and group.report is not None and not group.report.abandoned
             reason = "its group has left, and nothing needs it"
@@ -208,7 +218,7 @@ class _Round:
             is_ready = member.is_caught_up if member is not None else pending.incarnation and not is_silent
             if not is_ready or self._survey.is_too_old(pending, group):
                 if failure := hindrance(self._survey, group, pending):
-                    self._wait(f"{describe_replica(pending)} cannot catch up: {failure}")
+                    self._wait(f"{describe_replica(pending)} cannot catch up: {failure}", [group.gid])
                 return
             incarnations[pending.replica] = pending.incarnation
             if member is None:
@@ -229,7 +239,8 @@ class _Round:
             if node.state == pb.Node.DRAINING:
                 waiting = RUNNING if site.heartbeat is None else {*RUNNING, State.REMOVED, State.DELETING}
                 if left := sum(replica.state in waiting for replica in table.replicas_on(id)):
-                    self._plan.doing.append(f"decommissioning {site.address}: {plural(left, 'replica')} left")
+                    text = f"decommissioning {site.address}: {plural(left, 'replica')} left"
+                    self._plan.doing.append(PlannerLine(text, kind=pb.LineFields.DECOMMISSIONING))
                 else:
                     edits.nodes[id] = changed(node, state=pb.Node.REMOVED)
                     edits.record(f"node {site.address} is decommissioned")
@@ -270,7 +281,7 @@ class _Round:
                 if len(self._plan.waits) >= MAX_WAITS:
                     continue  # The search for a target is costly, and its result would not be shown.
                 prospect = self._describe_replacement(group, number, down)
-                self._wait(f"{name} {symptom(survey, group, number)}, and {prospect}")
+                self._wait(f"{name} {symptom(survey, group, number)}, and {prospect}", [group.gid])
         if len(voters) < group.wanted:
             self._must_move(group, 0, f"{group.name} has only {plural(len(voters), 'voter')}")
 
@@ -356,7 +367,9 @@ class _Round:
         if target is not None:
             self._move(group, number, target, reason)
         elif len(self._plan.waits) < MAX_WAITS:
-            self._wait(f"{reason}, but {self._targets.explain(others, group.wanted, group.size, outdated)}")
+            obstacle = self._targets.explain(others, group.wanted, group.size, outdated)
+            # If no voter is replaced, the reason is the group's number of voters.
+            self._wait(f"{reason}, but {obstacle}", [group.gid], short_text="" if number else obstacle)
 
     def _move(self, group: PlacedGroup, number: int, target: Site, reason: str) -> bool:
         """Begin to replace a voter by a replica on `target`. Returns False if a limit is reached."""
@@ -382,7 +395,7 @@ class _Round:
         self._edits.record(
             f"{describe_replica(replica)} {f'replaces replica {number}' if number else 'is added'}", reason
         )
-        self._plan.doing.append(f"adding {describe_replica(replica)}: {reason}")
+        self._report_addition(replica)
         return True
 
     def _assign(self, gid: Gid, site: Site, size: float) -> pb.Assignment:
@@ -439,7 +452,7 @@ class _Round:
             if not group.is_busy and len(self._edits.joins) < room:
                 self._edits.joins.append(group.gid)
                 self._edits.record(f"{group.name} joins", "all of its voters work")
-                self._plan.doing.append(f"joining {group.name}")
+                self._plan.doing.append(PlannerLine(f"joining {group.name}", [group.gid]))
 
     def _free_by_domain(self) -> dict[Domain, int]:
         free: dict[Domain, int] = {}
@@ -465,7 +478,7 @@ class _Round:
             replica.first_members.update({each.replica: each.address for each in replicas})
         reason = "the cluster needs more groups than fit" if may_overcommit else "there are free slots"
         self._edits.record(f"group {gid} is created at {', '.join(each.address for each in replicas)}", reason)
-        self._plan.doing.append(f"starting group {gid}")
+        self._plan.doing.append(PlannerLine(f"starting group {gid}", [gid]))
         return True
 
     def _movable(

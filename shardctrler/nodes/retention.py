@@ -5,23 +5,28 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.shard_map import Gid
 
-UNARCHIVED = "an archiver has not read all of its log"
+NOT_NEEDED = PlannerLine("")
+UNARCHIVED = PlannerLine("an archiver has not read all of its log")
 
 
 def retention_reason(
     gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, last_index: int
-) -> str:
-    """Why a departed group may still be needed, or an empty string.
+) -> PlannerLine:
+    """Why a departed group may still be needed, or `NOT_NEEDED`, which is empty.
 
     `reports` has all groups that should be running. One that has not learned the latest map may yet query the
     departed one about an earlier migration. An archiver, if there is one, must have read up to `last_index`.
     """
     own = reports[gid]
-    if own is None or own.is_in_use:
-        return "it still has shards or snapshots" if own else "it has no leader that replies"
+    if own is None:
+        return PlannerLine("it has no leader that replies")
+    if own.is_in_use:
+        return PlannerLine("it still has shards or snapshots")
     for other, report in reports.items():
         if not report or report.config_num < config_num or gid in report.partners:
-            return f"group {other} may not have finished its migrations"
-    return UNARCHIVED if 0 < own.archived_index < last_index else ""
+            return PlannerLine(f"group {other} may not have finished its migrations", [other])
+    has_archiver = own.archived_index > 0
+    return UNARCHIVED if has_archiver and own.archived_index < last_index else NOT_NEEDED

@@ -19,6 +19,7 @@ from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.executor import Executor
+from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS
@@ -131,14 +132,10 @@ class NodeService:
         machine, table = self._machine, self._machine.nodes
         if not table.founding:
             return pb.NodeList()
-        seen, plan = self._observe(), self.executor.plan
+        seen = self._observe()
         survey = Survey(table, machine.config, machine.known_groups, seen, self.executor.options)
-        # These reasons name a command, which may have run since the last round. So they follow the state.
-        waits = [RECOVERING] if table.is_recovering else [PAUSED] if table.settings.is_paused else []
-        waits += [reason for reason in plan.waits if reason not in (RECOVERING, PAUSED)]
-        reply = pb.NodeList(
-            settings=table.settings, is_recovering=table.is_recovering, doing=plan.doing, waits=waits
-        )
+        reply = pb.NodeList(settings=table.settings, is_recovering=table.is_recovering)
+        add_lines(reply, self.executor.plan.doing, self._waits())
         for id, site in sorted(survey.sites.items(), key=lambda item: item[1].address):
             replicas = table.replicas_on(id)
             status = reply.nodes.add(
@@ -166,6 +163,16 @@ class NodeService:
                 elif replica.state in RUNNING and local is not None and local.failure:
                     status.problems.append(f"{describe_replica(replica)} keeps failing: {local.failure}")
         return reply
+
+    def _waits(self) -> list[PlannerLine]:
+        """What the planner waits for."""
+        # These two reasons name a command, which may have run since the last round. So they follow the state.
+        others = [line for line in self.executor.plan.waits if line not in (RECOVERING, PAUSED)]
+        if self._machine.nodes.is_recovering:
+            return [RECOVERING, *others]
+        if self._machine.nodes.settings.is_paused:
+            return [PAUSED, *others]
+        return others
 
     # ---- The number of groups after a leave (`NodeTable.record_leave`)
 
