@@ -15,15 +15,13 @@ from shardkv.observe.node_advice import (
     machine_problems,
     missing_voters,
     planner_text,
-    quoted_part,
-    rebuild_problems,
-    recovery_problems,
     running_replicas,
     voter_problems,
 )
-from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems, planner_lines
+from shardkv.observe.nodes import node_notes, node_problems, nodes_json, placement_problems, planner_notes
 from shardkv.observe.old_disks import abandoned_replicas
 from shardkv.observe.overview import Overview
+from shardkv.observe.recovery_advice import rebuild_problems, recovery_problems
 from shardkv.observe.replica_problems import (
     FREE_SPACE,
     NO_USERS,
@@ -294,20 +292,28 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
 
 def notes(overview: Overview) -> list[str]:
     """Format one line for each recent event that needs no action."""
-    planner = planner_lines(overview.nodes)
-    # Problems quote the planner. While it waits for `rebuild-map`, one names that command with its login.
-    if planner and not overview.nodes.is_recovering:
-        shown = "\n".join(problems(overview))
-        planner = [line for line in planner if quoted_part(line.partition(": ")[2]) in shown]
-    lines = [line for line in node_notes(overview.nodes) if line not in planner]
-    for _, name, replicas in _named_groups(overview):
+    repeated = _repeated_planner_notes(overview)
+    lines = [line for line in node_notes(overview.nodes) if line not in repeated]
+    groups = _named_groups(overview)
+    for _, name, replicas in groups:
         lines += [f"{name}: {line}" for line in slow_notes(replicas)]
-    return [*lines, *(f"auto: {line}" for line in balancer_notes(overview))] + [
-        f"{name}: {address}: {line}"
-        for _, name, replicas in _named_groups(overview)
-        for address, status in reachable(replicas).items()
-        for line in replica_notes(status, overview.has_nodes)
-    ]
+    lines += [f"auto: {line}" for line in balancer_notes(overview)]
+    for _, name, replicas in groups:
+        for address, status in reachable(replicas).items():
+            lines += [f"{name}: {address}: {line}" for line in replica_notes(status, overview.has_nodes)]
+    return lines
+
+
+def _repeated_planner_notes(overview: Overview) -> set[str]:
+    """The notes about the planner that would only repeat what a problem says."""
+    planner = planner_notes(overview.nodes)
+    if not planner:
+        return set()
+    if overview.nodes.is_recovering:
+        # The planner waits for `rebuild-map`, and a problem names that command with its login.
+        return {note for note, _ in planner}
+    shown = "\n".join(problems(overview))
+    return {note for note, line in planner if line.short_text in shown}
 
 
 def balancer_notes(overview: Overview) -> list[str]:

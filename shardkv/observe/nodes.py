@@ -16,6 +16,7 @@ from shardkv.observe.pods import Pod, any_pod, pod_of
 from shardkv.observe.replica_problems import START_IF_STOPPED, Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
+from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
 from shardkv.shardctrler.nodes.placement import NEW_DISK, REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
@@ -85,11 +86,15 @@ def nodes_json(listed: pb.NodeList) -> dict[str, object]:
     return {"nodes": node_rows(listed), "planner": planner if listed.nodes else None}
 
 
+def planner_notes(listed: pb.NodeList) -> list[tuple[str, PlannerLine]]:
+    """Each line of the planner, after the note in which `status` shows it."""
+    doing = [(f"planner: {line}", line) for line in doing_of(listed)]
+    waits = [(f"planner waits: {line}", line) for line in waits_of(listed)]
+    return doing + waits
+
+
 def planner_lines(listed: pb.NodeList) -> list[str]:
-    return [
-        *(f"planner: {line}" for line in listed.doing),
-        *(f"planner waits: {line}" for line in listed.waits),
-    ]
+    return [note for note, _ in planner_notes(listed)]
 
 
 def _decommission(status: pb.NodeStatus) -> str:

@@ -8,10 +8,11 @@ import pytest
 
 from shardkv.node.agent import NodeAgent
 from shardkv.observe.diagnosis import problems
-from shardkv.observe.node_advice import machine_problems, rebuild_problems
+from shardkv.observe.node_advice import machine_problems
 from shardkv.observe.nodes import REVOKED_ADVICE, node_notes, node_problems
 from shardkv.observe.overview import Overview
 from shardkv.observe.pods import Pod, pod_of
+from shardkv.observe.recovery_advice import rebuild_problems
 from shardkv.observe.replica_problems import replica_problems
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList

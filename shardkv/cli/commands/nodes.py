@@ -22,6 +22,7 @@ from shardkv.observe.pods import pod_of
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
+from shardkv.shardctrler.nodes.lines import doing_of
 from shardkv.shardctrler.nodes.names import choose_node, describe_identities, id_of, on_host, stopped_with
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.shortages import Shortage, find_shortages
@@ -224,7 +225,7 @@ async def _wait_removed(fetch_list: FetchList, id: int, progress: ProgressLine) 
             raise Failed(f"the decommission of {status.node.address} was cancelled")
         left = sum(replica.state in RUNNING for replica in status.replicas)
         # The planner's own count also has the replicas that only wait for their deletion.
-        doing = [each for each in listed.doing if not each.startswith("decommissioning ")]
+        doing = [line for line in doing_of(listed) if line.kind != pb.LineFields.DECOMMISSIONING]
         total, reasons = max(total, left), [*listed.waits, *doing][:MAX_REASONS]
         progress.show("; ".join([f"{plural(left, 'replica')} to move", *reasons]), total - left, total + 1)
         await asyncio.sleep(POLL_SECONDS)
