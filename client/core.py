@@ -40,6 +40,7 @@ from shardkv.client.errors import (
     Unavailable,
     as_outcome_unknown,
     busy_error,
+    with_certificate_reason,
     with_reason,
 )
 from shardkv.client.history import HistoryPager, PastChange
@@ -613,7 +614,8 @@ class ClerkCore:
             and not operation.outcome_unknown
             and gid in self.clocks.unreachable
         ):
-            self.fail(operation, Unavailable(f"group {gid} does not answer: {operation.reason}"))
+            error = Unavailable(f"group {gid} does not answer: {operation.reason}")
+            self.fail(operation, with_certificate_reason(error, operation.reason))
             return None
         return shard, gid
 
@@ -688,14 +690,16 @@ class ClerkCore:
         except AccessDenied as error:
             raise with_reason(PermissionDenied(str(error)), error.reason) from None
         except (BadQuery, ControllerUnavailable) as error:
-            raise Unavailable(f"the shard map was not loaded: {error}") from None
+            not_loaded = Unavailable(f"the shard map was not loaded: {error}")
+            raise with_certificate_reason(not_loaded, error) from None
         if self._closed:
             raise ClerkClosed("the clerk is closed")
         self._load()
         assert self._loading is not None
         await asyncio.wait([self._loading], timeout=deadline - self.loop.time())
         if self._router.config is None:
-            raise Unavailable(f"the shard map was not loaded: {self._router.error or 'no reply in time'}")
+            failure = self._router.error or "no reply in time"
+            raise with_certificate_reason(Unavailable(f"the shard map was not loaded: {failure}"), failure)
 
     def _load(self) -> None:
         """Start to load the first shard map. Operations that are submitted meanwhile wait for it."""
@@ -784,7 +788,7 @@ class ClerkCore:
                 f"{self._describe(operation)}: the write was sent, but it is unknown whether it was done: "
                 f"{reason}"
             )
-            self._abandon(operation, OutcomeUnknown(text))
+            self._abandon(operation, with_certificate_reason(OutcomeUnknown(text), operation.reason))
             return
         if in_flight:
             reason = f"{self._describe(operation)}: {operation.reason}"
@@ -810,7 +814,7 @@ class ClerkCore:
 
     def _timeout_error(self, operation: Operation) -> ShardKVError:
         """Build the error for an operation that timed out, from the reason of its last failure."""
-        reason = operation.reason or str(self._router.error or self._describe_silence(operation))
+        reason = operation.reason or self._router.error or self._describe_silence(operation)
         if not operation.reason and self._is_write(operation) and operation.has_unfinished_predecessor():
             reason = "an earlier write of this clerk has to end first"
         if self._router.config is None:
@@ -823,11 +827,14 @@ class ClerkCore:
                 reason = f"{no_result_text(error.has_replied)} ({error.tried})"
             if isinstance(error, ControllerUnavailable) and error.retry_after:
                 return Busy(f"the controllers are busy: {reason}", error.retry_after)
-            return Unavailable(f"{self._describe(operation)}: not sent: {reason}")
+            not_sent = Unavailable(f"{self._describe(operation)}: not sent: {reason}")
+            return with_certificate_reason(not_sent, error)
         if isinstance(reason, Rejection) and reason.retry_after:
             return busy_error(f"{self._describe(operation)}: {reason}", reason)
         late = DeadlineExceeded(f"{self._describe(operation)}: not done before the timeout: {reason}")
-        return with_reason(late, reason.reason) if isinstance(reason, Rejection) else late
+        if isinstance(reason, Rejection):
+            return with_reason(late, reason.reason)
+        return with_certificate_reason(late, reason)
 
     @staticmethod
     def _describe(operation: Operation) -> str:

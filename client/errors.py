@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import DELETE_RANGE, GET, RANGE, RANGE_BACK, SCAN_OP, Status
@@ -88,10 +88,25 @@ def _again(
     return error
 
 
-def with_reason(error: ShardKVError, reason: Reason) -> ShardKVError:
+_Error = TypeVar("_Error", bound=ShardKVError)
+
+
+def with_reason(error: _Error, reason: Reason) -> _Error:
     """Record the cause of the rejection in the error, and return the error."""
     if reason is not Reason.OTHER:
         error._reason = reason
+    return error
+
+
+def with_certificate_reason(error: _Error, last_failure: object) -> _Error:
+    """Record in a timeout whether a server has rejected our certificate, and return the error.
+
+    `last_failure` is what the error's message quotes. It has a `reason` if it is a `Rejection` or a
+    `ControllerUnavailable`. Its other reasons are left out, because callers take them to mean that nothing
+    was done.
+    """
+    if getattr(last_failure, "reason", None) is Reason.CERTIFICATE_REJECTED:
+        error._reason = Reason.CERTIFICATE_REJECTED
     return error
 
 

@@ -17,7 +17,13 @@ from datetime import UTC, datetime, timedelta
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
-from shardkv.client.errors import ChangesLost, DeadlineExceeded, PermissionDenied, Unavailable
+from shardkv.client.errors import (
+    ChangesLost,
+    DeadlineExceeded,
+    PermissionDenied,
+    Unavailable,
+    with_certificate_reason,
+)
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history_plan import HistoryPlanner, Plan
 from shardkv.client.history_survey import NOT_READ, read_page
@@ -195,7 +201,7 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
     except AccessDenied as error:
         raise PermissionDenied(str(error)) from None
     except (BadQuery, ControllerUnavailable) as error:
-        raise Unavailable(f"the shard map was not loaded: {error}") from None
+        raise with_certificate_reason(Unavailable(f"the shard map was not loaded: {error}"), error) from None
     if not config.groups:
         raise Unavailable(f"{NOT_READ}, because the cluster has no groups")
     for group in config.groups.values():

@@ -12,7 +12,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import astuple
 from math import inf
 
-from shardkv.client.errors import PermissionDenied, ShardKVError, Unavailable, ValueTooLarge, with_reason
+from shardkv.client.errors import (
+    PermissionDenied,
+    ShardKVError,
+    Unavailable,
+    ValueTooLarge,
+    with_certificate_reason,
+    with_reason,
+)
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
@@ -160,7 +167,8 @@ class LimitLearner:
             except AccessDenied as error:
                 raise with_reason(PermissionDenied(str(error)), error.reason) from None
             except ControllerUnavailable as error:
-                raise Unavailable(f"cannot learn the size limits: {error}") from None
+                unavailable = Unavailable(f"cannot learn the size limits: {error}")
+                raise with_certificate_reason(unavailable, error) from None
             addresses = [address for group in config.groups.values() for address in group.addresses]
             if reported := await self._fetch_all(addresses, deadline):
                 self._adopt(Limits(*map(max, zip(*map(astuple, reported), strict=True))))

@@ -15,6 +15,7 @@ import asyncio
 import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -64,23 +65,37 @@ CALL_SECONDS = 2.0
 DISCOVERY_REPLICAS = 3
 DISCOVERY_INTERVAL_SECONDS = 5.0
 NO_CHANGES = (1 << 63) - 1  # A configuration number after which there are no changes.
+# The failures of a single controller for which callers have a remedy of their own.
+REPORTED_REASONS = (Reason.NEW_LEADER, Reason.CERTIFICATE_REJECTED)
 
 
 class ControllerUnavailable(Exception):
     """No controller replied with a result in time. The message lists what was tried."""
 
-    def __init__(self, text: str, retry_after: float = 0.0, tried: str = "", has_replied: bool = False) -> None:
+    def __init__(
+        self,
+        text: str,
+        retry_after: float = 0.0,
+        tried: str = "",
+        has_replied: bool = False,
+        reason: Reason = Reason.OTHER,
+    ) -> None:
         """`retry_after` is the delay in seconds that a busy controller requested.
 
         `tried` lists each controller's failure. `has_replied` means that a controller replied, but could not
-        serve the call, for example because it has no leader.
+        serve the call, for example because it has no leader. `reason` is the first of `REPORTED_REASONS` that
+        is among those failures.
         """
         super().__init__(text)
-        self.retry_after, self.tried, self.has_replied = retry_after, tried, has_replied
+        self.retry_after = retry_after
+        self.tried = tried
+        self.has_replied = has_replied
+        self.reason = reason
 
     def after(self, done: str) -> ControllerUnavailable:
         """Return a copy whose message begins with `done`, the change that the command has already made."""
-        return ControllerUnavailable(f"{done}, but {self}", self.retry_after, self.tried, self.has_replied)
+        text = f"{done}, but {self}"
+        return ControllerUnavailable(text, self.retry_after, self.tried, self.has_replied, self.reason)
 
 
 class BadQuery(Exception):
@@ -111,6 +126,48 @@ class AdminRefused(Exception):
 def no_result_text(has_replied: bool) -> str:
     """The beginning of the message of a `ControllerUnavailable`."""
     return "no controller replied with a result" if has_replied else "no controller replied"
+
+
+class _Failures:
+    """The failed attempts of one call."""
+
+    def __init__(self, timeout: float, is_change: bool) -> None:
+        self._timeout = timeout
+        self._is_change = is_change
+        self.by_address: dict[str, Rejection] = {}  # The last failure at each address.
+        self.replied: set[str] = set()  # The controllers whose last failure is a reply.
+        self.is_outcome_unknown = False  # An attempt may have been executed.
+        self.retry_after = 0.0  # The seconds that a busy controller has told us to wait.
+
+    def record_no_reply(self, address: str, error: Unreachable | ValueError, had_full_time: bool) -> None:
+        """Record an attempt without a valid reply. A ValueError stands for a malformed one."""
+        # The last attempt has less time than the others, so an earlier failure is more informative.
+        if had_full_time or address not in self.by_address:
+            text = str(error).removeprefix(f"{address}: ")  # `as_error` names the address itself.
+            self.by_address[address] = replace(Rejection.of_error(error), text=text)
+            self.replied.discard(address)
+        if not isinstance(error, Unreachable) or error.was_sent:
+            self.is_outcome_unknown = True
+        self.retry_after = 0.0
+
+    def record_rejection(self, address: str, code: Code, rejection: Rejection) -> None:
+        if rejection.reason is not Reason.NOT_A_CONTROLLER:
+            rejection = replace(rejection, text=f"{code.name} {rejection}".strip())
+        self.by_address[address] = rejection
+        self.retry_after = rejection.retry_after
+        if code in (Code.RETRY, Code.STOPPED):
+            self.is_outcome_unknown = True
+
+    def as_error(self) -> ControllerUnavailable:
+        listed = [f"{address}: {self.by_address[address]}" for address in sorted(self.by_address)]
+        tried = "; ".join(listed) or "no time"
+        has_replied = bool(self.replied)
+        text = f"{no_result_text(has_replied)} within {self._timeout:.3g} s ({tried})"
+        if self._is_change and self.is_outcome_unknown:
+            text += ". The change may have been made, or may still happen"
+        reasons = [failure.reason for failure in self.by_address.values()]
+        reason = next((each for each in REPORTED_REASONS if each in reasons), Reason.OTHER)
+        return ControllerUnavailable(text, self.retry_after, tried, has_replied, reason)
 
 
 class _HedgedRequest:
@@ -562,17 +619,10 @@ class ControllerClient:
     ) -> tuple[bytes, bool]:
         """The retry loop of `_call_with_retries`."""
         loop, deadline = asyncio.get_running_loop(), hedged.deadline
-        backoff, tried, is_outcome_unknown, wait = BACKOFF_SECONDS[0], dict[str, str](), False, 0.0
-        replied: set[str] = set()  # The controllers whose entry in `tried` is a rejection.
+        backoff = BACKOFF_SECONDS[0]
+        failures = _Failures(timeout, is_change)
+        tried = failures.by_address
         denied: set[Candidate] = set()
-
-        def failure() -> ControllerUnavailable:
-            what = "; ".join(f"{address}: {reason}" for address, reason in sorted(tried.items())) or "no time"
-            text = f"{no_result_text(bool(replied))} within {timeout:.3g} s ({what})"
-            if is_change and is_outcome_unknown:
-                text += ". The change may have been made, or may still happen"
-            return ControllerUnavailable(text, wait, what, bool(replied))
-
         while True:
             if self._addresses is not self.addresses:
                 self._addresses = self.addresses
@@ -585,19 +635,14 @@ class ControllerClient:
                 address, data = await hedged.send(address, min(left, attempt))
                 code, body = parse_reply(data)
             except (Unreachable, ValueError) as error:
-                # The last attempt has less time than the others, so an earlier failure is more informative.
-                if left >= attempt or address not in tried:
-                    tried[address] = str(error).removeprefix(f"{address}: ")  # The error repeats the address.
-                    replied.discard(address)
-                is_outcome_unknown |= not isinstance(error, Unreachable) or error.was_sent
-                wait = 0.0
+                failures.record_no_reply(address, error, had_full_time=left >= attempt)
                 self._leader.on_failure(address, self._candidates(tried))
             else:
                 text = "" if code is Code.OK else body.decode(errors="replace")
                 rejection = Rejection.parse(code, text)
                 is_group = rejection.reason is Reason.NOT_A_CONTROLLER
                 if not is_group:
-                    replied.add(address)
+                    failures.replied.add(address)
                 is_unconfirmed = False  # Whether only one machine of a name has denied the call.
                 if code is Code.DENIED and isinstance(address, Candidate):
                     denied.add(address)
@@ -608,26 +653,23 @@ class ControllerClient:
                         self._leader.on_reply(address)
                         self.current_failure = None
                         self._failed.clear()
-                        return body, is_outcome_unknown
+                        return body, failures.is_outcome_unknown
                     case Code.BAD_REQUEST if not is_group:
                         raise DataIsLost(text) if rejection.reason is Reason.DATA_IS_LOST else BadQuery(text)
                     case Code.DENIED if not is_unconfirmed:
                         raise AccessDenied(text, rejection.reason)
                     case Code.NOT_LEADER if text:
-                        tried[address] = "not the leader"
+                        tried[address] = Rejection("not the leader")
                         # The leader may have an address that is not in the list.
                         self._leader.on_failure(address, self._candidates(tried), hint=text)
                         if text not in tried:
                             continue  # Follow a new redirect without backoff.
                     case _:
-                        tried[address] = text if is_group else f"{code.name} {text}".strip()
-                        wait = rejection.retry_after
-                        is_outcome_unknown = is_outcome_unknown or code in (Code.RETRY, Code.STOPPED)
+                        failures.record_rejection(address, code, rejection)
                         if rejection.reason is not Reason.NEW_LEADER:  # No other controller could answer.
                             self._leader.on_failure(address, self._candidates(tried))
-            self.current_failure = failure()
-            await asyncio.sleep(
-                max(0.0, min(max(wait, with_jitter(backoff, self._rng)), deadline - loop.time()))
-            )
+            self.current_failure = failures.as_error()
+            delay = max(failures.retry_after, with_jitter(backoff, self._rng))
+            await asyncio.sleep(max(0.0, min(delay, deadline - loop.time())))
             backoff = next_delay(backoff, BACKOFF_SECONDS)
-        raise failure()
+        raise failures.as_error()

@@ -29,7 +29,7 @@ USERS_NOT_LOADED = "this server has not received the users from the controllers 
 WRONG_LOGIN = (
     "unknown user or wrong token: check both, or ask an admin for a new token (`shardkv admin user token`)"
 )
-# The forwarding process compares this text, so do not reword it.
+# A rejected handshake has no code for this reason either, and released servers compare it. Do not reword it.
 ASSERTION_REJECTED = (
     "a call of a user who has only a certificate cannot be forwarded, because the other replica runs an older "
     "version, or this one's certificate is not valid for every process: finish the upgrade, or send a token"
@@ -60,6 +60,13 @@ class CertificateRejected(HandshakeFailed):
     """The server has closed the connection right after it got our certificate.
 
     It gives no reason, so a server that stops or is overloaded at that moment causes this error too.
+    """
+
+
+class WatchStalled(Unreachable):
+    """The dialer's polls for a watch have failed for so long that the watch should end.
+
+    Only a gateway's dialer raises this. Its gRPC caller may have more luck at another replica.
     """
 
 
@@ -172,6 +179,8 @@ class Reason(Enum):
     NOT_CONFIRMED = auto()  # The controllers have not confirmed the group to this replica, so it serves nobody.
     NOT_FOUNDED = auto()  # The node has an empty directory, and has not joined a cluster.
     FEATURE_NOT_ENABLED = auto()  # Not all replicas of the group are known to support the operation.
+    ASSERTION_REJECTED = auto()  # The replica does not let this process call in the name of a user.
+    CERTIFICATE_REJECTED = auto()  # There was no reply, but the error `CertificateRejected`.
 
 
 # The protocol has no field for the reason, so it is encoded in the start of the text. Released versions send
@@ -192,6 +201,7 @@ _LOGIN_REASONS = (
     (WRONG_LOGIN, Reason.WRONG_LOGIN),
     (USERS_NOT_LOADED, Reason.USERS_NOT_LOADED),
     (NOT_CONFIRMED, Reason.NOT_CONFIRMED),
+    (ASSERTION_REJECTED, Reason.ASSERTION_REJECTED),
 )
 
 
@@ -215,6 +225,12 @@ class Rejection:
                 reason for sent_with, start, reason in _REASONS if code is sent_with and text.startswith(start)
             )
         return cls(text, next(matches, Reason.OTHER), retry_after(text) if code is Code.BUSY else 0.0)
+
+    @classmethod
+    def of_error(cls, error: Exception) -> Rejection:
+        """Classify an attempt that got no valid reply."""
+        is_certificate = isinstance(error, CertificateRejected)
+        return cls(str(error), Reason.CERTIFICATE_REJECTED if is_certificate else Reason.OTHER)
 
     def __str__(self) -> str:
         return self.text

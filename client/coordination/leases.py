@@ -38,6 +38,7 @@ from shardkv.client.errors import (
     OutcomeUnknown,
     ShardKVError,
     Unavailable,
+    with_certificate_reason,
 )
 from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
 from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
@@ -510,7 +511,8 @@ class LeaseKeepAlive:
             if isinstance(error, asyncio.CancelledError):
                 raise
             reason = operation.reason or "no reply in time"
-            raise DeadlineExceeded(f"{request.name}: not held before the timeout: {reason}") from None
+            late = DeadlineExceeded(f"{request.name}: not held before the timeout: {reason}")
+            raise with_certificate_reason(late, reason) from None
         if status != Status.OK:
             return False
         lease.extend(sent_at, fence)

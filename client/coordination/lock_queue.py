@@ -15,7 +15,14 @@ from functools import partial
 from random import Random
 
 from shardkv.client.coordination.certificate_rejections import CertificateRejections
-from shardkv.client.errors import BadRequest, Busy, ClerkClosed, DeadlineExceeded, PermissionDenied
+from shardkv.client.errors import (
+    BadRequest,
+    Busy,
+    ClerkClosed,
+    DeadlineExceeded,
+    PermissionDenied,
+    with_certificate_reason,
+)
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
@@ -126,7 +133,9 @@ class Place:
                 return result
             if not await retries.pause(result.retry_after):
                 text = f"{quoted(self._lock[0])}: not held before the timeout: {result}"
-                raise Busy(text, result.retry_after) if result.retry_after else DeadlineExceeded(text)
+                if result.retry_after:
+                    raise Busy(text, result.retry_after)
+                raise with_certificate_reason(DeadlineExceeded(text), result)
             if self._may_be_revoked:
                 # With a revoked certificate, a probe would block until the deadline. Retry instead, so that
                 # `certificate_rejections` sees further attempts.
@@ -212,7 +221,7 @@ class Place:
                 return QueueReply(Outcome.FIRST)
             if code is Code.BUSY:
                 return result.rejection
-            rejection = Rejection(result.reason)
+            rejection = Rejection(result.reason) if result.error is None else Rejection.of_error(result.error)
             if code is not Code.BAD_REQUEST:
                 client.router.on_call_failed(gid, address, result.leader, client.rng)
             if result.rejection.reason is Reason.UNKNOWN_METHOD:

@@ -19,6 +19,8 @@ from shardkv.client.errors import (
     ShardKVError,
     SnapshotExpired,
     busy_error,
+    with_certificate_reason,
+    with_reason,
 )
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
@@ -65,7 +67,8 @@ class Retriable(Exception):
         """The error for the caller if there is no time for another attempt."""
         if self._rejection is not None and self.retry_after:
             return busy_error(f"{subject}: {self}", self._rejection)
-        return DeadlineExceeded(f"{subject} before the timeout: {self}")
+        late = DeadlineExceeded(f"{subject} before the timeout: {self}")
+        return with_certificate_reason(late, self._rejection)
 
 
 class Redirected(Retriable):
@@ -134,10 +137,10 @@ class GroupCalls:
         if result.error is not None:
             self._on_failure(gid, result)
             kind = Retriable if result.error.was_sent else Redirected
-            raise kind(f"group {gid} does not answer: {result.reason}")
+            raise kind(f"group {gid} does not answer: {result.reason}", Rejection.of_error(result.error))
         match result.code:
             case Code.DENIED:
-                raise PermissionDenied(result.text)
+                raise with_reason(PermissionDenied(result.text), result.rejection.reason)
             case Code.OUT_OF_SPACE:
                 raise OutOfSpace(f"group {gid}: {result.text}")
             case Code.BAD_REQUEST if result.rejection.reason is Reason.UNKNOWN_METHOD:

@@ -213,13 +213,13 @@ class ReplyHandler:
         self._pending.append((operations, delivery))
         self._deliver_next()
 
-    def _explain(self, error: Exception) -> str:
+    def _explain(self, error: Exception) -> Rejection:
         """Describe an attempt without a reply. A replica that is down must not hide a rejected certificate."""
         if isinstance(error, CertificateRejected):
             self._certificate_rejection = str(error)
         elif self._certificate_rejection:
-            return f"{error}; {self._certificate_rejection}"
-        return str(error)
+            return Rejection(f"{error}; {self._certificate_rejection}", Reason.CERTIFICATE_REJECTED)
+        return Rejection.of_error(error)
 
     def _deliver_next(self) -> None:
         """Deliver one reply at a time, so its callers' next requests leave before the next reply wakes others.
@@ -266,7 +266,7 @@ class ReplyHandler:
     def _on_unanswered(
         self,
         operations: tuple[Operation, ...],
-        reason: str,
+        reason: Rejection,
         addresses: tuple[str, ...],
         address: str,
         was_sent: bool,

@@ -46,6 +46,8 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     Unavailable,
     error_for_status,
+    reason_of,
+    with_certificate_reason,
 )
 from shardkv.client.operations import (
     DETACHED,
@@ -62,6 +64,7 @@ from shardkv.client.transport.router import Router
 from shardkv.client.txn.participants import Attempt, Decision, PartSession, merge_bodies, span_of, split_to_fit
 from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
 from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import FIRST_KEY, PREPARE, PREPARE_FULL, SETTLE, MalformedFrame, Status
 from shardkv.wire.kv.transactions import (
     MAX_PART_KEYS,
@@ -348,7 +351,8 @@ class Coordinator:
                 break
             await asyncio.sleep(with_jitter(delay, self._rng))
             delay = next_delay(delay, OPTIONS.conflict_backoff_seconds)
-        raise DeadlineExceeded(f"the transaction was not done before the timeout: {state.reason}")
+        late = DeadlineExceeded(f"the transaction was not done before the timeout: {state.reason}")
+        raise with_certificate_reason(late, state.reason)
 
     async def _probe_unreachable_groups(self, state: CommitState, parts: list[Part], deadline: float) -> None:
         """Before locking any key, wait for a reply from each group whose last request went unanswered.
@@ -451,7 +455,8 @@ class Coordinator:
                 _, reply = await future
             return unpack_participant_reply(reply)
         except (ShardKVError, MalformedFrame) as error:
-            state.reason = str(error)
+            reason = reason_of(error) if isinstance(error, ShardKVError) else Reason.OTHER
+            state.reason = Rejection(str(error), reason)
             raise state.outcome_unknown_error() from None
 
     def _prepare(self, state: CommitState, parts: Iterable[tuple[int, Part]], deadline: float) -> None:
@@ -882,7 +887,8 @@ class CommitState:
         self.is_open = False  # Whether prepares were sent and the decision is not known yet.
         # The error with which a request for a part was rejected, if any.
         self.rejection: ShardKVError | None = None
-        self.reason = NO_REPLY_REASON  # The caller's error names it if the deadline passes now.
+        # The caller's error names this if the deadline passes now.
+        self.reason: str | Rejection = NO_REPLY_REASON
         self.give_up_at = 0.0  # The deadline of the queries.
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
@@ -932,7 +938,7 @@ class CommitState:
     def record_error(self, seq: int, operation: Operation, error: ShardKVError) -> None:
         """Record that a request for a part was rejected, or got no reply in time."""
         is_late = isinstance(error, DeadlineExceeded | Busy | Unavailable)
-        self.reason = str(error)
+        self.reason = Rejection(str(error), reason_of(error))
         if not isinstance(error, DeadlineExceeded | Unavailable):
             self.rejection = error
         may_be_applied = operation.outcome_unknown or (is_late and operation.sent)
@@ -973,6 +979,7 @@ class CommitState:
             return SessionExpired("the transaction was begun so long ago that the servers have forgotten it")
         attempt.is_claimed = True
         error = OutcomeUnknown(f"a transaction over several groups was begun, and {self.reason}")
+        with_certificate_reason(error, self.reason)
         spans = attempt.participants.spans
         primary_key = spans[0][0]
         error.claim = Claim(
@@ -987,7 +994,7 @@ class CommitState:
             self._fail(self.outcome_unknown_error())
         else:
             text = f"the transaction was not done before the timeout: {self.reason}"
-            self._fail(DeadlineExceeded(text))
+            self._fail(with_certificate_reason(DeadlineExceeded(text), self.reason))
 
     def report_task_result(self, task: asyncio.Task[tuple[int, bytes]]) -> None:
         """Notify the caller of the task's outcome, or that the clerk was closed during the transaction."""

@@ -6,7 +6,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.wire.calls import NEW_LEADER
+from shardkv.wire.calls import Reason
 
 
 async def list_nodes(controller: ControllerClient, timeout: float) -> pb.NodeList:
@@ -24,7 +24,7 @@ async def node_admin(controller: ControllerClient, request: pb.NodeAdminRequest,
     try:
         body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
     except ControllerUnavailable as error:
-        if NEW_LEADER not in str(error):
+        if error.reason is not Reason.NEW_LEADER:
             raise
         timeout += OPTIONS.unreachable_seconds
         body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)

@@ -55,10 +55,11 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
         PartlyDeleted,
         ShardKVError,
         Unavailable,
+        reason_of,
     )
     from shardkv.process.local_cluster import ClusterError, Interrupted
     from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
-    from shardkv.wire.rpc.dialer import SUSPECT_CERTIFICATE
+    from shardkv.wire.calls import Reason
 
     match error:
         case ControllerUnavailable(has_replied=True):
@@ -66,7 +67,7 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
                 f"{error}. `shardkv status` shows the controllers' problems, such as a missing majority",
                 UNREACHABLE,
             )
-        case ControllerUnavailable() if SUSPECT_CERTIFICATE in str(error):
+        case ControllerUnavailable(reason=Reason.CERTIFICATE_REJECTED):
             return str(error), UNREACHABLE
         case ControllerUnavailable():
             how = "(`shardkv up` on this machine)" if is_local else "or their nodes"
@@ -77,7 +78,9 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             return f"Busy: {error}", REJECTED
         case LockTimeout():
             return str(error), REJECTED
-        case Unavailable() | DeadlineExceeded() if not is_local or SUSPECT_CERTIFICATE in str(error):
+        case Unavailable() | DeadlineExceeded() if (
+            not is_local or reason_of(error) is Reason.CERTIFICATE_REJECTED
+        ):
             return f"{error}. `shardkv status` shows which processes reply", UNREACHABLE
         case Unavailable() | DeadlineExceeded():
             return (

@@ -17,7 +17,6 @@ from random import Random
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.errors import (
-    BadRequest,
     BeingRestored,
     Busy,
     ChangesLost,
@@ -32,6 +31,7 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     Unavailable,
     ValueTooLarge,
+    reason_of,
 )
 from shardkv.client.history import PastChange
 from shardkv.client.internal import ClerkInternals
@@ -41,7 +41,7 @@ from shardkv.client.watching import AsyncWatch
 from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.forwarding import Forwarder
-from shardkv.gateway.local_dialer import STALLED, CertificateLogin
+from shardkv.gateway.local_dialer import CertificateLogin
 from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import NEEDS_TOKEN, PRINCIPAL, Principal
 from shardkv.gateway.snapshots import GatewaySnapshots
@@ -79,7 +79,7 @@ def _as_call_failed(codes: Mapping[type[ShardKVError], ErrorCode] = ERROR_CODES)
     except ShardKVError as error:
         code = next((code for kind, code in codes.items() if isinstance(error, kind)), ErrorCode.REFUSED)
         wait = error.retry_after if isinstance(error, Busy) else 0.0
-        raise CallFailed(code, str(error), retry_after=wait) from error
+        raise CallFailed(code, str(error), retry_after=wait, cause=reason_of(error)) from error
     except ValueError as error:
         raise CallFailed(ErrorCode.REFUSED, str(error)) from error
 
@@ -228,10 +228,6 @@ class Gateway:
             try:
                 with self._pool.use(login) as clerk:
                     yield clerk
-            except BadRequest as error:
-                if STALLED in str(error):  # Another replica may be able to serve the watch.
-                    raise Unavailable(str(error)) from error
-                raise
             finally:
                 self._watches -= Counter([login])  # This also removes a count of zero.
 

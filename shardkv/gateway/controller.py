@@ -16,7 +16,15 @@ from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.server import ControllerServer
-from shardkv.wire.calls import ASSERTION_REJECTED, Code, Dialer, Unreachable, parse_reply, retry_after
+from shardkv.wire.calls import (
+    Code,
+    Dialer,
+    Reason,
+    Rejection,
+    Unreachable,
+    parse_reply,
+    retry_after,
+)
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util import backoff
 
@@ -105,7 +113,7 @@ class ControllerService(pb_grpc.ControllerServicer):
         text = body.decode(errors="replace")
         if code is Code.NOT_LEADER:
             raise NotLeader
-        if text == ASSERTION_REJECTED:
+        if Rejection.parse(code, text).reason is Reason.ASSERTION_REJECTED:
             raise _not_leader(leader)
         if code in (Code.BUSY, Code.OUT_OF_SPACE):  # The caller gets the same error as from the leader itself.
             raise Busy(text) if code is Code.BUSY else OutOfSpace(text)

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.forwarding import Forwarder
-from shardkv.gateway.local_dialer import NOT_FORWARDED
+from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
@@ -313,7 +313,7 @@ class _Execution:
             reply = await self._forwarder.call(
                 principal, target.gid, target.address, self._method, packed, remaining
             )
-            if reply != NOT_FORWARDED:
+            if not rejects_assertion(reply):
                 return reply
         if not (leader := target.address or await self._forwarder.leader_of(target.gid)):
             raise Unreachable("it has no leader", was_sent=False)

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import grpc
 
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
-from shardkv.wire.calls import busy_text
+from shardkv.wire.calls import Reason, busy_text
 from shardkv.wire.kv.frames import UNRECORDED_STATUSES, Status
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
@@ -135,12 +135,15 @@ class CallFailed(Exception):
         retry_after: float = 0.0,
         status: grpc.StatusCode | None = None,
         scope: Scope | None = None,
+        cause: Reason = Reason.OTHER,
     ) -> None:
         """`address` is the replica to call instead, and `retry_after` the seconds to wait. `status` overrides
-        the usual status code of the reason, and `scope` its usual scope.
+        the usual status code of the reason, and `scope` its usual scope. `cause` is the reason of a clerk's
+        error, which is not sent to the caller.
         """
         super().__init__(text)
         self.code, self.address, self.retry_after = code, address, retry_after
+        self.cause = cause
         self.status = status or GRPC_CODES[code]
         self.scope = scope or (Scope.REQUEST if code is ErrorCode.INVALID else Scope.CALL)
 

@@ -12,14 +12,16 @@ from collections.abc import Callable, Collection
 from math import inf
 
 from shardkv.wire.calls import (
-    ASSERTION_REJECTED,
     CALLS,
     LONG_POLLS,
     Code,
     Dialer,
     Handler,
+    Reason,
+    Rejection,
     ServerKind,
     Unreachable,
+    WatchStalled,
     ok_reply,
     reject,
 )
@@ -31,7 +33,13 @@ from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, rec
 # this one may be cut off. An election takes less time.
 MAX_STALL_SECONDS = 5.0
 STALLED = "this replica cannot reach the keys' leader: watch again at another one, with the last token"
-NOT_FORWARDED = reject(Code.DENIED, ASSERTION_REJECTED)  # The reply for a replica that rejects the assertion.
+
+
+def rejects_assertion(reply: bytes) -> bool:
+    """Whether a replica does not let this process call in the name of a user."""
+    if not reply or reply[0] != Code.DENIED:
+        return False
+    return Rejection.parse(Code.DENIED, reply[1:].decode(errors="replace")).reason is Reason.ASSERTION_REJECTED
 
 
 class CertificateLogin(UnvalidatedLogin):
@@ -65,20 +73,26 @@ class LocalDialer:
         if method != "kv.watch":
             return await self._call_group(address, method, payload, timeout)
         try:
-            return self._unless_stalled(await self._call_group(address, method, payload, timeout))
+            reply = await self._call_group(address, method, payload, timeout)
         except Unreachable:
-            if not self._note_rejection():
-                raise
-            return reject(Code.BAD_REQUEST, STALLED)
+            self._record_failed_poll()
+            raise
+        if reply[0] in (Code.RETRY, Code.STOPPED, Code.NOT_LEADER):
+            self._record_failed_poll()
+        else:
+            self._rejected_at = -inf
+        return reply
 
     async def _call_group(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if self._asserting is None:
             return await self._call_locally(address, method, payload, timeout)
         reply = await self._asserting.call(address, method, payload, timeout)
-        if reply != NOT_FORWARDED or (method != "kv.watch" and address not in self._own_addresses()):
+        if not rejects_assertion(reply) or (method != "kv.watch" and address not in self._own_addresses()):
             return reply
-        reply = await self._call_locally(address, method, payload, timeout)
-        return NOT_FORWARDED if reply[0] == Code.NOT_LEADER and method != "kv.watch" else reply
+        local_reply = await self._call_locally(address, method, payload, timeout)
+        if local_reply[0] == Code.NOT_LEADER and method != "kv.watch":
+            return reply  # A redirect would only lead back to the replica that rejects the assertion.
+        return local_reply
 
     async def _call_locally(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if address not in self._own_addresses():
@@ -102,20 +116,14 @@ class LocalDialer:
         except TimeoutError:
             raise Unreachable("this process did not reply in time") from None
 
-    def _unless_stalled(self, reply: bytes) -> bytes:
-        """Turn a retriable rejection of a watch into a final one once rejections have lasted too long."""
-        if reply[0] not in (Code.RETRY, Code.STOPPED, Code.NOT_LEADER):
-            self._rejected_at = -inf
-            return reply
-        return reject(Code.BAD_REQUEST, STALLED) if self._note_rejection() else reply
-
-    def _note_rejection(self) -> bool:
-        """Record that a poll has failed, and return whether polls have failed for too long."""
+    def _record_failed_poll(self) -> None:
+        """Record that a poll of a watch has failed. Raises WatchStalled once that has lasted too long."""
         now = asyncio.get_running_loop().time()
         if now - self._rejected_at > MAX_STALL_SECONDS:
             self._stalled_at = now
         self._rejected_at = now
-        return now - self._stalled_at >= MAX_STALL_SECONDS
+        if now - self._stalled_at >= MAX_STALL_SECONDS:
+            raise WatchStalled(STALLED)
 
     async def _serve(self, method: str, payload: bytes) -> bytes:
         rejection = self._authorizer.rejection(self._caller, method, payload)

@@ -23,7 +23,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, is_repetition
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.gateway.transactions import run_transaction
 from shardkv.server.group import GroupServer
-from shardkv.wire.calls import ASSERTION_REJECTED
+from shardkv.wire.calls import Reason
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import unpack_entry
 from shardkv.wire.kv.frames import (
@@ -169,7 +169,7 @@ class KVService(pb_grpc.KVServicer):
         try:
             token = await self._gateway.snapshots.open(request.start, request.end, max(call.remaining, 0.001))
         except CallFailed as error:
-            if ASSERTION_REJECTED in str(error):
+            if error.cause is Reason.ASSERTION_REJECTED:
                 await self._redirect_snapshot(request, context)
             raise
         return pb.OpenSnapshotReply(snapshot=token)

@@ -1,19 +1,22 @@
 """Commands warn on stderr of effects that are easy to miss, and give no advice that cannot help."""
 
 import asyncio
+from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
+from shardkv import AsyncShardClerk
 from shardkv.admin.errors import UNREACHABLE, explain_error
 from shardkv.cli.commands import history
 from shardkv.cli.main import main
 from shardkv.client.errors import Unavailable
-from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Retention
-from shardkv.wire.rpc.dialer import SUSPECT_CERTIFICATE
+from shardkv.wire.calls import CertificateRejected
+from tests.sim.loop import run as run_in_virtual_time
 
 
 def test_a_certificate_with_only_a_name_gets_a_warning(tmp_path) -> None:
@@ -44,6 +47,20 @@ def test_a_new_retention_rule_names_the_prefixes_that_it_drops(monkeypatch, pref
 
 @pytest.mark.parametrize("kind", [Unavailable, ControllerUnavailable])
 def test_a_suspect_certificate_is_no_reason_to_start_a_cluster(kind) -> None:
-    message, status = explain_error(kind(f"no controller replied ({SUSPECT_CERTIFICATE})"), is_local=True)
+    class Rejecting:
+        async def call(self, address, *call):
+            raise CertificateRejected(f"{address}: in any words", was_sent=False)
+
+        async def close(self): ...
+
+    async def fail():
+        if kind is ControllerUnavailable:
+            await ControllerClient(["c:1"], Rejecting(), Random(1)).query(None, 3)
+        async with AsyncShardClerk(["c:1"], dialer=Rejecting()) as clerk:
+            await clerk.get("key", timeout=3)
+
+    with pytest.raises(kind) as failed:
+        run_in_virtual_time(fail())
+    message, status = explain_error(failed.value, is_local=True)
     assert status == UNREACHABLE and "shardkv up" not in message
     assert "shardkv up" in explain_error(kind("no controller replied"), is_local=True)[0]

@@ -24,6 +24,13 @@ CONSTANTS = [
         calls.NOT_CONFIRMED,
         "this server is still asking the controllers whether its group is in the cluster: try again",
     ),
+    (calls.NEW_LEADER, "the controllers have a new leader, which waits for the nodes' heartbeats"),
+    (
+        calls.ASSERTION_REJECTED,
+        "a call of a user who has only a certificate cannot be forwarded, because the other replica runs an "
+        "older version, or this one's certificate is not valid for every process: finish the upgrade, or send "
+        "a token",
+    ),
     (calls.REJECTS_LOGIN, "rejects the login"),
     (upgrades.UPGRADE_FIRST, "upgrade all servers first"),
     (
@@ -75,6 +82,8 @@ RELEASED_REJECTIONS = [
     (Code.BAD_REQUEST, f"{calls.DATA_IS_LOST}, and other groups have its shards", Reason.DATA_IS_LOST, 0.0),
     (Code.DENIED, calls.WRONG_LOGIN, Reason.WRONG_LOGIN, 0.0),
     (Code.DENIED, f"refused: {calls.USERS_NOT_LOADED}", Reason.USERS_NOT_LOADED, 0.0),
+    (Code.DENIED, calls.ASSERTION_REJECTED, Reason.ASSERTION_REJECTED, 0.0),
+    (Code.BUSY, calls.NEW_LEADER, Reason.NEW_LEADER, 0.0),
     (Code.RETRY, calls.USERS_NOT_LOADED, Reason.USERS_NOT_LOADED, 0.0),
     (Code.BAD_REQUEST, "a group has no call 'kv.watch'", Reason.UNKNOWN_METHOD, 0.0),
     (

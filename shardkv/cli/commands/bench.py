@@ -29,6 +29,7 @@ from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.cli.ttl_options import TTL_SECONDS
 from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
+from shardkv.client.errors import with_certificate_reason
 from shardkv.load.driver import LoadPlan, clear
 from shardkv.load.plot import plot
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults
@@ -382,7 +383,7 @@ def _query_map(controllers: str | None, timeout: float) -> Config:
     try:
         return with_session(controllers, lambda session: session.controller.query(None, timeout))
     except ControllerUnavailable as error:
-        raise Unavailable(str(error)) from None
+        raise with_certificate_reason(Unavailable(str(error)), error) from None
 
 
 def _restore_map(controllers: str | None, before: Config, timeout: float, output: str) -> None:
