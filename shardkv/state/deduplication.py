@@ -36,18 +36,17 @@ class SessionStore:
     def __init__(self, batch: WriteBatch) -> None:
         """`batch` is the state machine's batch, which is reused for as long as the machine exists."""
         self._batch = batch
-        self._cache: dict[tuple[int, bytes], SessionEntry] = {}
-        self._changed: set[tuple[int, bytes]] = set()
+        self._cache: dict[tuple[int, bytes], SessionEntry] = {}  # The keys are (shard, session).
+        self._changed: set[tuple[int, bytes]] = set()  # The cached entries that the batch does not have yet.
         self._deleted: list[bytes] = []  # Keys that were deleted since the last compaction request.
 
     def find(self, descriptor: ShardDescriptor, session: bytes) -> SessionEntry | None:
         """The session entry, if there is one. A caller that changes it must call `touch`."""
         cache_key = descriptor.shard, session
         # Bypass the cache while entries are being copied: the other shard may still change them, and a
-        # restarted replica would read the new state.
-        session_entry = (
-            self._cache.get(cache_key) if not descriptor.session_source or cache_key in self._changed else None
-        )
+        # restarted replica would read the new state. But a changed entry exists only in the cache.
+        may_use_cache = not descriptor.session_source or cache_key in self._changed
+        session_entry = self._cache.get(cache_key) if may_use_cache else None
         if session_entry is None:
             stored = self._batch.get(session_key(descriptor.shard, session))
             if descriptor.session_source:

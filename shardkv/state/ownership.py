@@ -189,15 +189,16 @@ class ShardDescriptor(KeyRange):
         """
         if not self.queue or self.peer is None or self.queue[0].peer is None:
             return False
-        following, back = self.queue[0], self.queue[0].peer
-        same = (back.gid, back.joined) == (self.peer.gid, self.peer.joined)
+        following = self.queue[0]
+        next_peer = self.queue[0].peer
+        is_same_peer = (next_peer.gid, next_peer.joined) == (self.peer.gid, self.peer.joined)
         if self.state is State.PULLING:
-            return same and following.event is Event.LOST
+            return is_same_peer and following.event is Event.LOST
         is_migrating_out = self.state in (State.LENDING, State.FROZEN)
         unchanged = (following.start, following.end) == (self.start, self.end)
         return (
             is_migrating_out
-            and same
+            and is_same_peer
             and unchanged
             and following.foreign_change <= self.epoch
             and following.event is Event.GAINED
@@ -338,7 +339,9 @@ class Ownership:
 
     def is_other(self, gid: Gid, joined: int) -> bool:
         """Whether that group is certainly not this one. If `is_us` is false too, it is not yet known."""
-        return gid != self.gid or (joined <= self.foreign_joins_through and not self.is_us(gid, joined))
+        if gid != self.gid:
+            return True
+        return joined <= self.foreign_joins_through and not self.is_us(gid, joined)
 
     def learn(self, change: Change) -> list[Effect]:
         """Queue the events of the next configuration for our shards, and fire those that can fire."""
@@ -509,7 +512,8 @@ class Ownership:
         descriptor = self._fire(shard, epoch, Event.EMPTIED)
         if descriptor is None:
             return []
-        descriptor.served_epoch, descriptor.floors = epoch, self._floors_of_empty_shard()
+        descriptor.served_epoch = epoch
+        descriptor.floors = self._floors_of_empty_shard()
         descriptor.peer, descriptor.cursor, descriptor.attempt, descriptor.given_up = None, START, 0, ()
         return [DropShard(shard, descriptor.start, descriptor.end), *self._drain()]
 
@@ -519,20 +523,17 @@ class Ownership:
         if descriptor is None:
             return []
         drop = DropShard(shard, descriptor.start, descriptor.end)
-        descriptor.peer, descriptor.journal_length, descriptor.attempt, descriptor.start, descriptor.end = (
-            None,
-            0,
-            0,
-            b"",
-            b"",
-        )
+        descriptor.peer = None
+        descriptor.journal_length = descriptor.attempt = 0
+        descriptor.start = descriptor.end = b""
         return [drop, *self._drain()]
 
     def release_restore_lock(self, shard: ShardId) -> list[Effect]:
         """Release a shard's restore lock, and fire the events that waited for that."""
         descriptor = self.descriptors[shard]
         assert descriptor.restore_lock is not None, "the caller has checked that the shard is locked"
-        descriptor.restore_generation, descriptor.restore_lock = descriptor.restore_lock.generation, None
+        descriptor.restore_generation = descriptor.restore_lock.generation
+        descriptor.restore_lock = None
         descriptor.grace_until_ms = self.grace_until_ms
         self.changed.add(shard)
         return self._drain()
@@ -540,11 +541,9 @@ class Ownership:
     def continue_session_copy(self, shard: ShardId, start: bytes) -> list[Effect]:
         """Copy a page of session entries, from `start` on. No effects for a repeated or out-of-order step."""
         descriptor = self.descriptors.get(shard)
-        return (
-            [CopySessions(shard)]
-            if descriptor is not None and descriptor.session_source and descriptor.session_cursor == start
-            else []
-        )
+        if descriptor is None or not descriptor.session_source or descriptor.session_cursor != start:
+            return []
+        return [CopySessions(shard)]
 
     def finish_session_copy(self, shard: ShardId) -> list[Effect]:
         """Finish the session copy after a split or merge, and fire the events that waited for that."""
@@ -691,7 +690,8 @@ class Ownership:
                 # The higher epoch marks older copies of either half as outdated.
                 descriptor.end, descriptor.epoch = right.end, max(descriptor.epoch, right.epoch)
                 descriptor.grace_until_ms = max(descriptor.grace_until_ms, right.grace_until_ms)
-                descriptor.floors, right.floors = join_floors(descriptor.floors, right.floors, right.start), ()
+                descriptor.floors = join_floors(descriptor.floors, right.floors, right.start)
+                right.floors = ()
                 right.start = right.end = b""
                 descriptor.session_source, descriptor.merges_sessions = right.shard, True
                 occupied.add_session_source(right.shard)

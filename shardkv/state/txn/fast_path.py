@@ -2,6 +2,8 @@
 
 It produces the same replies and stored bytes as the general rules in `participant.py`, and falls back to those
 for every other request. Without it, cross-group transactions cost 1.6 to 2.0 times the server CPU.
+
+Its two functions are long on purpose: they run for every participant, where each further call would show.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ from shardkv.wire.kv.transactions import (
 )
 
 COMMIT = bytes([ResolveAction.COMMIT])
-VOTED_YES, RESOLVED = OK_PREFIX + bytes([ParticipantStatus.YES]), OK_PREFIX + bytes([ParticipantStatus.SETTLED])
+VOTED_YES = OK_PREFIX + bytes([ParticipantStatus.YES])
+RESOLVED = OK_PREFIX + bytes([ParticipantStatus.SETTLED])
 # The end of a stored participant's header: the counts of writes, reads and ranges.
 COUNTS = struct.Struct("<HHH")
 # A prepare request begins with the same fields as a stored participant has after its state byte. This is their
@@ -50,53 +53,67 @@ ParsedPrepare = tuple[int, int, int, list[bytes], list[bytes], PackedPrepared]
 
 
 def parse_prepare(value: bytes) -> ParsedPrepare | None:  # Hot path: runs per participant.
-    """Parse a prepare request. None if it is malformed or not eligible for the fast path."""
+    """Parse a prepare request (`wire/kv/transactions.py`). None if it is malformed or not eligible."""
+    # The participant list comes first: two lengths (u32) for each participant, and then their boundaries.
     if len(value) < PREPARE_HEADER.size:
         return None
-    issued_ms, first, count, size = PREPARE_HEADER.unpack_from(value)
-    end, lengths_end = PREPARE_HEADER.size + size, PREPARE_HEADER.size + 8 * count
-    if not 0 < count <= MAX_PARTS or first >> 63 or end < lengths_end or len(value) < end + HEADER.size:
+    issued_ms, first, count, list_bytes = PREPARE_HEADER.unpack_from(value)
+    list_lengths_end = PREPARE_HEADER.size + 8 * count
+    list_end = PREPARE_HEADER.size + list_bytes
+    if (
+        not 0 < count <= MAX_PARTS
+        or first >> 63
+        or list_end < list_lengths_end
+        or len(value) < list_end + HEADER.size
+    ):
         return None
-    expectations, ranges, writes = HEADER.unpack_from(value, end)
-    keys, kinds = expectations + writes, end + HEADER.size
-    offset = kinds + 9 * keys
-    # An expectation with a value has the same kind byte as a put, 1, so one count checks both.
+
+    # The body follows: a kind (u8) for each key, two lengths (u32) for each, and then each key and its value.
+    expectations, ranges, writes = HEADER.unpack_from(value, list_end)
+    keys = expectations + writes
+    kinds_at = list_end + HEADER.size
+    offset = kinds_at + 9 * keys
     if (
         ranges
         or expectations > MAX_BATCHED_VALUES
         or not 0 < keys <= MAX_PART_KEYS
         or offset > len(value)
-        or value.count(PUT, kinds, kinds + keys) != keys
-        or sum(array("I", value[PREPARE_HEADER.size : lengths_end])) != end - lengths_end
+        # An expectation with a value has the same kind byte as a put, 1, so one count checks both.
+        or value.count(PUT, kinds_at, kinds_at + keys) != keys
+        or sum(array("I", value[PREPARE_HEADER.size : list_lengths_end])) != list_end - list_lengths_end
     ):
         return None
     strings: list[bytes] = []
-    for length in array("I", value[kinds + keys : offset]):
+    for length in array("I", value[kinds_at + keys : offset]):
         strings.append(value[offset : offset + length])
         offset += length
     first_write = 2 * expectations
-    read, expected = strings[:first_write:2], strings[1:first_write:2]
-    written, new = strings[first_write::2], strings[first_write + 1 :: 2]
+    compared = strings[:first_write:2]
+    expected = strings[1:first_write:2]
+    written = strings[first_write::2]
+    new_values = strings[first_write + 1 :: 2]
     if (
         offset != len(value)
-        or b"" in read
+        or b"" in compared
         or b"" in written
         or (expected and max(map(len, expected)) > MAX_INLINE_VALUE_BYTES)
         or (writes > 1 and len(set(written)) != writes)
     ):
         return None
-    reads = [key for key in (read if expectations < 2 else dict.fromkeys(read)) if key not in written]
+
+    distinct_compared = compared if expectations < 2 else dict.fromkeys(compared)
+    reads = [key for key in distinct_compared if key not in written]
     names = reads + written
     packed = PackedPrepared(
         value[:SHARED_HEADER_BYTES] + COUNTS.pack(writes, len(reads), 0),
-        value[PREPARE_HEADER.size : lengths_end] + array("I", map(len, names)).tobytes(),
-        b"".join((value[lengths_end:end], *names)),
+        value[PREPARE_HEADER.size : list_lengths_end] + array("I", map(len, names)).tobytes(),
+        b"".join((value[list_lengths_end:list_end], *names)),
         reads,
         written,
-        new,
-        sum(map(len, new)),
+        new_values,
+        sum(map(len, new_values)),
     )
-    return issued_ms, first, first + count, read, expected, packed
+    return issued_ms, first, first + count, compared, expected, packed
 
 
 def apply_fast_path(  # Hot path: runs twice per participant.
@@ -113,13 +130,12 @@ def apply_fast_path(  # Hot path: runs twice per participant.
     `apply_one(number, kind, value)` applies a request by the general rules, and returns its reply.
     """
     participants, store, _ = primary
-    start, end, resolved = descriptor.start, descriptor.end, RESOLVED + descriptor.end
-    session, acked_below, changes, lock_table = (
-        section.session,
-        section.acked_below,
-        batch.changes,
-        participants.lock_table,
-    )
+    start, end = descriptor.start, descriptor.end
+    session, acked_below = section.session, section.acked_below
+    changes = batch.changes
+    lock_table = participants.lock_table
+    resolved = RESOLVED + descriptor.end
+    # This is `layout.participant_key` without the number.
     prefix = b"t" + descriptor.shard.to_bytes(8, "big") + session
     requests = [
         parse_prepare(value) if kind == PREPARE else None
@@ -128,18 +144,20 @@ def apply_fast_path(  # Hot path: runs twice per participant.
     # The values that the next few participants compare. They may be large, so only a few are read at a time.
     stored: dict[bytes, bytes | None] = {}
     prefetched_to = 0  # The position of the first participant whose values are not in `stored`.
-    all_keys = [
-        name for request in requests if request is not None for name in (*request[5].reads, *request[5].writes)
-    ]
+    all_keys: list[bytes] = []
+    for request in requests:
+        if request is not None:
+            packed = request[5]
+            all_keys += packed.reads
+            all_keys += packed.writes
     # This nearly always holds, and saves a check per participant.
     all_in_shard = bool(all_keys) and descriptor.contains_all(all_keys)
-    by_number, session_entry, has_ttls = (
-        participants.of_session(session),
-        store.find_session(session),
-        expiry.has_ttls(descriptor),
-    )
+    by_number = participants.of_session(session)
+    session_entry = store.find_session(session)
+    has_ttls = expiry.has_ttls(descriptor)
     replies: list[bytes] = []
-    used_ms, yes_votes = -1, 0  # `used_ms` is the issue time with which the session entry was last touched.
+    yes_votes = 0
+    used_ms = -1  # The issue time with which the session entry was last touched.
     for at, (number, kind, key, value, request) in enumerate(
         zip(section.seqs, section.kinds, section.keys, section.values, requests, strict=True)
     ):
@@ -147,9 +165,10 @@ def apply_fast_path(  # Hot path: runs twice per participant.
             items: list[bytes] = []
             for upcoming in islice(requests, at, None):
                 if upcoming is not None:
-                    if len(items) + len(upcoming[3]) > MAX_BATCHED_VALUES:
+                    compared = upcoming[3]
+                    if len(items) + len(compared) > MAX_BATCHED_VALUES:
                         break
-                    items += [b"d" + name for name in upcoming[3]]
+                    items += [b"d" + name for name in compared]
                 prefetched_to += 1
             stored = dict(zip(items, batch.get_many(items), strict=True)) if items else {}
         if context.charged_bytes + store.charged_bytes > FRAME_BYTES:
@@ -159,24 +178,29 @@ def apply_fast_path(  # Hot path: runs twice per participant.
             replies.append(WRONG_SHARD)
             continue
         if request is not None:
-            issued_ms, first, last, read, expected, packed = request
+            issued_ms, first, last, compared, expected, packed = request
             reads, written = packed.reads, packed.writes
+            # These are the conditions under which `participant.prepare` votes yes. It handles all other cases.
             if (
-                session_entry is not None
+                first <= number < last
+                # The participant has no status yet.
+                and session_entry is not None
                 and session_entry.acked_below <= number
-                and first <= number < last
                 and number not in by_number
                 and not session_entry.empty_seqs
                 and number not in session_entry.replies
+                # It is within the limits, lies in this shard, and is not too old.
                 and len(session_entry.replies) < MAX_SEQ_WINDOW
                 and participants.has_space(PARTICIPANT_OVERHEAD_BYTES + len(value))
                 and (all_in_shard or descriptor.contains_all(reads + written))
                 and (issued_ms == used_ms or store.may_begin(issued_ms))
+                # Its reads are valid. An earlier request may have changed a value since it was prefetched.
                 and expected
                 == values_in(
-                    [changes[item] if (item := b"d" + name) in changes else stored[item] for name in read],
+                    [changes[item] if (item := b"d" + name) in changes else stored[item] for name in compared],
                     batch.has_versions,
                 )
+                # This comes last, because it locks the keys if they are free.
                 and lock_table.try_lock(written, reads)
             ):
                 if issued_ms != used_ms:
@@ -187,7 +211,8 @@ def apply_fast_path(  # Hot path: runs twice per participant.
                     by_number = participants.of_session(session)
                 by_number[number] = packed
                 participants.bytes += PARTICIPANT_OVERHEAD_BYTES + len(packed.names) + packed.value_bytes
-                changes[prefix + number.to_bytes(8, "big")] = encoded = packed.encode()
+                encoded = packed.encode()
+                changes[prefix + number.to_bytes(8, "big")] = encoded
                 store.charged_bytes += sum(map(len, expected)) + len(encoded)
                 replies.append(VOTED_YES)
                 yes_votes += 1
@@ -197,22 +222,21 @@ def apply_fast_path(  # Hot path: runs twice per participant.
             if isinstance(participant, Participant):
                 participant = PackedPrepared.from_participant(participant)
             if isinstance(participant, PackedPrepared):
-                written, new, size = participant.writes, participant.values, participant.value_bytes
-                batch.write(written, new)
-                lock_table.remove(written, participant.reads, ())
-                changes[prefix + number.to_bytes(8, "big")] = encoded = participant.encode_committed()
+                batch.write(participant.writes, participant.values)
+                lock_table.remove(participant.writes, participant.reads, ())
+                encoded = participant.encode_committed()
+                changes[prefix + number.to_bytes(8, "big")] = encoded
                 by_number[number] = PackedCommitted(
                     encoded, PARTICIPANT_OVERHEAD_BYTES + len(participant.names)
                 )
-                participants.bytes -= size
-                store.charged_bytes += size + len(encoded)
+                participants.bytes -= participant.value_bytes
+                store.charged_bytes += participant.value_bytes + len(encoded)
                 replies.append(resolved)
                 continue
         replies.append(apply_one(number, kind, value))
-        by_number, session_entry, has_ttls = (
-            participants.of_session(session),
-            store.find_session(session),
-            expiry.has_ttls(descriptor),
-        )
+        # The general rules may have changed these three.
+        by_number = participants.of_session(session)
+        session_entry = store.find_session(session)
+        has_ttls = expiry.has_ttls(descriptor)
     participants.prune_session(session)
     return replies, yes_votes

@@ -67,13 +67,11 @@ class GroupShardStore:
         descriptor: ShardDescriptor,
         max_value: int = 0,
     ) -> None:
-        self._batch, self._sessions, self._clock, self._expiry, self._descriptor = (
-            batch,
-            sessions,
-            clock,
-            expiry,
-            descriptor,
-        )
+        self._batch = batch
+        self._sessions = sessions
+        self._clock = clock
+        self._expiry = expiry
+        self._descriptor = descriptor
         self.max_value = max_value
         self._is_migrating_out = descriptor.state is State.LENDING
         self.changed: dict[bytes, None] = {}  # An ordered set of engine keys.
@@ -109,11 +107,12 @@ class GroupShardStore:
 
     def save(self, participant: Participant) -> None:
         item = layout.participant_key(self._descriptor.shard, participant.session, participant.number)
-        self._batch.put(item, encoded := participant.encode())
+        encoded = participant.encode()
+        self._batch.put(item, encoded)
         self._count_change(item, encoded)
 
     def delete(self, session: bytes, numbers: Sequence[int]) -> None:
-        prefix = layout.participant_key(self._descriptor.shard, session, 0)[:-8]
+        prefix = layout.participant_key(self._descriptor.shard, session, 0)[:-8]  # This cuts off the number.
         deletions = dict.fromkeys([prefix + number.to_bytes(8, "big") for number in numbers])
         self._batch.changes.update(deletions)
         if self._is_migrating_out:
@@ -160,9 +159,9 @@ class GroupParticipants:
         self._expiry, self._barriers = expiry, barriers
         self.by_shard: dict[int, ShardParticipants] = {}  # Shards without participants have no entry.
         self.votes: Counter[int] = Counter()  # Votes by status since the process started, for metrics.
-        for shard in sorted(
-            {layout.parse_participant_key(item)[0] for item, _ in batch.scan(*layout.ALL_PARTICIPANTS)}
-        ):
+        stored = batch.scan(*layout.ALL_PARTICIPANTS)
+        shards = {layout.parse_participant_key(item)[0] for item, _ in stored}
+        for shard in sorted(shards):
             descriptor = ownership.descriptors.get(shard)
             if descriptor is not None and descriptor.state not in (State.ABSENT, State.PULLING):
                 self.load_shard(shard)
@@ -201,14 +200,13 @@ class GroupParticipants:
 
     def apply(self, descriptor: ShardDescriptor, section: Section, context: WriteContext) -> list[bytes]:
         """Apply a section of prepare and resolve requests, from a clerk or a leader. Returns the replies."""
-        participants, store = (
-            self.by_shard.get(descriptor.shard) or ShardParticipants(),
-            self._store(descriptor, context.max_value),
-        )
+        participants = self.by_shard.get(descriptor.shard) or ShardParticipants()
+        store = self._store(descriptor, context.max_value)
         primary = ParticipantShard(participants, store, descriptor)
         self._expiry.retry_parked()
 
         def apply_one(number: int, kind: int, value: bytes) -> bytes:
+            """Apply one request by the general rules."""
             try:
                 if kind == SETTLE:
                     return OK_PREFIX + _resolve(primary, section.session, number, value)
@@ -226,16 +224,15 @@ class GroupParticipants:
             )
             self.votes[ParticipantStatus.YES] += yes_votes
         else:
-            replies = [
-                NOT_ANSWERED
-                if context.charged_bytes + store.charged_bytes > FRAME_BYTES
-                else apply_one(number, kind, value)
-                if descriptor.contains(key)
-                else WRONG_SHARD
-                for number, kind, key, value in zip(
-                    section.seqs, section.kinds, section.keys, section.values, strict=True
-                )
-            ]
+            replies = []
+            requests = zip(section.seqs, section.kinds, section.keys, section.values, strict=True)
+            for number, kind, key, value in requests:
+                if context.charged_bytes + store.charged_bytes > FRAME_BYTES:
+                    replies.append(NOT_ANSWERED)  # The frame has used up its work budget.
+                elif not descriptor.contains(key):
+                    replies.append(WRONG_SHARD)
+                else:
+                    replies.append(apply_one(number, kind, value))
         context.charged_bytes += store.charged_bytes
         self._set_participants(descriptor.shard, participants)
         self._journal_changes(descriptor, store)
@@ -253,13 +250,11 @@ class GroupParticipants:
 
     def load_shard(self, shard: int) -> None:
         """Load a shard's participants from the batch and the engine, at startup or after a migration."""
-        found = self._batch.scan(*layout.participant_range(shard))
-        self._set_participants(
-            shard,
-            ShardParticipants(
-                Participant.decode(*layout.parse_participant_key(item)[1:], value) for item, value in found
-            ),
-        )
+        participants = ShardParticipants()
+        for item, stored in self._batch.scan(*layout.participant_range(shard)):
+            _, session, number = layout.parse_participant_key(item)
+            participants.add(Participant.decode(session, number, stored))
+        self._set_participants(shard, participants)
 
     def journal_shard(self, shard: int) -> None:
         """Journal the shard's participants when a migration begins, because the bulk copy omits them."""
@@ -277,18 +272,19 @@ class GroupParticipants:
         self.by_shard.pop(shard, None)
 
     def split(self, shard: int, other: int, at: bytes) -> None:
-        if (participants := self.by_shard.get(shard)) is not None:
-            descriptors, above = self._ownership.descriptors, ShardParticipants()
+        participants = self.by_shard.get(shard)
+        if participants is not None:
+            descriptors = self._ownership.descriptors
+            above = ShardParticipants()
             participants.split(self._store(descriptors[shard]), above, self._store(descriptors[other]), at)
             self._set_participants(shard, participants)
             self._set_participants(other, above)
 
     def merge(self, shard: int, other: int) -> None:
-        if (theirs := self.by_shard.get(other)) is not None:
-            descriptors, participants = (
-                self._ownership.descriptors,
-                self.by_shard.get(shard) or ShardParticipants(),
-            )
+        theirs = self.by_shard.get(other)
+        if theirs is not None:
+            descriptors = self._ownership.descriptors
+            participants = self.by_shard.get(shard) or ShardParticipants()
             participants.merge(self._store(descriptors[shard]), theirs, self._store(descriptors[other]))
             self._set_participants(shard, participants)
             self._set_participants(other, theirs)
@@ -306,15 +302,16 @@ class GroupParticipants:
         context: WriteContext,
     ) -> bytes:
         """Validate a prepare request, find its shards, and vote. Raises MalformedFrame, _BeingRestored."""
-        request, is_full = unpack_prepare(value), kind == PREPARE_FULL
+        request = unpack_prepare(value)
+        is_full = kind == PREPARE_FULL
         if section.session == NO_SESSION:
             raise MalformedFrame("a participant needs a session")
         if number not in request.participants.numbers:
             raise MalformedFrame("the participant's number is not in the participant list")
-        body, others = (
-            unpack_at_level(request.packed_body, is_full, self._expiry.level),
-            list[ShardDescriptor](),
-        )
+        body = unpack_at_level(request.packed_body, is_full, self._expiry.level)
+
+        # Only a participant in the full format may also have keys in other shards of this group.
+        others: list[ShardDescriptor] = []
         is_local = lies_in(body, descriptor)
         if not is_local and is_full:
             descriptors = context.shards_of(body) or []
@@ -322,7 +319,8 @@ class GroupParticipants:
                 raise MalformedFrame("the participant has no key in the shard of its primary key")
             if any(other.restore_lock is not None for other in descriptors):
                 raise _BeingRestored
-            is_local, others = bool(descriptors), [other for other in descriptors if other is not descriptor]
+            is_local = bool(descriptors)
+            others = [other for other in descriptors if other is not descriptor]
         stores = [(other, self._store(other, context.max_value)) for other in others]
         shards = [primary] if is_local else []
         shards += [

@@ -88,6 +88,7 @@ class Participant:
         named = [*self.reads, *self.writes, *filter(None, self.writes.values())]
         if self.ranges:
             named += chain(*self.ranges)
+        # The packed list begins with 8 bytes of lengths for each participant, which do not count.
         self.size = (
             PARTICIPANT_OVERHEAD_BYTES
             + len(self.participant_list.packed)
@@ -98,7 +99,9 @@ class Participant:
     def mark_committed(self) -> None:  # Hot path: runs per participant.
         """Mark it as committed and drop its values, after its writes were applied."""
         self.size -= sum(map(len, filter(None, self.writes.values())))
-        self.writes, self.ttls_ms, self.state = dict.fromkeys(self.writes), {}, ParticipantState.COMMITTED
+        self.writes = dict.fromkeys(self.writes)
+        self.ttls_ms = {}
+        self.state = ParticipantState.COMMITTED
 
     @property
     def first_key(self) -> bytes:
@@ -120,7 +123,13 @@ class Participant:
         return replace(self, writes=writes, reads=reads, ranges=ranges, ttls_ms=ttls_ms)
 
     def encode(self) -> bytes:
-        """The bytes to store under the participant's shard, session and number."""
+        """The bytes to store under the participant's shard, session and number.
+
+            HEADER | a tag (u8) for each write | the length (u32) of each string | the strings
+
+        The strings are the start and the end of each span in the participant list, the same for each range, the
+        read keys, the written keys, and their values. The participant list is already packed like that.
+        """
         writes, reads, ranges, ttls_ms = self.writes, self.reads, self.ranges, self.ttls_ms
         values, participant_list = writes.values(), self.participant_list
         count, spans = participant_list.count, participant_list.packed
@@ -130,51 +139,54 @@ class Participant:
         )
         strings = [*chain(*ranges), *reads, *writes]
         if ttls_ms:
-            tags = bytes(
-                DELETED
-                if value is None
-                else (KEEPS_DEADLINE if ttls_ms[key] == KEEP_DEADLINE else HAS_TTL)
-                if key in ttls_ms
-                else NO_TTL
-                for key, value in writes.items()
-            )
-            strings += [
-                pack_ttl(ttls_ms[key]) + (value or b"") if tag == HAS_TTL else value or b""
-                for tag, (key, value) in zip(tags, writes.items(), strict=True)
-            ]
+            tags = bytearray()
+            for key, value in writes.items():
+                if value is None:
+                    tags.append(DELETED)
+                elif key not in ttls_ms:
+                    tags.append(NO_TTL)
+                elif ttls_ms[key] == KEEP_DEADLINE:
+                    tags.append(KEEPS_DEADLINE)
+                else:
+                    tags.append(HAS_TTL)
+                    value = pack_ttl(ttls_ms[key]) + value
+                strings.append(value or b"")
         else:
-            tags = bytes([value is None for value in values])  # False is `NO_TTL`, and True is `DELETED`.
+            tags = bytearray([DELETED if value is None else NO_TTL for value in values])
             strings += [value or b"" for value in values]
         lengths = array("I", map(len, strings)).tobytes()
-        return b"".join((header, tags, spans[: 8 * count], lengths, spans[8 * count :], *strings))
+        span_lengths, span_strings = spans[: 8 * count], spans[8 * count :]
+        return b"".join((header, tags, span_lengths, lengths, span_strings, *strings))
 
     @classmethod
     def decode(cls, session: bytes, number: int, data: bytes) -> Participant:
-        state, issued_ms, first, spans, writes, reads, ranges = HEADER.unpack_from(data)
-        tags = data[HEADER.size : HEADER.size + writes]
-        strings = iter(
-            unpack_strings(data, 2 * spans + 2 * ranges + reads + 2 * writes, HEADER.size + writes, len(data))
-        )
-        participant_list = ParticipantList(first, tuple((next(strings), next(strings)) for _ in range(spans)))
-        pieces = tuple((next(strings), next(strings)) for _ in range(ranges))
-        read = tuple(next(strings) for _ in range(reads))
-        keys = [next(strings) for _ in range(writes)]
-        written, ttls_ms = dict[bytes, bytes | None](), dict[bytes, int]()
-        for key, tag, value in zip(keys, tags, strings, strict=True):
+        state, issued_ms, first, span_count, write_count, read_count, range_count = HEADER.unpack_from(data)
+        tags_end = HEADER.size + write_count
+        tags = data[HEADER.size : tags_end]
+        string_count = 2 * span_count + 2 * range_count + read_count + 2 * write_count
+        strings = iter(unpack_strings(data, string_count, tags_end, len(data)))
+        spans = tuple((next(strings), next(strings)) for _ in range(span_count))
+        ranges = tuple((next(strings), next(strings)) for _ in range(range_count))
+        reads = tuple(next(strings) for _ in range(read_count))
+        keys = [next(strings) for _ in range(write_count)]
+        writes: dict[bytes, bytes | None] = {}
+        ttls_ms: dict[bytes, int] = {}
+        for key, tag, value in zip(keys, tags, strings, strict=True):  # The remaining strings are the values.
             if tag == KEEPS_DEADLINE:
                 ttls_ms[key] = KEEP_DEADLINE
             elif tag == HAS_TTL:
-                ttls_ms[key], value = unpack_ttl(value[: TTL.size]), value[TTL.size :]
-            written[key] = None if tag == DELETED else value
+                ttls_ms[key] = unpack_ttl(value[: TTL.size])
+                value = value[TTL.size :]
+            writes[key] = None if tag == DELETED else value
         return cls(
             session,
             number,
-            participant_list,
+            ParticipantList(first, spans),
             issued_ms,
             ParticipantState(state),
-            written,
-            read,
-            pieces,
+            writes,
+            reads,
+            ranges,
             ttls_ms,
         )
 
@@ -202,25 +214,19 @@ class PackedPrepared:
         """Pack a participant for its commit. None unless it is prepared and only puts or deletes keys."""
         if participant.state is not PREPARED or participant.ttls_ms or participant.ranges:
             return None
-        participant_list, reads, writes, values = (
-            participant.participant_list,
-            list(participant.reads),
-            list(participant.writes),
-            list(participant.writes.values()),
-        )
-        names, spans, at = reads + writes, participant_list.packed, 8 * participant_list.count
+        reads = list(participant.reads)
+        writes = list(participant.writes)
+        values = list(participant.writes.values())
+        keys = reads + writes
+        participant_list = participant.participant_list
+        count, spans = participant_list.count, participant_list.packed
+        span_lengths, span_strings = spans[: 8 * count], spans[8 * count :]
+        issued_ms = participant.issued_ms
+        header = HEADER.pack(1, issued_ms, participant_list.first, count, len(writes), len(reads), 0)
         return cls(
-            HEADER.pack(
-                1,
-                participant.issued_ms,
-                participant_list.first,
-                participant_list.count,
-                len(writes),
-                len(reads),
-                0,
-            )[1:],
-            spans[:at] + array("I", map(len, names)).tobytes(),
-            b"".join((spans[at:], *names)),
+            header[1:],
+            span_lengths + array("I", map(len, keys)).tobytes(),
+            b"".join((span_strings, *keys)),
             reads,
             writes,
             values,
@@ -237,17 +243,19 @@ class PackedPrepared:
         Do not call this on the result of `from_participant`, because it cannot encode deletions.
         """
         values = self.values
-        lengths = (
-            self.value_bytes.to_bytes(4, "little")
-            if len(values) == 1
-            else array("I", map(len, values)).tobytes()
-        )
-        return b"".join((b"\1", self.header, bytes(len(values)), self.lengths, lengths, self.names, *values))
+        if len(values) == 1:  # The common case needs no array.
+            value_lengths = self.value_bytes.to_bytes(4, "little")
+        else:
+            value_lengths = array("I", map(len, values)).tobytes()
+        tags = bytes(len(values))  # Each is 0, which is `NO_TTL`. The first byte below is the state PREPARED.
+        return b"".join((b"\1", self.header, tags, self.lengths, value_lengths, self.names, *values))
 
     def encode_committed(self) -> bytes:  # Hot path: runs per participant.
         """The same bytes as `Participant.encode` returns after the commit, when the values are dropped."""
         count = len(self.values)
-        return b"".join((b"\2", self.header, b"\1" * count, self.lengths, bytes(4 * count), self.names))
+        tags = b"\1" * count  # Each is `DELETED`. The first byte below is the state COMMITTED.
+        value_lengths = bytes(4 * count)
+        return b"".join((b"\2", self.header, tags, self.lengths, value_lengths, self.names))
 
 
 @dataclass(slots=True)
@@ -300,7 +308,7 @@ class ShardParticipants:
     def __init__(self, participants: Iterable[Participant] = ()) -> None:
         self._by_session: dict[bytes, dict[int, Participant | PackedPrepared | PackedCommitted]] = {}
         self.lock_table = LockTable()
-        self.bytes = 0
+        self.bytes = 0  # The total size of the participants, which `MAX_SHARD_BYTES` limits.
         for participant in participants:
             self.add(participant)
 
@@ -318,11 +326,9 @@ class ShardParticipants:
 
     def find(self, session: bytes, number: int) -> Participant | None:
         participant = self._by_session.get(session, {}).get(number)
-        return (
-            participant
-            if participant is None or isinstance(participant, Participant)
-            else self._unpack(session, number, participant)
-        )
+        if participant is None or isinstance(participant, Participant):
+            return participant
+        return self._unpack(session, number, participant)
 
     def _unpack(self, session: bytes, number: int, packed: PackedPrepared | PackedCommitted) -> Participant:
         """Replace a packed participant with its decoded form."""
@@ -420,11 +426,14 @@ class ShardParticipants:
             if own is not None:
                 self._remove(own)
                 if own.state is not theirs.state:
-                    own, theirs = _apply_writes(store, own), _apply_writes(store, theirs)
-                writes, reads = own.writes | theirs.writes, own.reads + theirs.reads
-                ttls_ms = own.ttls_ms | theirs.ttls_ms
+                    own = _apply_writes(store, own)
+                    theirs = _apply_writes(store, theirs)
                 theirs = replace(
-                    own, writes=writes, reads=reads, ranges=own.ranges + theirs.ranges, ttls_ms=ttls_ms
+                    own,
+                    writes=own.writes | theirs.writes,
+                    reads=own.reads + theirs.reads,
+                    ranges=own.ranges + theirs.ranges,
+                    ttls_ms=own.ttls_ms | theirs.ttls_ms,
                 )
             self.add(theirs)
             store.save(theirs)
@@ -435,13 +444,8 @@ class ShardParticipants:
         """The encoded status of a participant: OVER if it is acknowledged and forgotten, empty if unknown."""
         participant = self.find(session, number)
         if participant is not None:
-            return bytes(
-                [
-                    ParticipantStatus.YES
-                    if participant.state is ParticipantState.PREPARED
-                    else ParticipantStatus.COMMITTED
-                ]
-            )
+            is_prepared = participant.state is ParticipantState.PREPARED
+            return bytes([ParticipantStatus.YES if is_prepared else ParticipantStatus.COMMITTED])
         session_entry = store.find_session(session)
         if session_entry is None:
             return b""
@@ -454,9 +458,10 @@ class ShardParticipants:
 
     def _query_or_abort(self, store: ShardStore, session: bytes, number: int, issued_ms: int) -> bytes:
         """Return the participant's status. If it has none, record ABORTED, so that it can never vote yes."""
-        if status := self.status(store, session, number):
+        status = self.status(store, session, number)
+        if status:
             return status
-        if not store.may_begin(issued_ms):
+        if not store.may_begin(issued_ms):  # Its prepare is too old to vote, so nothing needs to be recorded.
             return bytes([ParticipantStatus.EXPIRED])
         session_entry = store.touch_session(session, issued_ms)
         if session_entry.count >= MAX_SEQ_WINDOW:
@@ -485,7 +490,8 @@ class ShardParticipants:
         if below <= session_entry.acked_below:
             return  # Most calls end here, because all participants of a frame carry the same number.
         session_entry.acknowledge(below)
-        by_number, forgotten = self._by_session.get(session, {}), list[int]()
+        by_number = self._by_session.get(session, {})
+        forgotten: list[int] = []
         for number in sorted([number for number in by_number if number < below]):
             # Hot path: runs per participant.
             participant = by_number[number]
@@ -540,8 +546,11 @@ def prepare(
     """
     if not shards:
         return bytes([ParticipantStatus.SPREAD])
+
+    # A participant that has a status never votes again.
     for participants, store, _ in shards:
-        if status := participants.status(store, session, number):
+        status = participants.status(store, session, number)
+        if status:
             participant = participants.find(session, number)
             is_other = (
                 participant is not None
@@ -559,6 +568,8 @@ def prepare(
     if max(session_entry.count for session_entry in session_entries) >= MAX_SEQ_WINDOW:
         # A correct clerk never leaves so many statuses unacknowledged.
         return bytes([ParticipantStatus.EXPIRED])
+
+    # It votes no if a key is locked, because waiting could deadlock, or if one of its reads is outdated.
     written = {key for _, key, _ in body.writes}
     read = tuple(dict.fromkeys([key for key, _ in body.expected if key not in written]))
     ranges = tuple(dict.fromkeys([(start, end) for start, end, _ in body.ranges]))
@@ -576,6 +587,8 @@ def prepare(
         return _record_status(
             session_entries[0], number, bytes([ParticipantStatus.NO, outcome.status]) + outcome.key
         )
+
+    # The commit must not fail, so the new values and TTLs are computed now, and stored with the participant.
     ranges += tuple(dict.fromkeys([deadline_range(key) for key in body.deadline_keys if key not in written]))
     new_ttls = ttls_of(body, outcome, is_full)
     ttls_ms = {key: ttl_ms for key, ttl_ms in new_ttls.items() if ttl_ms != NO_EXPIRY}
@@ -602,6 +615,8 @@ def prepare(
             number,
             bytes([ParticipantStatus.NO, Status.VALUE_TOO_LARGE]) + unsplit.first_key,
         )
+
+    # It votes yes. Adding it locks its keys.
     for participants, store, shard in shards:
         piece = unsplit if len(shards) == 1 else unsplit.within(shard.start, shard.end)
         if piece is not None:
@@ -617,11 +632,8 @@ def decide(statuses: Collection[ParticipantStatus]) -> ResolveAction:
     (acknowledged and forgotten): a clerk acknowledges participants only once all are resolved, and then this
     decision changes nothing. If a clerk acknowledges too early, its keys at least do not stay locked forever.
     """
-    return (
-        ResolveAction.COMMIT
-        if all(status in (ParticipantStatus.YES, ParticipantStatus.COMMITTED) for status in statuses)
-        else ResolveAction.ABORT
-    )
+    all_voted_yes = all(status in (ParticipantStatus.YES, ParticipantStatus.COMMITTED) for status in statuses)
+    return ResolveAction.COMMIT if all_voted_yes else ResolveAction.ABORT
 
 
 def _apply_writes(store: ShardStore, participant: Participant) -> Participant:
@@ -644,7 +656,10 @@ def _record_status(session_entry: SessionEntry, number: int, status: bytes) -> b
 def lies_in(body: Body, shard: KeyRange) -> bool:
     """Whether all keys and ranges of a transaction lie in this shard."""
     keys = [key for key, _ in body.expected] + [key for _, key, _ in body.writes]
-    return (not keys or shard.contains_all(keys)) and all(
-        shard.contains(start) and (not shard.end or (bool(end) and end <= shard.end))
-        for start, end, _ in body.ranges
-    )
+    if keys and not shard.contains_all(keys):
+        return False
+    for start, end, _ in body.ranges:
+        ends_beyond_shard = shard.end and (not end or end > shard.end)  # An empty end is open.
+        if ends_beyond_shard or not shard.contains(start):
+            return False
+    return True

@@ -100,31 +100,41 @@ def evaluate(
         value = get(key)
         if (None if value is None else fingerprint(value)) == expected:
             continue
-        if version_of is not None and (version := expected_version(expected)) is not None:
+        # The expectation may be about the key's version, or about its value together with its deadline.
+        version = None if version_of is None else expected_version(expected)
+        if version_of is not None and version is not None:
             holds = version in (ANY_VERSION, version_of(key))
         else:
             stamp = deadline_version_of(key) if covers_deadline(expected) else None
             holds = value is not None and stamp is not None and fingerprint_of_entry(value, stamp) == expected
         if not holds:
             return Outcome(Status.CAS_FAILED, key)
-    total = 0
+
+    total_bytes = 0
     for start, end, expected in body.ranges:
-        max_pairs, size, pairs = min(pair_count_of(expected), MAX_RANGE_PAIRS), 0, list[tuple[bytes, bytes]]()
+        max_pairs = min(pair_count_of(expected), MAX_RANGE_PAIRS)
+        pairs: list[tuple[bytes, bytes]] = []
+        range_bytes = 0
         for pair in walk(start, end):
             # The range has grown since it was read, or is too large for one transaction.
-            if len(pairs) == max_pairs or size > MAX_RANGE_BYTES or total > MAX_RANGES_BYTES:
+            if len(pairs) == max_pairs or range_bytes > MAX_RANGE_BYTES or total_bytes > MAX_RANGES_BYTES:
                 return Outcome(Status.CAS_FAILED, start)
             pairs.append(pair)
-            size += len(pair[0]) + len(pair[1])
-            total += len(pair[0]) + len(pair[1])
+            pair_bytes = len(pair[0]) + len(pair[1])
+            range_bytes += pair_bytes
+            total_bytes += pair_bytes
         if fingerprint_of_pairs(pairs) != expected:
             return Outcome(Status.CAS_FAILED, start)
+
     outcome = Outcome()
     changes = outcome.changes
     for kind, key, argument in body.writes:
-        # A read is charged to the work budget, so only a write that needs the previous value may read it.
-        is_read = is_full or kind in READ_MODIFY_WRITE
-        before = changes[key] if key in changes else get(key) if is_read else None
+        if key in changes:  # The transaction has written it before.
+            before = changes[key]
+        elif is_full or kind in READ_MODIFY_WRITE:
+            before = get(key)
+        else:  # A read is charged to the work budget, so a write that needs no previous value must not read.
+            before = None
         effect = apply_write(kind, argument, before, max_value)
         if isinstance(effect, Status):
             return Outcome(effect, key)
@@ -235,9 +245,8 @@ class SingleGroupTransactions:
         batch = self._batch
         read += [key for kind, key, _ in body.writes if is_full or kind in READ_MODIFY_WRITE]
         current = dict(zip(read, batch.values(read), strict=True))
-        self._read_bytes = (
-            len(packed) + sum(map(len, filter(None, current.values()))) + RANGE_COST_BYTES * len(body.ranges)
-        )
+        value_bytes = sum(map(len, filter(None, current.values())))
+        self._read_bytes = len(packed) + value_bytes + RANGE_COST_BYTES * len(body.ranges)
         version_of = self.version_of if batch.has_versions else None
         outcome = evaluate(
             body, current.__getitem__, self._walk, max_value, is_full, self._expiry.deadline_version, version_of
@@ -260,13 +269,13 @@ class SingleGroupTransactions:
                 self._journal_changes(descriptor, outcome.changes)
             if outcome.ttls_ms or self._expiry.has_ttls(descriptor):
                 ttls_ms = ttls_of(body, outcome, is_full)
-                own = {key: ttl for key, ttl in ttls_ms.items() if descriptor.contains(key)}
-                self._expiry.change(descriptor, own, own.keys() - changes.keys())
-                self._expiry.revoke_holders(
-                    descriptor,
-                    [key for key in outcome.changes if key not in ttls_ms and descriptor.contains(key)],
-                )
-        return OK_PREFIX + pack_write_results(outcome.results) if is_full else OK, self._read_bytes
+                own_ttls_ms = {key: ttl for key, ttl in ttls_ms.items() if descriptor.contains(key)}
+                same_value = own_ttls_ms.keys() - changes.keys()
+                self._expiry.change(descriptor, own_ttls_ms, same_value)
+                same_ttl = [key for key in outcome.changes if key not in ttls_ms and descriptor.contains(key)]
+                self._expiry.revoke_holders(descriptor, same_ttl)
+        reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
+        return reply, self._read_bytes
 
     def _journal_changes(self, descriptor: ShardDescriptor, changed: Iterable[bytes]) -> None:
         """Add the changed keys of a shard that is migrating out to its journal."""
@@ -280,10 +289,12 @@ class SingleGroupTransactions:
         descriptors = {key: self.descriptor_of(key) for key in body.keys}
         for start, end, _ in body.ranges:
             descriptors |= self._descriptors_over(start, end)
-        by_number = {
-            descriptor.shard: descriptor for descriptor in descriptors.values() if descriptor is not None
-        }
-        return None if None in descriptors.values() else [by_number[number] for number in sorted(by_number)]
+        by_number: dict[int, ShardDescriptor] = {}
+        for descriptor in descriptors.values():
+            if descriptor is None:
+                return None
+            by_number[descriptor.shard] = descriptor
+        return [by_number[number] for number in sorted(by_number)]
 
     def _walk(self, start: bytes, end: bytes) -> Pairs:
         for key, value in self._batch.pairs(start, end):
@@ -308,7 +319,8 @@ class SingleGroupTransactions:
 
     def _descriptors_over(self, start: bytes, end: bytes) -> dict[bytes, ShardDescriptor | None]:
         """The shards of a range, by the range's first key in each. None marks where this group's shards end."""
-        descriptors, at = dict[bytes, ShardDescriptor | None](), start
+        descriptors: dict[bytes, ShardDescriptor | None] = {}
+        at = start
         while at not in descriptors:
             descriptor = descriptors[at] = self.descriptor_of(at)
             if descriptor is None or not descriptor.end or (end and end <= descriptor.end):
