@@ -43,7 +43,8 @@ from shardkv.raft.wal import pack_entries, unpack_entries
 log = logging.getLogger(__name__)
 
 PREFIX = "backlog-"
-MAGIC, FORMAT_VERSION = b"SKVBKLOG", 1
+MAGIC = b"SKVBKLOG"
+FORMAT_VERSION = 1
 
 # One file has about this many bytes of entries. The leader holds one in memory for each lagging follower.
 FILE_BYTES = 4 << 20
@@ -72,8 +73,18 @@ class _File:
     offset: int  # The bytes of all files that were written before this one.
 
 
+def _file_number(name: str) -> int:
+    digits = name.removeprefix(PREFIX)[:16]  # The name of a temporary file continues after the digits.
+    return int(digits, 16)
+
+
 class Backlog:
-    """One replica's backlog. It is empty unless the replica leads, or its log has readers."""
+    """One replica's backlog. It is empty unless the replica leads, or its log has readers.
+
+    The files hold consecutive entries, oldest first, and the last file ends at the base of the log in memory.
+    `Log.retained_index` is the base of the first file. A snapshot that replaces the log sets it to None, which
+    makes all files obsolete.
+    """
 
     def __init__(
         self,
@@ -84,15 +95,20 @@ class Backlog:
         wait_for_ready: Callable[[], Awaitable[None]],
     ) -> None:
         """The receiver of a snapshot may lag by `min_snapshot_lag_bytes`, however small the state is."""
-        self._directory, self._node, self._log = directory, node, node.core.log
-        self._state_bytes, self._min_snapshot_lag_bytes = state_bytes, min_snapshot_lag_bytes
+        self._directory = directory
+        self._node = node
+        self._log = node.core.log
+        self._state_bytes = state_bytes
+        self._min_snapshot_lag_bytes = min_snapshot_lag_bytes
         self._wait_for_ready = wait_for_ready
         self.leases = RetentionLeases()
         self._files: list[_File] = []
-        self._written_bytes = 0
+        self._written_bytes = 0  # This only grows. Sizes are differences between it and a file's `offset`.
+        # These files wait to be removed. At first they are those that an earlier process has left.
         self._obsolete = [name for name in directory.names() if name.startswith(PREFIX)]
-        self._number = int(self._obsolete[-1][len(PREFIX) :][:16], 16) if self._obsolete else 0
-        self._is_running = False
+        # New files are numbered after those, so that the removal cannot hit a new one.
+        self._number = _file_number(self._obsolete[-1]) if self._obsolete else 0
+        self._is_running = False  # This is set while the task of `_run` exists.
         self._start()
 
     @property
@@ -107,50 +123,63 @@ class Backlog:
     @property
     def has_lagging_reader(self) -> bool:
         """Whether an active reader is so far behind that migrations and restores should wait for it."""
-        if not (positions := self.leases.positions(only_active=True)):
+        positions = self.leases.positions(only_active=True)
+        if not positions:
             return False
-        memory, after = self._log, min(positions.values())
-        max_bytes = READER_WAIT_SHARE * min(self._max_disk_bytes(), self._max_lag_bytes(is_catching_up=True))
+        after = min(positions.values())  # This is the position of the slowest reader.
+        bound_bytes = min(self._max_disk_bytes(), self._max_lag_bytes(is_catching_up=True))
+        max_bytes = READER_WAIT_SHARE * bound_bytes
+        memory = self._log
         if after <= memory.base_index:
             return self._bytes_after(after) + memory.size_bytes > max_bytes
+        # The reader needs only entries in memory. Add up their sizes only if they could exceed the limit.
         if after >= memory.last_index or memory.size_bytes <= max_bytes:
             return False
-        return payload_bytes(memory.slice(after + 1, memory.last_index + 1, memory.size_bytes)) > max_bytes
+        unread = memory.slice(after + 1, memory.last_index + 1, memory.size_bytes)
+        return payload_bytes(unread) > max_bytes
 
     async def read(self, after: Index) -> Sequence[Entry]:
         """The entries after an index, up to the end of their file. There are none if no file has the first."""
         if not self._log.oldest_index <= after < self._log.base_index:
             return ()
         file = self._files[self._position(after)]
-        return (await self._load(file, "a reader must use another replica"))[after - file.base_index :]
+        entries = await self._load(file, "a reader must use another replica")
+        return entries[after - file.base_index :]
 
     async def retain(self, index: Index) -> Index:
         """Prepare to compact the log up to `index`. Returns the entry up to which that may be done now.
 
         The caller must compact before it awaits anything else. Raises OSError.
         """
-        base_index, base_term = self._log.base_index, self._log.base_term
         if self._followers() or self.leases.positions():
-            entries = self._log.slice(base_index + 1, index + 1, FILE_BYTES)
+            entries = self._log.slice(self._log.base_index + 1, index + 1, FILE_BYTES)
             last_index = entries[-1].index
             needed = self._trim(entries)
             if needed is not None and needed < last_index:
-                self._number += 1
-                name = f"{PREFIX}{self._number:016x}"
-                data = pack_file(MAGIC, FORMAT_VERSION, *pack_entries(entries))
-                await self._directory.replace(name, data)
-                if self._log.base_index == base_index:
-                    self._files.append(_File(name, base_index, base_term, last_index, self._written_bytes))
-                    self._written_bytes += sum(len(entry.data) for entry in entries)
-                    self._log.retained_index = self._files[0].base_index
-                else:  # This replica has installed a snapshot meanwhile.
-                    self._obsolete.append(name)
-                self._start()
+                await self._write_file(entries)
                 return last_index
             if needed is not None:
+                # Nobody needs these entries, but somebody needs later ones, which the next call will retain.
                 index = min(index, needed)
+        # The files would no longer join the log in memory, and nobody needs them.
         self._drop(len(self._files))
         return index
+
+    async def _write_file(self, entries: Sequence[Entry]) -> None:
+        """Add a file with the first entries of the log in memory."""
+        base_index = self._log.base_index
+        base_term = self._log.base_term
+        self._number += 1
+        name = f"{PREFIX}{self._number:016x}"
+        data = pack_file(MAGIC, FORMAT_VERSION, *pack_entries(entries))
+        await self._directory.replace(name, data)
+        if self._log.base_index == base_index:
+            self._files.append(_File(name, base_index, base_term, entries[-1].index, self._written_bytes))
+            self._written_bytes += payload_bytes(entries)
+            self._log.retained_index = self._files[0].base_index
+        else:  # This replica has installed a snapshot meanwhile.
+            self._obsolete.append(name)
+        self._start()
 
     def _followers(self) -> Mapping[NodeId, Progress]:
         role = self._node.core.role
@@ -161,8 +190,11 @@ class Backlog:
         return bisect_right(self._files, index, key=attrgetter("last_index"))
 
     def _bytes_after(self, index: Index) -> int:
+        """The size of the files that have entries after `index`."""
         position = self._position(index)
-        return self._written_bytes - self._files[position].offset if position < len(self._files) else 0
+        if position == len(self._files):
+            return 0
+        return self._written_bytes - self._files[position].offset
 
     def _trim(self, arriving: Sequence[Entry] = ()) -> Index | None:
         """Drop the files that nobody needs, or that exceed the bounds once `arriving` is added.
@@ -172,12 +204,15 @@ class Backlog:
         if self._log.retained_index is None:  # If there are files, a snapshot has replaced the log after them.
             self._drop(len(self._files))
         arriving_bytes = payload_bytes(arriving)
+        # The backlog will end here. Whoever needs only later entries costs no space, and so exceeds no bound.
         end = arriving[-1].index if arriving else self._log.base_index
-        kept = []
+        kept = []  # This has the position of each follower and reader that is within its bounds.
         for node, peer in self._followers().items():
-            if (needed := peer.needed_after(self._log.oldest_index)) is None:
+            needed = peer.needed_after(self._log.oldest_index)
+            if needed is None:
                 continue
-            if needed >= end or not (reason := self._exceeded(peer.catching_up, needed, arriving_bytes)):
+            reason = "" if needed >= end else self._exceeded(peer.catching_up, needed, arriving_bytes)
+            if not reason:
                 kept.append(needed)
             elif peer.catching_up:
                 if not peer.lag_reason:
@@ -188,8 +223,12 @@ class Backlog:
             needed = max(after, self._log.oldest_index)
             if needed >= end or not self._exceeded(True, needed, arriving_bytes):
                 kept.append(needed)
-        self._drop(self._position(min(kept)) if kept else len(self._files))
-        return min(kept, default=None)
+        if not kept:
+            self._drop(len(self._files))
+            return None
+        oldest_needed = min(kept)
+        self._drop(self._position(oldest_needed))
+        return oldest_needed
 
     def _exceeded(self, is_catching_up: bool, needed: Index, arriving_bytes: int) -> str:
         """Describe the bound that the entries after `needed` exceed, or return "" if they may be retained."""
@@ -199,7 +238,8 @@ class Backlog:
                 f"the leader's disk has no space for the {lag_bytes / 1e6:,.1f} MB that clients have written "
                 "since the snapshot. Free some space there, or reduce the writes"
             )
-        if lag_bytes > (max_bytes := self._max_lag_bytes(is_catching_up)):
+        max_bytes = self._max_lag_bytes(is_catching_up)
+        if lag_bytes > max_bytes:
             return (
                 f"clients write faster than it receives, and it fell more than {max_bytes / 1e6:,.1f} MB "
                 "behind. Give it a faster disk or network, or reduce the writes"
@@ -258,13 +298,15 @@ class Backlog:
         file = self._files[self._position(previous)]
         if peer.retained is not None and peer.retained.base_index == file.base_index:
             return
-        if entries := await self._load(file, f"replica {node} gets a snapshot instead"):
+        entries = await self._load(file, f"replica {node} gets a snapshot instead")
+        if entries:
             self._node.supply_retained(node, Log(file.base_index, file.base_term, entries))
 
     async def _load(self, file: _File, consequence: str) -> Sequence[Entry]:
         """A file's entries. If it is unreadable, there are none, and the backlog then begins after it."""
         try:
-            return unpack_entries(unpack_file(MAGIC, FORMAT_VERSION, await self._directory.load(file.name)))
+            data = await self._directory.load(file.name)
+            return unpack_entries(unpack_file(MAGIC, FORMAT_VERSION, data))
         except (ValueError, Unreadable, FileNotFoundError) as error:
             if file in self._files:  # Otherwise it was dropped while it was being loaded.
                 log.error("%s is corrupt (%s), so %s", file.name, error, consequence)

@@ -28,12 +28,13 @@ class Bypasses(Generic[S]):
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.open: dict[NodeId, tuple[S, float]] = {}  # Each blocked peer's stream, and when its use ends.
-        self._announced: dict[NodeId, Term] = {}
+        self._announced: dict[NodeId, Term] = {}  # The last term that was announced on each peer's stream.
 
     def on_batch(self, envelopes: Sequence[Envelope], stream: S) -> None:  # Hot path: runs per batch.
         """Open a bypass if this verified batch contains a receipt."""
         for envelope in envelopes:
-            if type(message := envelope.message) is AppendReply and message.is_receipt:
+            message = envelope.message
+            if type(message) is AppendReply and message.is_receipt:
                 self.open[envelope.sender] = stream, self._clock() + BYPASS_SECONDS
 
     def route(self, envelope: Envelope) -> S | None:
@@ -57,7 +58,11 @@ class Bypasses(Generic[S]):
         match envelope.message:
             case AppendEntries(leader_commit=committed) | InstallSnapshot(last_index=committed):
                 self._announced[envelope.to] = envelope.term
-                return replace(envelope, message=AppendEntries(0, 0, (), committed, 0))
+                # With a previous index of 0, the heartbeat matches every log, and commits nothing there.
+                heartbeat = AppendEntries(
+                    prev_log_index=0, prev_log_term=0, entries=(), leader_commit=committed, read_seq=0
+                )
+                return replace(envelope, message=heartbeat)
             case _:
                 return None  # Only a leader may send a heartbeat.
 

@@ -62,7 +62,8 @@ class CorruptionHistory:
             try:
                 fields = parse_json(unpack_file(MAGIC, FORMAT_VERSION, packed))
                 loaded.history = [CorruptionEvent(**event) for event in fields["history"]]
-                loaded.found, loaded.repaired = fields["found"], fields["repaired"]
+                loaded.found = fields["found"]
+                loaded.repaired = fields["repaired"]
             except (ValueError, KeyError, TypeError) as error:
                 raise CorruptState(CORRUPTION_FILE, str(error)) from None
         return loaded
@@ -75,7 +76,8 @@ class CorruptionHistory:
 
     def count_recent(self, now_ms: int) -> int:
         """Count the recent events. Timestamps far in the future come from a wrong clock, and are ignored."""
-        return sum(abs(now_ms - event.found_ms) < SUSPECT_DISK_WINDOW_MS for event in self.history)
+        recent = [event for event in self.history if abs(now_ms - event.found_ms) < SUSPECT_DISK_WINDOW_MS]
+        return len(recent)
 
     def backoff_seconds(self, now_ms: int) -> float:
         """Return the backoff before the next start, which grows with the number of recent events."""
@@ -94,7 +96,8 @@ class CorruptionHistory:
 
     async def record_found(self, error: CorruptState, now_ms: int) -> None:
         """Record corruption. From now on, no start uses the current state."""
-        self.history = [*self.history, CorruptionEvent(error.file, error.reason, now_ms)][-MAX_EVENTS:]
+        event = CorruptionEvent(error.file, error.reason, now_ms)
+        self.history = [*self.history, event][-MAX_EVENTS:]
         self.found += 1
         await self._save()
 

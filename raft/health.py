@@ -33,7 +33,7 @@ class GroupHealth:
 
     membership: Membership
     is_changing: bool  # A change of the members is requested, or not committed yet.
-    reached: frozenset[NodeId]
+    reached: frozenset[NodeId]  # These are the leader, and the followers that reply to it.
     # These members have all entries that were committed when the check began, and could lead.
     caught_up: frozenset[NodeId]
     followers: Mapping[NodeId, Replication]
@@ -47,23 +47,31 @@ def own_incarnation(replica: Replica) -> int:
 
 def _replication(replica: Replica, node: NodeId, peer: Progress) -> Replication:
     snapshot = replica.node.snapshot_progress(node)
-    bytes_left = snapshot[1] - snapshot[0] if snapshot else None
-    return Replication(0 if peer.state_lost else peer.match_index, bytes_left, peer.failed_snapshots)
+    bytes_left = None
+    if snapshot is not None:
+        acknowledged_bytes, total_bytes = snapshot
+        bytes_left = total_bytes - acknowledged_bytes
+    match_index = 0 if peer.state_lost else peer.match_index
+    return Replication(match_index, bytes_left, peer.failed_snapshots)
 
 
 async def check_health(replica: Replica) -> GroupHealth:
     """Confirm the leadership with a quorum, and wait briefly for the other members. Raises RaftError."""
-    core, clock = replica.core, asyncio.get_running_loop().time
+    core = replica.core
+    clock = asyncio.get_running_loop().time
     role = core.role
     if not isinstance(role, Leader):
         raise NotLeader(core.leader)
     await replica.read_barrier()
-    goal, deadline = core.commit_index, clock() + REPLY_SECONDS
-    reached, caught_up = {core.id}, {core.id}
+    goal = core.commit_index
+    deadline = clock() + REPLY_SECONDS
+    reached = {core.id}
+    caught_up = {core.id}
     while core.role is role:
         for node, peer in role.progress.items():
             # A new leader counts every follower as active, so the follower must also have replied once.
-            if peer.recently_active and not peer.is_disconnected and (peer.match_index or peer.catching_up):
+            has_replied = peer.match_index > 0 or peer.catching_up
+            if has_replied and peer.recently_active and not peer.is_disconnected:
                 reached.add(node)
                 is_fit = peer.mode is Mode.REPLICATE and not peer.state_lost and not peer.low_on_space
                 if is_fit and peer.match_index >= goal:

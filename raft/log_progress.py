@@ -29,6 +29,7 @@ class LogProgress:
         if not isinstance(role, Leader):
             return 0.0
         delays = sorted((peer.delay, node) for node, peer in role.progress.items() if not peer.is_silent)
+        # Add the followers from the fastest on, until they form a quorum with the leader.
         fastest = {self._core.id: True}
         for delay, node in delays:
             fastest[node] = True

@@ -30,7 +30,8 @@ class ReplicaReadiness:
         return reject(Code.RETRY, reason) if reason else ok_reply(b"")
 
     async def _reason(self) -> str:
-        if reason := self._interruption():
+        reason = self._interruption()
+        if reason:
             self._has_caught_up = False
             return reason
         if not self._has_caught_up:
@@ -57,7 +58,8 @@ class ReplicaReadiness:
 
     def _handicap(self) -> str:
         """Why a replica that has caught up still cannot stand in for another voter."""
-        replica, core = self._replica, self._replica.core
+        replica = self._replica
+        core = self._replica.core
         if not replica.is_voter:
             return "it does not vote. If this lasts, see `shardkv status`"
         if core.low_on_space:

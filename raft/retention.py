@@ -39,12 +39,14 @@ class RetentionLeases:
         self.release(reader)
         self._leases[reader] = _Lease(after, self._now())
         if len(self._leases) > MAX_LEASES:
-            self.release(next(iter(self._leases)))
+            least_recent = next(iter(self._leases))
+            self.release(least_recent)
 
     def release(self, reader: Hashable) -> None:
         self._leases.pop(reader, None)
 
     def positions(self, only_active: bool = False) -> dict[Hashable, Index]:
         """The index after which each reader needs the entries."""
-        since = self._now() - (ACTIVE_SECONDS if only_active else LEASE_SECONDS)
+        max_age_seconds = ACTIVE_SECONDS if only_active else LEASE_SECONDS
+        since = self._now() - max_age_seconds
         return {reader: lease.after for reader, lease in self._leases.items() if lease.renewed_at > since}

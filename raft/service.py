@@ -68,10 +68,12 @@ def _parse_group(fields: object) -> tuple[dict[NodeId, str], dict[NodeId, str], 
     """Parse the voters and learners with their addresses, and any incarnations. Raises ValueError."""
     if not isinstance(fields, dict) or not isinstance(fields.get("voters"), dict):
         raise ValueError('the request must map the numbers of the "voters" to their addresses')
-    voters, learners = _parse_members(fields["voters"]), _parse_members(fields.get("learners", {}))
+    voters = _parse_members(fields["voters"])
+    learners = _parse_members(fields.get("learners", {}))
     if voters.keys() & learners.keys():
         raise ValueError("a replica cannot be both a voter and a learner")
-    disks = {node: int(disk, 16) for node, disk in _parse_members(fields.get("disks", {}), "disks").items()}
+    hex_disks = _parse_members(fields.get("disks", {}), "disks")
+    disks = {node: int(disk, 16) for node, disk in hex_disks.items()}
     if not all(0 < disk < 1 << 64 for disk in disks.values()):
         raise ValueError("a disk's number has 64 bits")
     if not disks.keys() <= voters.keys() | learners.keys():
@@ -93,10 +95,19 @@ async def _resolve_incarnations(payload: bytes, dialer: Dialer, gid: int) -> Any
     disks = fields.get("disks") if isinstance(fields, dict) else None
     if not isinstance(disks, dict):
         return fields
-    for node in [node for node, disk in disks.items() if disk == QUERY_INCARNATION]:
-        addresses = [members.get(node) for members in map(fields.get, MEMBER_KEYS) if isinstance(members, dict)]
-        disks[node] = await _query_incarnation(dialer, gid, node, str(next(filter(None, addresses), "")))
+    unknown = [node for node, disk in disks.items() if disk == QUERY_INCARNATION]
+    for node in unknown:
+        disks[node] = await _query_incarnation(dialer, gid, node, _address_in(fields, node))
     return fields
+
+
+def _address_in(fields: Mapping[str, Any], node: str) -> str:
+    """Return the address of a voter or learner in a request that has not been validated yet, or ""."""
+    for key in MEMBER_KEYS:
+        members = fields.get(key)
+        if isinstance(members, dict) and members.get(node):
+            return str(members[node])
+    return ""
 
 
 async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) -> str:
@@ -155,14 +166,17 @@ async def change_members(
     except IncarnationUnavailable as error:
         return reject(Code.BAD_REQUEST, str(error))
     voters, learners, disks = _parse_group(fields)
-    for address in {*voters.values(), *learners.values()} - {*replica.core.membership.addresses.values()}:
-        check_user_address(address)
+    members = voters | learners
     current = replica.core.membership
-    arriving = {
-        node: address
-        for node, address in (voters | learners).items()
-        if node not in current.addresses or disks.get(node) not in (None, current.incarnations.get(node))
-    }
+    new_addresses = set(members.values()) - set(current.addresses.values())
+    for address in new_addresses:
+        check_user_address(address)
+    # The versions of these replicas must be checked: those that are new to the group, and those to be promoted.
+    arriving = {}
+    for node, address in members.items():
+        has_new_disk = node in disks and disks[node] != current.incarnations.get(node)
+        if node not in current.addresses or has_new_disk:
+            arriving[node] = address
     promoted = {node: voters[node] for node in voters.keys() & current.learners}
 
     async def check_promotion(nodes: Set[NodeId]) -> None:
@@ -171,13 +185,17 @@ async def change_members(
 
     made_for = None
     if fields.get("made_for") is not None:
-        seen = _parse_group(fields["made_for"])
+        seen_voters, seen_learners, seen_disks = _parse_group(fields["made_for"])
         made_for = Membership(
-            frozenset(seen[0]), frozenset(), frozenset(seen[1]), {**seen[0], **seen[1]}, seen[2]
+            voters=frozenset(seen_voters),
+            learners=frozenset(seen_learners),
+            addresses=seen_voters | seen_learners,
+            incarnations=seen_disks,
         )
     try:
         async with asyncio.timeout(CHANGE_TIMEOUT_SECONDS):
             if level() and replica.is_leader:
+                # A learner need not reply yet, because `check_promotion` asks it again before it may vote.
                 may_be_silent = (arriving.keys() - disks.keys()) | promoted.keys()
                 await _check_levels(dialer, gid, level(), arriving | promoted, may_be_silent)
             await reconfigure(replica, voters, learners, disks, made_for, check_promotion)
