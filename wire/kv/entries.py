@@ -47,12 +47,20 @@ class WireEntry(NamedTuple):
 
 def pack_entry(entry: WireEntry) -> bytes:
     value, ttl_ms, is_lock, stamp, version = entry
-    flags = HAS_TTL * (ttl_ms is not None) | IS_LOCK * is_lock | HAS_STAMP * (stamp is not None)
-    stamp_and_version = stamp or b""
+    flags = 0
+    if ttl_ms is not None:
+        flags |= HAS_TTL
+    if is_lock:
+        flags |= IS_LOCK
+    stamp_and_version = b""
+    if stamp is not None:
+        flags |= HAS_STAMP
+        stamp_and_version = stamp
     if version:
         flags |= HAS_VERSION
         stamp_and_version += version.to_bytes(VERSION_BYTES, "big")
-    return b"".join((HEADER.pack(flags, ttl_ms or 0, len(stamp_and_version)), stamp_and_version, value))
+    header = HEADER.pack(flags, ttl_ms or 0, len(stamp_and_version))
+    return b"".join((header, stamp_and_version, value))
 
 
 def fencing_token_in(entry: WireEntry) -> int | None:
@@ -76,10 +84,8 @@ def unpack_entry(data: bytes) -> WireEntry:
     version_at = value_at - VERSION_BYTES if flags & HAS_VERSION else value_at
     if value_at > len(data) or version_at < HEADER.size:
         raise MalformedFrame("the stamp or the version of an entry is truncated")
-    return WireEntry(
-        data[value_at:],
-        ttl_ms if flags & HAS_TTL else None,
-        bool(flags & IS_LOCK),
-        data[HEADER.size : version_at] if flags & HAS_STAMP else None,
-        int.from_bytes(data[version_at:value_at], "big") if flags & HAS_VERSION else None,
-    )
+    ttl = ttl_ms if flags & HAS_TTL else None
+    is_lock = bool(flags & IS_LOCK)
+    stamp = data[HEADER.size : version_at] if flags & HAS_STAMP else None
+    version = int.from_bytes(data[version_at:value_at], "big") if flags & HAS_VERSION else None
+    return WireEntry(data[value_at:], ttl, is_lock, stamp, version)

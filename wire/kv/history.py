@@ -1,4 +1,8 @@
-"""The wire format of `kv.history`, which reads one page of a group's change log. This module is pure."""
+"""The wire format of `kv.history`, which reads one page of a group's change log. This module is pure.
+
+As in `watches.py`, a message is a list of numbers and a list of byte strings. Newer fields come at the end of
+their list, where older releases ignore them.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,8 @@ LAST_ENTRY = (1 << 64) - 1  # The page after this entry has a summary instead of
 
 
 class HistoryRequest(NamedTuple):
+    """A request for one page of the changes in a key range since a wall time."""
+
     span: Span
     since_ms: int
     config_num: int  # The group waits until it has learned this configuration, and so its retention rule.
@@ -24,7 +30,8 @@ class HistoryRequest(NamedTuple):
     def pack(self) -> bytes:
         packer = Packer()
         packer.numbers += (self.since_ms, self.config_num, self.after, self.through, len(self.joins))
-        packer.numbers += [number for join in self.joins for number in join]
+        for gid, config_num in self.joins:
+            packer.numbers += (gid, config_num)
         packer.strings += self.span
         return packer.packed()
 
@@ -32,10 +39,11 @@ class HistoryRequest(NamedTuple):
     def unpack(cls, data: bytes) -> HistoryRequest:
         """Raises MalformedFrame."""
         unpacker = Unpacker(data)
-        since_ms, config_num, after, through, groups = unpacker.numbers(5)
-        numbers = unpacker.numbers(2 * groups)
+        since_ms, config_num, after, through, join_count = unpacker.numbers(5)
+        numbers = unpacker.numbers(2 * join_count)
         joins = list(zip(numbers[::2], numbers[1::2], strict=True))
-        return cls(unpacker.spans(1)[0], since_ms, config_num, joins, after, through)
+        start, end = unpacker.strings(2)
+        return cls((start, end), since_ms, config_num, joins, after, through)
 
 
 class PreviousTtl(IntEnum):
@@ -51,6 +59,8 @@ class PreviousTtl(IntEnum):
 
 
 class LoggedChange(NamedTuple):
+    """One retained change of a key. Its value is None if the key was deleted."""
+
     version: int
     wall_ms: int
     key: bytes
@@ -60,6 +70,8 @@ class LoggedChange(NamedTuple):
 
 
 class HistoryPage(NamedTuple):
+    """The reply to a `HistoryRequest`."""
+
     changes: Sequence[LoggedChange]  # Their versions ascend, also from page to page.
     upto: int  # The last entry that this page covers.
     through: int  # The last entry that the last page will cover.
@@ -75,6 +87,7 @@ class HistoryPage(NamedTuple):
         for version, wall_ms, key, value, previous, _ in self.changes:
             packer.numbers += (version, wall_ms, value is None)
             packer.strings += (key, value or b"", previous)
+        # These fields were added later, so they follow all changes. That includes each change's `previous_ttl`.
         packer.numbers += (self.first_join, self.now_ms)
         packer.numbers += [change.previous_ttl for change in self.changes]
         packer.strings.append(self.summary)
@@ -83,15 +96,23 @@ class HistoryPage(NamedTuple):
     @classmethod
     def unpack(cls, data: bytes) -> HistoryPage:
         """Raises MalformedFrame."""
-        unpacker, changes = Unpacker(data), list[LoggedChange]()
+        unpacker = Unpacker(data)
         upto, through, covered_from_ms, is_trimmed, count = unpacker.numbers(5)
+        changes = []
         for _ in range(count):
-            (version, wall_ms, is_deleted), (key, value, previous) = unpacker.numbers(3), unpacker.strings(3)
+            version, wall_ms, is_deleted = unpacker.numbers(3)
+            key, value, previous = unpacker.strings(3)
             changes.append(LoggedChange(version, wall_ms, key, None if is_deleted else value, previous))
-        first_join = 0 if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        # The message of an older server ends before any of the following fields.
+        first_join = 0
+        if not unpacker.is_exhausted:
+            (first_join,) = unpacker.numbers(1)
         now_ms = 0
         if not unpacker.is_exhausted:
-            now_ms, *ttls = unpacker.numbers(1 + count)
+            (now_ms,) = unpacker.numbers(1)
+            ttls = unpacker.numbers(count)
             changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
-        summary = unpacker.strings(1)[0] if unpacker.has_strings else b""
+        summary = b""
+        if unpacker.has_strings:
+            (summary,) = unpacker.strings(1)
         return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join, now_ms, summary)

@@ -46,6 +46,11 @@ class LogSummary(NamedTuple):
         """Raises MalformedFrame."""
         unpacker = Unpacker(data)
         after, through, trimmed_ms, size_bytes, newest_ms, has_prepared, count = unpacker.numbers(7)
-        served = KeyRanges.unpack(unpacker.strings(1)[0])
-        arrivals = [Arrival(span, *unpacker.numbers(5)) for span in unpacker.spans(count)]
-        return cls(served, arrivals, after, through, trimmed_ms, (size_bytes, newest_ms), bool(has_prepared))
+        (packed_ranges,) = unpacker.strings(1)
+        served = KeyRanges.unpack(packed_ranges)
+        arrivals = []
+        for span in unpacker.spans(count):
+            source, joined, epoch, entry, wall_ms = unpacker.numbers(5)
+            arrivals.append(Arrival(span, source, joined, epoch, entry, wall_ms))
+        tail = (size_bytes, newest_ms)
+        return cls(served, arrivals, after, through, trimmed_ms, tail, bool(has_prepared))

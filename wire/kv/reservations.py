@@ -77,11 +77,15 @@ def unpack_request(data: bytes) -> Request:
 
 def write_checksum(kind: int, key: bytes, value: bytes) -> int:
     """The checksum of one write. It leaves out a value with a TTL, which a leader may round."""
-    return crc32(b"" if kind in (WITH_TTL, EXPIRE) else value, crc32(key))
+    key_checksum = crc32(key)
+    if kind in (WITH_TTL, EXPIRE):
+        return key_checksum
+    return crc32(value, key_checksum)
 
 
 def pack_checksums(writes: Iterable[tuple[int, bytes, bytes]]) -> bytes:
-    return CHECKSUMS_TAG + array("I", [write_checksum(*write) for write in writes]).tobytes()
+    checksums = [write_checksum(kind, key, value) for kind, key, value in writes]
+    return CHECKSUMS_TAG + array("I", checksums).tobytes()
 
 
 def unpack_checksums(data: bytes) -> frozenset[int]:

@@ -22,7 +22,10 @@ STARTS_WITH_TTL = frozenset((frames.WITH_TTL, frames.EXPIRE))
 def has_short_ttl(kind: int, argument: bytes) -> bool:  # Hot path: runs per operation.
     """Whether an operation sets a TTL under one second. False if the operation is malformed."""
     if kind in STARTS_WITH_TTL:
-        return len(argument) >= TTL.size and 0 < TTL.unpack_from(argument)[0] < COARSE_MIN_MS
+        if len(argument) < TTL.size:
+            return False
+        ttl_ms: int = TTL.unpack_from(argument)[0]
+        return 0 < ttl_ms < COARSE_MIN_MS
     if kind not in FULL_BODY_KINDS:
         return False
     try:
@@ -44,7 +47,8 @@ def round_up(kind: int, argument: bytes) -> bytes:
     packed = packed_body_of(kind, argument)
     body = unpack(packed)
     writes = tuple((write, key, round_up(write, value)) for write, key, value in body.writes)
-    return argument[: -len(packed)] + pack(replace(body, writes=writes))
+    before_body = argument[: -len(packed)]  # The body is the last part of the argument.
+    return before_body + pack(replace(body, writes=writes))
 
 
 def round_up_frame(frame: bytes) -> bytes:

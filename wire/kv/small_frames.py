@@ -85,7 +85,8 @@ def parse_small_write(frame: bytes, limits: Limits) -> SmallWrite | None:  # Hot
         and 0 < key_bytes <= limits.key_bytes
         and value_bytes <= limits.value_bytes
     ):
-        appends = kind == APPEND
+        # This is a valid frame with one operation, which needs no call of `check_frame`.
+        appends = 1 if kind == APPEND else 0
     else:
         return None
     return None if appends is None else (version, sections, appends, remaining_ms, issued_ms, max_seen_ms)
@@ -102,7 +103,10 @@ def _count_appends(frame: bytes, limits: Limits, mergeable: bytes) -> int | None
         header = frames.check_frame(frame, WRITE, limits)
     except (MalformedFrame, struct.error):
         return None
-    return kinds.count(APPEND) if header.plain and not kinds.translate(None, mergeable) else None
+    other_kinds = kinds.translate(None, mergeable)  # This deletes the mergeable kinds.
+    if other_kinds or not header.plain:
+        return None
+    return kinds.count(APPEND)
 
 
 def parse_single_get(frame: bytes, limits: Limits) -> tuple[int, bytes] | None:  # Hot path: runs per frame.
@@ -147,6 +151,7 @@ def split_reply(reply: bytes, section_counts: Iterable[int]) -> Iterator[bytes]:
 
 # ---- The clerk's side
 
+# These join the layouts of the two headers with the columns of one operation. `[1:]` drops the repeated "<".
 _WRITE = struct.Struct(FRAME.format + SECTION.format[1:] + "BQII")
 _READ = struct.Struct(FRAME.format + SECTION.format[1:] + "BII")
 # The reply of a call begins with its code (`wire.calls.Code`).
@@ -169,7 +174,9 @@ def pack_single(  # Hot path: runs per operation.
     value: bytes,
 ) -> bytes:
     """Pack a read if `seq` is 0. Otherwise pack a write, which acknowledges all earlier ones of its session."""
-    key_bytes, value_bytes = len(key), len(value)
+    key_bytes = len(key)
+    value_bytes = len(value)
+    # The three lines of arguments are the frame's header, the section's header, and the columns.
     # fmt: off
     if seq:
         head = _WRITE.pack(
@@ -197,4 +204,7 @@ def unpack_single_result(reply: bytes) -> tuple[int, tuple[int, bytes]] | None: 
     code, clock_ms, sections, rejection, _, address_bytes, count, _, status, size = _REPLY.unpack_from(reply)
     if code or rejection or address_bytes or sections != 1 or count != 1 or status > _LAST_RESULT:
         return None
-    return (clock_ms, (status, reply[_REPLY_BYTES:])) if len(reply) == _REPLY_BYTES + size else None
+    if len(reply) != _REPLY_BYTES + size:
+        return None
+    value = reply[_REPLY_BYTES:]
+    return clock_ms, (status, value)

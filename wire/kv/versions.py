@@ -51,12 +51,16 @@ def unpack_if_version(value: bytes) -> tuple[int, int, bytes]:
     """Return the expected version, and the kind and the argument of the write. Raises MalformedFrame."""
     expected, kind = unpack_fields(CONDITION, value, "a conditional write without its version", has_tail=True)
     argument = value[CONDITION.size :]
-    if (kind, argument) != (DELETE, b"") and without_ttl(kind, argument)[0] != PUT:
+    if kind == DELETE and not argument:
+        return expected, kind, argument
+    inner_kind = without_ttl(kind, argument)[0]
+    if inner_kind != PUT:
         raise MalformedFrame(f"a write of kind {kind} cannot depend on a version")
     return expected, kind, argument
 
 
 def is_conditional_delete(kind: int, value: bytes) -> bool:
+    # The last byte of the condition is the kind of the write, and a delete has no argument after it.
     return kind == IF_VERSION and value[CONDITION.size - 1 :] == bytes([DELETE])
 
 
@@ -73,8 +77,10 @@ def expected_version(fingerprint: bytes | None) -> int | None:
 
 def needs_versions(kind: int, value: bytes) -> bool:  # Hot path: runs per transaction.
     """Whether an operation has a condition on a version. False for a malformed transaction."""
-    if kind not in KINDS_WITH_BODY or _PADDING not in value:
+    if kind not in KINDS_WITH_BODY:
         return kind == IF_VERSION
+    if _PADDING not in value:
+        return False  # Every fingerprint of a version has these bytes, so most bodies need no unpacking.
     try:
         expectations = unpack(packed_body_of(kind, value)).expected
     except MalformedFrame:
@@ -85,11 +91,16 @@ def needs_versions(kind: int, value: bytes) -> bool:  # Hot path: runs per trans
 def frame_version(kinds: bytes, values: Iterable[bytes]) -> int:  # Hot path: runs per frame.
     """Like `version_for`, but it also finds the conditions inside transactions."""
     version = version_for(kinds)
-    if version >= BASE_VERSION and not KINDS_WITH_BODY.isdisjoint(kinds):
-        return KEY_VERSIONS_VERSION if any(map(needs_versions, kinds, values)) else version
+    # A frame below `BASE_VERSION` has no transaction, so plain puts and gets skip the search for one.
+    has_transaction = version >= BASE_VERSION and not KINDS_WITH_BODY.isdisjoint(kinds)
+    if has_transaction and any(map(needs_versions, kinds, values)):
+        return KEY_VERSIONS_VERSION
     return version
 
 
 def conditions_of(body: Body) -> Body:
     """A body with only those expectations of `body` that name versions."""
-    return Body(tuple(each for each in body.expected if expected_version(each[1]) is not None))
+    conditions = [
+        (key, fingerprint) for key, fingerprint in body.expected if expected_version(fingerprint) is not None
+    ]
+    return Body(tuple(conditions))

@@ -89,7 +89,8 @@ class Packer:
     """Builds a message from numbers and byte strings."""
 
     def __init__(self) -> None:
-        self.numbers, self.strings = [FORMAT], list[bytes]()
+        self.numbers = [FORMAT]
+        self.strings: list[bytes] = []
 
     def packed(self) -> bytes:
         head = HEADER.pack(len(self.numbers), len(self.strings))
@@ -119,7 +120,9 @@ class Packer:
             self.segment(segment)
         self.strings += update.reset or ()
         for index, key, value in update.changes:  # Hot path: runs per change.
-            self.numbers.append(2 * index + (value is None))
+            # One number holds the index and, in its lowest bit, whether the key was deleted.
+            deleted_bit = 1 if value is None else 0
+            self.numbers.append(index << 1 | deleted_bit)
             self.strings += (key, value or b"")
 
 
@@ -133,8 +136,10 @@ class Unpacker:
         offset = HEADER.size + 8 * numbers
         if offset > len(data):
             raise MalformedFrame("a message of a watch is cut off")
-        self._numbers, self._next_number = array("Q", data[HEADER.size : offset]), 0
-        self._strings, self._next_string = unpack_strings(data, strings, offset, len(data)), 0
+        self._numbers = array("Q", data[HEADER.size : offset])
+        self._next_number = 0
+        self._strings = unpack_strings(data, strings, offset, len(data))
+        self._next_string = 0
         if self.numbers(1)[0] != FORMAT:
             raise MalformedFrame("a message of a watch has an unknown format")
 
@@ -161,28 +166,33 @@ class Unpacker:
         return found
 
     def cursor(self) -> WatchCursor | None:
-        return WatchCursor(*self.numbers(6)) if self.numbers(1)[0] else None
+        (has_cursor,) = self.numbers(1)
+        return WatchCursor(*self.numbers(6)) if has_cursor else None
 
     def spans(self, count: int) -> tuple[Span, ...]:
         strings = self.strings(2 * count)
         return tuple(zip(strings[::2], strings[1::2], strict=True))
 
     def segment(self) -> WatchSegment:
-        ranges, addresses, gid, is_denied = self.numbers(4)
-        cursor, spans = self.cursor(), self.spans(ranges)
-        replicas = tuple([address.decode(errors="replace") for address in self.strings(addresses)])
-        return WatchSegment(spans, cursor, gid, replicas, bool(is_denied))
+        range_count, address_count, gid, is_denied = self.numbers(4)
+        cursor = self.cursor()
+        ranges = self.spans(range_count)
+        addresses = [address.decode(errors="replace") for address in self.strings(address_count)]
+        return WatchSegment(ranges, cursor, gid, tuple(addresses), bool(is_denied))
 
     def update(self) -> WatchUpdate:
-        changes, segments, has_reset, is_lost, is_denied = self.numbers(5)
+        change_count, segment_count, has_reset, is_lost, is_denied = self.numbers(5)
         cursor = self.cursor()
-        following = tuple([self.segment() for _ in range(segments)])
+        segments = [self.segment() for _ in range(segment_count)]
         reset = self.spans(1)[0] if has_reset else None
-        found = [
+        numbers = self.numbers(change_count)
+        pairs = self.spans(change_count)  # A key and its value are two strings, like the ends of a span.
+        # Each number holds the index and, in its lowest bit, whether the key was deleted.
+        changes = [
             (number >> 1, key, None if number & 1 else value)
-            for number, (key, value) in zip(self.numbers(changes), self.spans(changes), strict=True)
+            for number, (key, value) in zip(numbers, pairs, strict=True)
         ]
-        return WatchUpdate(found, cursor, following, reset, bool(is_lost), bool(is_denied))
+        return WatchUpdate(changes, cursor, tuple(segments), reset, bool(is_lost), bool(is_denied))
 
 
 class Poll(NamedTuple):
@@ -213,12 +223,14 @@ def pack_poll(poll: Poll) -> bytes:
 def unpack_poll(data: bytes) -> Poll:
     """Unpack the output of `pack_poll`. Raises MalformedFrame."""
     unpacker = Unpacker(data)
-    (wait_ms, segments), (watcher,) = unpacker.numbers(2), unpacker.strings(1)
+    (wait_ms, segments) = unpacker.numbers(2)
+    (watcher,) = unpacker.strings(1)
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
     requested = [unpacker.segment() for _ in range(segments)]
     queued_ms = None if unpacker.is_exhausted else unpacker.numbers(1)[0]
-    return Poll(watcher, wait_ms, requested, queued_ms, unpacker.has_strings)
+    wants_previous = unpacker.has_strings
+    return Poll(watcher, wait_ms, requested, queued_ms, wants_previous)
 
 
 def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
@@ -227,6 +239,7 @@ def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
     packer.numbers.append(len(updates))
     for update in updates:
         packer.update(update)
+    # Versions and previous values follow all updates, where older clerks ignore them.
     if any(update.versions or update.previous for update in updates):
         for update in updates:
             packer.numbers += (len(update.versions), len(update.previous), *update.versions)
@@ -237,15 +250,19 @@ def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
 def unpack_updates(data: bytes) -> list[WatchUpdate]:
     """Unpack the output of `pack_updates`. Raises MalformedFrame."""
     unpacker = Unpacker(data)
-    updates = [unpacker.update() for _ in range(unpacker.numbers(1)[0])]
-    for at, update in enumerate([] if unpacker.is_exhausted else updates):
-        versions, previous = unpacker.numbers(2)
-        if not {versions, previous} <= {0, len(update.changes)}:
+    (count,) = unpacker.numbers(1)
+    updates = [unpacker.update() for _ in range(count)]
+    if unpacker.is_exhausted:
+        return updates  # The reply has neither versions nor previous values.
+    for position, update in enumerate(updates):
+        version_count, previous_count = unpacker.numbers(2)
+        valid_counts = (0, len(update.changes))  # Either all changes have a field, or none has.
+        if version_count not in valid_counts or previous_count not in valid_counts:
             raise MalformedFrame("a watch's versions or previous values do not match its changes")
-        if versions or previous:
-            updates[at] = replace(
-                update, versions=unpacker.numbers(versions), previous=unpacker.strings(previous)
-            )
+        if version_count or previous_count:
+            versions = unpacker.numbers(version_count)
+            previous = unpacker.strings(previous_count)
+            updates[position] = replace(update, versions=versions, previous=previous)
     return updates
 
 
@@ -266,5 +283,7 @@ def unpack_token(token: bytes) -> tuple[str, Span, list[WatchSegment]]:
     if hashlib.blake2b(data, digest_size=CHECKSUM_BYTES).digest() != token[:CHECKSUM_BYTES]:
         raise MalformedFrame("it is cut off, or was changed")
     unpacker = Unpacker(data)
-    (segments,), (cluster, *span) = unpacker.numbers(1), unpacker.strings(3)
-    return cluster.decode(errors="replace"), (span[0], span[1]), [unpacker.segment() for _ in range(segments)]
+    (count,) = unpacker.numbers(1)
+    cluster, start, end = unpacker.strings(3)
+    segments = [unpacker.segment() for _ in range(count)]
+    return cluster.decode(errors="replace"), (start, end), segments
