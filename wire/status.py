@@ -2,8 +2,12 @@
 
 Each field is named after its JSON key, so it can be neither renamed nor given another type. A cluster may run
 several releases at once, so a field's default must be right for a release that does not send it.
+
+Each class is a `Document` (`util/document.py`): only the fields that were set are sent, and parsing checks
+their types. `ReplicaStatus`, near the end, is the whole reply. The classes before it are its parts.
 """
 
+# Mutable defaults are safe here, because a `Document`'s values are replaced and never changed.
 # ruff: noqa: RUF012
 
 from __future__ import annotations
@@ -13,11 +17,33 @@ from typing import Annotated, Any
 
 from shardkv.wire.util.document import Document, Json
 
+# `datetime` can format the times since 1970 that are below these limits.
+_END_OF_TIME_MS = 1 << 47
+_END_OF_TIME_SECONDS = 253_402_300_800  # The year 10000 begins then.
+
+
+def _check_hex(text: str) -> None:
+    int(text or "0", 16)
+
+
+def _check_time_ms(ms: int) -> None:
+    if not 0 <= ms < _END_OF_TIME_MS:
+        raise ValueError(f"{ms} is not in range")
+
+
+def _check_time_seconds(seconds: float) -> None:
+    whole_seconds = int(seconds)
+    if not 0 <= whole_seconds < _END_OF_TIME_SECONDS:
+        raise ValueError(f"{whole_seconds} is not in range")
+
+
+# `Document.parse` calls the second argument of each annotation, which raises ValueError for a bad value. So
+# code that displays a parsed status can convert these fields without handling errors.
 Number = Annotated[str, int]  # The number of a replica or a group, as text.
-Hex = Annotated[str, lambda text: int(text or "0", 16)]
-# These are times since 1970 that `datetime` can format.
-TimeMs = Annotated[int, range(1 << 47).index]
-TimeSeconds = Annotated[float, lambda seconds: range(253_402_300_800).index(int(seconds))]
+Hex = Annotated[str, _check_hex]
+TimeMs = Annotated[int, _check_time_ms]
+TimeSeconds = Annotated[float, _check_time_seconds]
+
 # An archiver's lease (`raft/retention.py`) keeps the log for this long, which outlasts its restart.
 LEASE_SECONDS = 120.0
 
@@ -51,12 +77,14 @@ class ShardStatus(Document):
 
     @property
     def has_size(self) -> bool:
+        """Whether the replica has reported a size. `vars` has only the fields that were set."""
         return "bytes" in vars(self)
 
     @property
     def is_size_partial(self) -> bool:
         """Whether the shard has its data here, but only a lower bound of its size is known so far."""
-        return self.state not in ("PULLING", "ABSENT") and (self.partial or not self.has_size)
+        has_data = self.state not in ("PULLING", "ABSENT")
+        return has_data and (self.partial or not self.has_size)
 
     def counters_json(self) -> Json:
         """The state, the size and the counters, as far as they were reported."""
@@ -196,9 +224,9 @@ class ScrubProgress(Document):
 class Connections(Document):
     """The counters of `rpc/acceptor.py`."""
 
-    strangers: int = 0
-    known: int = 0
-    peers: int = 0
+    strangers: int = 0  # These connections have not logged in yet.
+    known: int = 0  # These are the connections of users.
+    peers: int = 0  # These are the connections of the cluster's processes.
     places: list[int] = []  # The limits of the three counts above.
     handshakes_waiting: int = 0
     handshakes_under_way: int = 0
@@ -236,6 +264,8 @@ class Certificates(Document):
 
 
 class SizeLimits(Document):
+    """The largest key, value and frame that a group accepts."""
+
     key_bytes: int = 0
     value_bytes: int = 0
     frame_bytes: int = 0
@@ -252,6 +282,8 @@ class Undecided(Document):
 
 
 class ReadSnapshots(Document):
+    """The storage snapshots that a replica keeps open for consistent reads, and its write barriers."""
+
     open: int = 0
     oldest_seconds: int = 0
     holders: list[str] = []
@@ -268,6 +300,8 @@ class ArchiveProgress(Document):
 
 
 class BalancerChange(Document):
+    """One change that the balancer has made to the shard map."""
+
     at_ms: TimeMs = 0
     num: int = 0
     kind: str = ""
@@ -276,6 +310,8 @@ class BalancerChange(Document):
 
 
 class BalancerStatus(Document):
+    """What the controllers' balancer is doing, and what it has done recently."""
+
     mode: str = ""
     pinned: list[int] = []
     done: list[BalancerChange] = []
@@ -285,6 +321,8 @@ class BalancerStatus(Document):
 
 
 class ForeignGroup(Document):
+    """A group that follows another shard map than the controllers have."""
+
     gid: int = 0
     addresses: list[str] = []
 
@@ -330,10 +368,15 @@ class ChangeLogStatus(Document):
 
 
 class _SpaceOfOlderRelease:
-    """The default of `space`. Older releases send only `room`, with PLENTY for ENOUGH."""
+    """The default of `space`. Older releases send only `room`, with PLENTY for ENOUGH.
+
+    This is a descriptor without `__set__`, so Python calls it only if the status has no `space` of its own.
+    """
 
     def __get__(self, status: Any, owner: type) -> str:
-        return "ENOUGH" if status is None or status.room in (None, "PLENTY") else status.room
+        if status is None:  # The attribute was read on the class.
+            return "ENOUGH"
+        return "ENOUGH" if status.room in (None, "PLENTY") else status.room
 
 
 _SPACE_OF_OLDER_RELEASE: Any = _SpaceOfOlderRelease()
@@ -362,7 +405,7 @@ class ReplicaStatus(Document):
 
     # ---- Storage
     space: str = _SPACE_OF_OLDER_RELEASE  # ENOUGH, LOW or FULL.
-    room: str | None = None
+    room: str | None = None  # This is `space` under the names of release 0.1, which scripts may still read.
     free_bytes: int = 0
     volume: VolumeStatus | None = None
     state_bytes: int = 0

@@ -49,7 +49,9 @@ class ObservingDialer(Protocol):
 
 def is_connected(dialer: Dialer, address: str) -> bool:
     """See `ObservingDialer`."""
-    return not isinstance(dialer, ObservingDialer) or dialer.is_connected(address)
+    if not isinstance(dialer, ObservingDialer):
+        return True  # So no replica ever counts as absent.
+    return dialer.is_connected(address)
 
 
 def seconds_since_transfer(dialer: Dialer, address: str) -> float:
@@ -61,8 +63,8 @@ def is_absent(dialer: Dialer, address: str, replicas: Collection[str]) -> bool:
     """Whether the dialer has no stream to `address`, although it has streams to a majority of `replicas`."""
     if is_connected(dialer, address):
         return False
-    connected = sum(is_connected(dialer, replica) for replica in replicas)
-    return 2 * connected > len(replicas)
+    connected = [replica for replica in replicas if is_connected(dialer, replica)]
+    return 2 * len(connected) > len(replicas)
 
 
 async def attempt(
@@ -80,6 +82,7 @@ async def attempt(
     `replicas` of its group are given, an absent replica is skipped.
     """
     loop = asyncio.get_running_loop()
+    # The dialer enforces only this outer limit. The watchdog ends an attempt sooner if it makes no progress.
     timeout = min(deadline - loop.time(), stall_seconds + MAX_ATTEMPT_SECONDS)
     watchdog = _Watchdog(dialer, address, stall_seconds, replicas)
     try:
@@ -97,24 +100,32 @@ class _Watchdog:
     """Interrupts an attempt that has stalled, or whose replica is absent."""
 
     def __init__(self, dialer: Dialer, address: str, stall_seconds: float, replicas: Collection[str]) -> None:
-        self._dialer, self._address, self._replicas = dialer, address, replicas
+        self._dialer = dialer
+        self._address = address
+        self._replicas = replicas
         self._loop = asyncio.get_running_loop()
         self._stall_seconds = stall_seconds
         self._began = self._loop.time()
         self._stall_timer = self._loop.call_later(stall_seconds, self._check_progress)
         self._absence_timer = self._loop.call_later(SKIP_SECONDS, self._check_absence) if replicas else None
+        # This timeout has no deadline until `_interrupt` sets it to the present, which cancels the call.
         self.interruption = asyncio.timeout(None)
         self.error: Unreachable | None = None  # The reason for the interruption.
 
     def _check_progress(self) -> None:
-        limit = self._stall_seconds + rtt_lookup_of(self._dialer)(self._address)
-        stalled_for = min(self._loop.time() - self._began, seconds_since_transfer(self._dialer, self._address))
-        if limit - stalled_for > TIMER_SLACK_SECONDS:
-            self._stall_timer = self._loop.call_later(limit - stalled_for, self._check_progress)
+        """Interrupt the attempt if it has stalled, or check again when it first could have."""
+        rtt_to = rtt_lookup_of(self._dialer)
+        limit = self._stall_seconds + rtt_to(self._address)
+        age = self._loop.time() - self._began
+        stalled_for = min(age, seconds_since_transfer(self._dialer, self._address))
+        remaining = limit - stalled_for
+        if remaining > TIMER_SLACK_SECONDS:
+            self._stall_timer = self._loop.call_later(remaining, self._check_progress)
         else:
             self._interrupt(Stalled(f"{self._address}: {timeout_text(self._address)} within {limit:.3g} s"))
 
     def _check_absence(self) -> None:
+        """Interrupt the attempt if the replica is absent. The checks end once there is a stream to it."""
         if is_absent(self._dialer, self._address, self._replicas):
             self._interrupt(Unreachable(f"{self._address}: cannot connect: {timeout_text(self._address)}"))
         elif not is_connected(self._dialer, self._address):

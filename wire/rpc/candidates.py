@@ -38,7 +38,8 @@ class Candidate(str):
 
     def __new__(cls, address: str, ip: str) -> Candidate:
         candidate = super().__new__(cls, f"{address} ({ip})")
-        candidate.address, candidate.ip = address, ip
+        candidate.address = address
+        candidate.ip = ip
         return candidate
 
 
@@ -58,7 +59,8 @@ def by_family(candidates: Collection[Candidate]) -> list[list[Candidate]]:
     """Separate IPv4 from IPv6. A machine may have an address in both, so count machines within one family."""
     families: dict[bool, list[Candidate]] = {}
     for candidate in candidates:
-        families.setdefault(":" in candidate.ip, []).append(candidate)
+        is_ipv6 = ":" in candidate.ip
+        families.setdefault(is_ipv6, []).append(candidate)
     return list(families.values())
 
 
@@ -70,7 +72,8 @@ def count_machines(candidates: Collection[Candidate]) -> int:
 def interleaved(address: str, ips: Sequence[str]) -> list[Candidate]:
     """The candidates in the resolver's order, but with alternating families, because one may be unreachable."""
     families = by_family([Candidate(address, ip) for ip in ips])
-    return [candidate for candidate in chain.from_iterable(zip_longest(*families)) if candidate is not None]
+    alternating = chain.from_iterable(zip_longest(*families))  # The shorter family is padded with None.
+    return [candidate for candidate in alternating if candidate is not None]
 
 
 class Stage(IntEnum):
@@ -105,10 +108,13 @@ async def race(
     every machine. If a handshake has failed and the remaining addresses stay silent, `on_stalled` gets that
     failure, and returns whether to keep waiting for them.
     """
-    clock, waiting = asyncio.get_running_loop().time, deque(candidates)
+    clock = asyncio.get_running_loop().time
+    waiting = deque(candidates)  # These have not been dialled yet.
+    # This has the candidate and the start time of each attempt in progress.
     running: dict[asyncio.Task[Failure | None], tuple[Candidate, float]] = {}
     failures: list[Failure] = []
     denied: list[Candidate] = []
+    # Once all candidates are dialled, the race waits this long for the next result. None means without limit.
     grace: float | None = None
 
     def furthest() -> Failure:
@@ -118,16 +124,22 @@ async def race(
         while waiting or running:
             if waiting:
                 candidate = waiting.popleft()
-                running[asyncio.create_task(attempt(candidate.ip))] = candidate, clock()
+                task = asyncio.create_task(attempt(candidate.ip))
+                running[task] = (candidate, clock())
             timeout = STAGGER_SECONDS if waiting else grace
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            if not done and not waiting:
-                if not on_stalled(furthest()):
+            grace_has_ended = not done and not waiting
+            if grace_has_ended:
+                keeps_waiting = on_stalled(furthest())
+                if not keeps_waiting:
                     break
                 grace = None
-            for task in [task for task in running if task in done]:
+            # `done` is a set. The order in which the attempts began keeps the result deterministic.
+            finished = [task for task in running if task in done]
+            for task in finished:
                 candidate, began = running.pop(task)
-                if (failure := task.result()) is None:
+                failure = task.result()
+                if failure is None:
                     return None
                 failures.append(failure)
                 if failure.stage >= Stage.BROKEN_HANDSHAKE:

@@ -89,12 +89,14 @@ class _ClientStream(Stream):
 
     def __init__(self, connection: Connection, handshake: ClientHandshake) -> None:
         super().__init__()
-        self._connection, self._handshake = connection, handshake
+        self._connection = connection
+        self._handshake = handshake
         self._paused = True  # Records are queued until the welcome arrives.
         self._welcomed = False
-        self.welcomed_at = inf
-        self._dialled_at, self._hello_sent_at = self._loop.time(), 0.0
-        self._channel = Channel()
+        self.welcomed_at = inf  # Like all times here, this is a time of the event loop.
+        self._dialled_at = self._loop.time()
+        self._hello_sent_at = 0.0
+        self._channel = Channel()  # What TLS has established about the connection, for the login.
         self._progress_reported_at = -inf  # When the server last reported that a record of ours is arriving.
         self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: it may use TLS"
         self.failure_type = Unreachable  # The type of error that calls get if the stream ends now.
@@ -114,11 +116,15 @@ class _ClientStream(Stream):
         """How long ago a large record was last in transit. If it stops, the keepalive ends the stream."""
         if not self._welcomed:
             return inf
-        is_receiving, is_sending = len(self._parser) > 0, self._paused
+        is_receiving = len(self._parser) > 0  # The parser holds an incomplete record.
+        is_sending = self._paused  # The transport's buffer is full.
+        if is_receiving or is_sending:
+            return 0.0
         # The buffers of the kernel or of a proxy may have all of a request long before the server has it.
-        return 0.0 if is_receiving or is_sending else self._loop.time() - self._progress_reported_at
+        return self._loop.time() - self._progress_reported_at
 
     def _on_pong(self) -> None:
+        """A pong that answers no ping is the server's report that a large record of ours is still arriving."""
         if self._unanswered_pings:
             self._unanswered_pings -= 1
         else:
@@ -129,7 +135,7 @@ class _ClientStream(Stream):
         self.keepalive.rtt_seconds = self._loop.time() - self._dialled_at
         super().connection_made(transport)
         assert self._transport is not None
-        if self.outcome is None:
+        if self.outcome is None:  # A stream that races becomes the connection's only with its welcome.
             if not self._connection.on_connected(self):
                 self.abort()
                 return
@@ -167,7 +173,8 @@ class _ClientStream(Stream):
             if was_pinged:  # Send one pong, even if many pings have piled up during a stall of this process.
                 self.send_record(PONG, 0, "", b"")
         except HandshakeRejected as error:
-            self.failure_reason, self.failure_type = str(error), HandshakeFailed
+            self.failure_reason = str(error)
+            self.failure_type = HandshakeFailed
             if self.outcome is None:
                 self._connection.on_rejected(self, self.failure_reason, error.denied)
             self._lose_race(Stage.DENIED if error.denied else Stage.REJECTED)
@@ -189,14 +196,16 @@ class _ClientStream(Stream):
         if self.outcome is not None and not self._win_race(self.outcome):
             self.abort()
             return False
-        self._welcomed, self._paused = True, False
+        self._welcomed = True
+        self._paused = False
         self.welcomed_at = self._loop.time()
         # At a busy server, this is longer than the RTT.
         handshake_seconds = self._loop.time() - self._hello_sent_at
         self.keepalive.rtt_seconds = min(self.keepalive.rtt_seconds, handshake_seconds)
         self.keepalive.pong_seconds = max(self.keepalive.pong_seconds, handshake_seconds)
         self._connection.rtt_seconds = tcp_min_rtt(self._transport) or self.keepalive.rtt_seconds
-        self.failure_reason, self.failure_type = "the connection broke", ConnectionBroken
+        self.failure_reason = "the connection broke"
+        self.failure_type = ConnectionBroken
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
@@ -238,12 +247,19 @@ class _ClientStream(Stream):
         self._connection.on_broken(self, self.failure_reason)
         if self.failure_type is CertificateRejected:
             self._connection.on_certificate_rejected()
-        self._lose_race(_STAGES.get(self.failure_type, Stage.NO_CONTACT))
+        stage = _STAGES.get(self.failure_type, Stage.NO_CONTACT)
+        self._lose_race(stage)
         super().connection_lost(error)
 
 
 class Connection:
-    """Sends calls to one address. It connects on demand, and again after the connection broke."""
+    """Sends calls to one address. It connects on demand, and again after the connection broke.
+
+    `_stream` is the one stream that takes new records. It exists from the moment of dialling, and queues them
+    until the server's welcome. If another attempt succeeds first, its stream takes over that queue
+    (`on_connected`). A call stays in `_calls` until it is completed or forgotten, so its callback runs at most
+    once.
+    """
 
     def __init__(
         self,
@@ -257,42 +273,62 @@ class Connection:
         founding: FoundingId | None = None,
     ) -> None:
         """`expected` is the (group, replica) that must be at `address`. `on_message` gets one-way messages."""
-        self.address, self._tls, self._credentials, self._expected = address, tls, credentials, expected
-        self._cluster, self._on_break, self.on_message = cluster, on_break, on_message
-        self._host_and_port = address.address if isinstance(address, Candidate) else address
-        # The host's IP addresses as of the last lookup, each with the number of the last attempt at it.
-        self._ips: dict[str, int] = {}
-        self._attempts = 0
-        self._lookup: asyncio.Task[None] | None = None
-        self.ip = ""  # The IP address of the last stream that was welcomed.
+        self.address = address
+        self._tls = tls
+        self._credentials = credentials
+        self._expected = expected
+        self._cluster = cluster
+        self._on_break = on_break
+        self.on_message = on_message
         self._founding = founding or FoundingId()
-        self.server_founding = 0  # The founding id that the server of that stream has reported, or 0.
-        self.rtt_seconds = 0.0  # The RTT when the last stream was opened, or 0 if there was none yet.
-        self.pong_seconds = 0.0  # How long pings took on the last stream, if they timed out.
-        self._rejections = 0
-        self._denial: bytes | None = None  # The reply to all calls until we may dial again.
         self._loop = asyncio.get_running_loop()
+        self._closed = False
+
+        # ---- Calls and streams
+        # This has the callback and the timer of each call that waits for its reply, by number.
         self._calls: dict[int, tuple[ReplyCallback, asyncio.Handle]] = {}
         self._last_call_number = 0
         self._stream: _ClientStream | None = None
         # The streams with an old login, each with the number of its last call.
         self._replaced: dict[_ClientStream, int] = {}
-        # Whether the hello requests that the server reload its users before it rejects the login.
-        self._requested_reload = False
+
+        # ---- The host's IP addresses
+        self._host_and_port = address.address if isinstance(address, Candidate) else address
+        # The host's IP addresses as of the last lookup, each with the number of the last attempt at it.
+        self._ips: dict[str, int] = {}
+        self._attempts = 0  # This numbers the attempts of all races.
+        self._lookup: asyncio.Task[None] | None = None  # The lookup that `candidates` has started last.
+
+        # ---- What the last stream has shown about the server
+        self.ip = ""  # The IP address of the last stream that was welcomed.
+        self.server_founding = 0  # The founding id that the server of that stream has reported, or 0.
+        self.rtt_seconds = 0.0  # The RTT when the last stream was opened, or 0 if there was none yet.
+        self.pong_seconds = 0.0  # How long pings took on the last stream, if they timed out.
+
+        # ---- Dialling
         self._connecting: asyncio.Task[None] | None = None  # The latest connection attempt.
         # The one attempt that may take `LONG_DIAL_SECONDS`.
         self._long_attempt: asyncio.Task[None] | None = None
-        self._no_dial_until, self._failure_reason = 0.0, "connection refused"
-        self._failure_type = Unreachable  # The type of error that goes with `_failure_reason`.
+        # Whether the hello requests that the server reload its users before it rejects the login.
+        self._requested_reload = False
+        self._is_kept_open = False  # See `keep_open`.
+        self._redial_timer: asyncio.Handle | None = None
+
+        # ---- After a failure
+        # Until this time, calls fail at once with the last failure's reason and type of error.
+        self._no_dial_until = 0.0
+        self._failure_reason = "connection refused"
+        self._failure_type = Unreachable
+        self._denial: bytes | None = None  # If the login was denied, calls get this reply instead.
+        self._rejections = 0  # This counts the consecutive rejected handshakes, for the backoff.
         # Until then, one-way messages do not dial, because the peer rejects our handshake.
         self._no_messages_until = 0.0
         self._logged_rejection = ""  # The rejection that was logged last.
-        self._redial_timer: asyncio.Handle | None = None
-        self._is_kept_open = self._closed = False
 
     def keep_open(self) -> None:
         """Dial now, and again whenever the stream breaks, so that no message has to wait for a handshake."""
-        self._is_kept_open, self._redial_timer = True, None
+        self._is_kept_open = True
+        self._redial_timer = None
         if self._loop.time() >= self._no_messages_until:
             self._open()
         elif not self._closed:
@@ -319,19 +355,22 @@ class Connection:
 
         A stream may last for days, while machines are added to the name.
         """
+        # An IP address resolves to itself, and needs no further lookup.
         is_name = bool(self._ips) and host_of(self._host_and_port) not in self._ips
-        if is_name and not self._closed and (self._lookup is None or self._lookup.done()):
+        is_looking_up = self._lookup is not None and not self._lookup.done()
+        if is_name and not is_looking_up and not self._closed:
             self._lookup = self._loop.create_task(self._look_up_again())
         return self._ordered_candidates() if len(self._ips) > 1 else ()
 
     def _ordered_candidates(self) -> list[Candidate]:
         """The addresses that were dialled longest ago come first, so those that have just failed are last."""
-        return sorted(interleaved(self.address, list(self._ips)), key=lambda each: self._ips[each.ip])
+        candidates = interleaved(self.address, list(self._ips))
+        return sorted(candidates, key=lambda candidate: self._ips[candidate.ip])
 
     async def _look_up_again(self) -> None:
         with suppress(OSError):
             await self._look_up()
-        await asyncio.sleep(LOOKUP_SECONDS)
+        await asyncio.sleep(LOOKUP_SECONDS)  # No other lookup starts while this task runs.
 
     async def _look_up(self) -> list[str]:
         host, _ = split_address(self._host_and_port)
@@ -360,20 +399,24 @@ class Connection:
         self._last_call_number += 1
         number = self._last_call_number
         if stream is None or stream.queued_bytes >= MAX_QUEUED_BYTES:
-            reason = self._failure_reason if stream is None else "the send queue is full"
-            failure = self._failure_type if stream is None else Unreachable
-            reply = self._denial if stream is None and self._denial is not None else None
-            self._calls[number] = (
-                done,
-                self._loop.call_soon(
-                    self.complete_call, number, reply or failure(f"{self.address}: {reason}", was_sent=False)
-                ),
-            )
+            if stream is None:
+                reply = self._reply_without_stream()
+            else:
+                reply = Unreachable(f"{self.address}: the send queue is full", was_sent=False)
+            # Even a call that fails at once is completed later, so `done` never runs inside this method.
+            self._calls[number] = (done, self._loop.call_soon(self.complete_call, number, reply))
             return number
-        self._calls[number] = done, self._loop.call_later(timeout, self._time_out, number, timeout)
+        timer = self._loop.call_later(timeout, self._time_out, number, timeout)
+        self._calls[number] = (done, timer)
         stream.expect_reply(BACKGROUND_PING_SECONDS if method in BACKGROUND_CALLS else PING_SECONDS)
         stream.send_record(CALL, number, method, payload)
         return number
+
+    def _reply_without_stream(self) -> bytes | Unreachable:
+        """Return what a call gets between a failure and the next dial."""
+        if self._denial is not None:
+            return self._denial
+        return self._failure_type(f"{self.address}: {self._failure_reason}", was_sent=False)
 
     async def call(self, method: str, payload: bytes, timeout: float) -> bytes:
         """Send a call, and return the reply. Raises Unreachable within `timeout` seconds."""
@@ -402,12 +445,8 @@ class Connection:
         if stream is not None and not stream.is_welcomed:
             for number in list(self._calls):
                 if stream.withdraw(number):
-                    self.complete_call(
-                        number,
-                        Unreachable(
-                            f"{self.address}: cannot connect: {timeout_text(self.address)} yet", was_sent=False
-                        ),
-                    )
+                    text = f"{self.address}: cannot connect: {timeout_text(self.address)} yet"
+                    self.complete_call(number, Unreachable(text, was_sent=False))
 
     def _forget(self, number: int) -> ReplyCallback | None:
         done, timer = self._calls.pop(number, (None, None))
@@ -422,10 +461,8 @@ class Connection:
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
         was_sent = not self._withdraw(number)
-        self.complete_call(
-            number,
-            Unreachable(f"{self.address}: {timeout_text(self.address)} within {timeout:.3g} s", was_sent),
-        )
+        text = f"{self.address}: {timeout_text(self.address)} within {timeout:.3g} s"
+        self.complete_call(number, Unreachable(text, was_sent))
         if stream is not None and stream.keepalive.is_unresponsive(self._loop.time()):
             stream.abort()  # The peer ignores pings too, so let the next call dial again.
 
@@ -441,7 +478,8 @@ class Connection:
         return self._stream
 
     def _dial(self, reload_users: bool = False) -> _ClientStream:
-        self._stream, self._requested_reload = self._new_stream(reload_users), reload_users
+        self._stream = self._new_stream(reload_users)
+        self._requested_reload = reload_users
         self._connecting = self._loop.create_task(self._connect(self._stream, reload_users))
         return self._stream
 
@@ -459,12 +497,18 @@ class Connection:
         return stream
 
     def _connect_failure(self, ip: str, error: OSError) -> Failure:
-        stage = Stage.REFUSED if isinstance(error, ConnectionError) else Stage.NO_CONTACT
+        """Classify and describe an error from before the hello was sent."""
         if self._tls is not None and isinstance(error, ssl.SSLError | ConnectionResetError):
             stage = Stage.BROKEN_HANDSHAKE
-        # Leave out the errno.
-        os_message = isinstance(error, ConnectionError | gaierror) and error.strerror
-        return Failure(ip, stage, f"cannot connect: {os_message or str(error) or self._describe_error(error)}")
+        elif isinstance(error, ConnectionError):
+            stage = Stage.REFUSED
+        else:
+            stage = Stage.NO_CONTACT
+        if isinstance(error, ConnectionError | gaierror) and error.strerror:
+            reason = error.strerror  # Unlike `str(error)`, this leaves out the errno.
+        else:
+            reason = str(error) or self._describe_error(error)
+        return Failure(ip, stage, f"cannot connect: {reason}")
 
     def _describe_error(self, error: OSError | TimeoutError) -> str:
         """Describe a connection error that has no message of its own."""
@@ -474,8 +518,11 @@ class Connection:
         return f"the other end closed the connection{tls}"
 
     async def _connect(self, stream: _ClientStream, reload_users: bool) -> None:
-        seconds, failover_timer = max(CONNECT_SECONDS, 2 * self.rtt_seconds), None
+        """Connect `stream`, or fail the calls that are queued in it."""
+        seconds = max(CONNECT_SECONDS, 2 * self.rtt_seconds)
+        failover_timer = None
         if self._long_attempt is None:
+            # This becomes the long attempt. Its calls fail after the usual time, but it keeps dialling.
             self._long_attempt = asyncio.current_task()
             failover_timer = self._loop.call_later(seconds, self._fail_over, stream)
             seconds = LONG_DIAL_SECONDS
@@ -513,6 +560,7 @@ class Connection:
         """Dial several addresses. `queue` never connects, and only holds the calls for the winner."""
 
         def on_stalled(failure: Failure) -> bool:
+            # Only the long attempt waits on for the silent addresses. Its calls fail now, like after a timeout.
             if self._long_attempt is not asyncio.current_task() or failure.stage is Stage.DENIED:
                 return False
             self._on_failure(queue, failure)
@@ -520,12 +568,15 @@ class Connection:
 
         # A user's first denial ends the race at once, because `on_rejected` then starts another.
         is_repeated = isinstance(self._credentials, Login) and not reload_users
+        max_denials = 1 if is_repeated else MAX_DENIALS
         attempt = partial(self._attempt, reload_users)
-        failure = await race(self._ordered_candidates(), attempt, 1 if is_repeated else MAX_DENIALS, on_stalled)
-        if failure is not None:
-            if is_repeated and failure.stage is Stage.DENIED and failure.ip in self._ips:
-                self._ips[failure.ip] = -1  # This machine replies, so the next race begins there.
-            self._on_failure(queue, failure)
+        failure = await race(self._ordered_candidates(), attempt, max_denials, on_stalled)
+        if failure is None:
+            return
+        if is_repeated and failure.stage is Stage.DENIED and failure.ip in self._ips:
+            # This machine replies, so the next race begins there: -1 sorts before every attempt's number.
+            self._ips[failure.ip] = -1
+        self._on_failure(queue, failure)
 
     async def _attempt(self, reload_users: bool, ip: str) -> Failure | None:
         """Dial one address of a race, and wait for its welcome."""
@@ -533,7 +584,8 @@ class Connection:
         if ip in self._ips:
             self._ips[ip] = self._attempts
         stream = self._new_stream(reload_users)
-        outcome = stream.outcome = self._loop.create_future()
+        outcome: asyncio.Future[Failure | None] = self._loop.create_future()
+        stream.outcome = outcome
         try:
             await self._open_socket(stream, ip)
             return await outcome
@@ -554,7 +606,7 @@ class Connection:
         if failure.stage < Stage.REJECTED:
             self.on_broken(stream, failure.reason)
         elif stream is self._stream:
-            self.on_rejected(stream, failure.reason, failure.stage is Stage.DENIED)
+            self.on_rejected(stream, failure.reason, denied=failure.stage is Stage.DENIED)
 
     def _fail_over(self, stream: _ClientStream) -> None:
         """Fail the waiting calls while the attempt continues, unless it has just connected."""
@@ -568,7 +620,9 @@ class Connection:
             return True
         if other is not None and other.is_connected:
             return False
-        self._stream, self._requested_reload = stream, False
+        self._stream = stream
+        self._requested_reload = False
+        # Any calls that were queued in this stream have failed meanwhile, and must not be sent after all.
         stream.clear_queue()
         if other is not None:
             stream.take_queue(other)
@@ -602,11 +656,15 @@ class Connection:
 
     def on_welcomed(self, ip: str, founding: int) -> None:
         """Reset the backoff after a successful handshake."""
-        self.ip, self.server_founding = ip, founding
-        self.pong_seconds /= 2
+        self.ip = ip
+        self.server_founding = founding
+        self.pong_seconds /= 2  # The allowance for a slow peer fades with each new stream.
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
-        self._rejections, self._denial, self._logged_rejection, self._no_messages_until = 0, None, "", 0.0
+        self._rejections = 0
+        self._denial = None
+        self._logged_rejection = ""
+        self._no_messages_until = 0.0
 
     def on_certificate_rejected(self) -> None:
         if isinstance(self._tls, RefreshingContexts):
@@ -617,7 +675,8 @@ class Connection:
         may_be_new = isinstance(self._credentials, Login) and not self._requested_reload
         if denied and may_be_new and stream is self._stream and not self._closed:
             # The user or the token may be so new that the server does not have it yet.
-            self._dial(reload_users=True).take_queue(stream)
+            new_stream = self._dial(reload_users=True)
+            new_stream.take_queue(stream)
             return
         self._rejections += 1
         delay = backoff.delay_after(self._rejections, (RETRY_SECONDS, MAX_BACKOFF_SECONDS))
@@ -632,17 +691,19 @@ class Connection:
             for number in list(self._calls):
                 self.complete_call(number, reply)
         self.on_broken(stream, reason)
-        self._denial = reply
+        self._denial = reply  # This comes last, because `on_broken` clears it.
 
     def on_broken(self, stream: _ClientStream, reason: str) -> None:
         """Handle the end of a stream. Calls that were already sent may or may not have been executed."""
         if stream in self._replaced:
-            last = self._replaced.pop(stream)
-            for number in [number for number in self._calls if number <= last]:
+            last_number = self._replaced.pop(stream)
+            its_calls = [number for number in self._calls if number <= last_number]
+            for number in its_calls:
                 self._fail_call(stream, number, reason)
         if self._stream is not stream:
             return
-        self._stream, self._denial = None, None
+        self._stream = None
+        self._denial = None
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
         if stream.failure_type is ConnectionBroken and isinstance(self._tls, RefreshingContexts):
             # Count the delay from the last handshake, so that an old stream is replaced at once. A revocation
@@ -650,10 +711,8 @@ class Connection:
             # without having tried the renewed certificate.
             self._no_dial_until = min(self._no_dial_until, stream.welcomed_at + RETRY_SECONDS)
         # Calls fail with this error until the next attempt.
-        self._failure_reason, self._failure_type = (
-            reason,
-            stream.failure_type,
-        )
+        self._failure_reason = reason
+        self._failure_type = stream.failure_type
         for number in list(self._calls):
             self._fail_call(stream, number, reason)
         if self._is_kept_open and self._redial_timer is None and not self._closed:
@@ -661,9 +720,8 @@ class Connection:
         self._on_break()
 
     def _fail_call(self, stream: _ClientStream, number: int, reason: str) -> None:
-        self.complete_call(
-            number, stream.failure_type(f"{self.address}: {reason}", was_sent=not stream.withdraw(number))
-        )
+        was_sent = not stream.withdraw(number)
+        self.complete_call(number, stream.failure_type(f"{self.address}: {reason}", was_sent=was_sent))
 
     async def close(self) -> None:
         self._closed = True
@@ -692,7 +750,8 @@ class TcpDialer:
         founding: FoundingId | None = None,
     ) -> None:
         """Create a dialer without connecting. Raises BadCertificate."""
-        self._credentials, self.founding = login, founding or FoundingId()
+        self._credentials = login
+        self.founding = founding or FoundingId()
         self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
@@ -731,7 +790,8 @@ class TcpDialer:
 
     def withdraw_unsent(self, address: str) -> None:
         """See `Connection.withdraw_unsent`."""
-        if (connection := self._connections.get(address)) is not None:
+        connection = self._connections.get(address)
+        if connection is not None:
             connection.withdraw_unsent()
 
     def rtt(self, address: str) -> float:

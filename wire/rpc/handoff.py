@@ -17,7 +17,12 @@ from contextlib import suppress
 
 from shardkv.wire.rpc.acceptor import OPTIONS
 
-QUERY, CONNECTION, USABLE, UNUSABLE = b"?", b"c", b"+", b"-"
+# Each message is one byte. The supervisor sends the first two, and the replica answers a query with the others.
+QUERY = b"?"
+CONNECTION = b"c"  # The descriptor of a connection comes with this one.
+USABLE = b"+"
+UNUSABLE = b"-"
+
 REPLY_SECONDS = 1.0  # A replica that has not replied in this time is unusable until it does.
 MAX_HANDOFFS = 64  # This many connections share one query, so that a burst fits into the socket pair's buffer.
 
@@ -32,6 +37,7 @@ class HandoffSender:
         self._channel.setblocking(False)
         self._turns = asyncio.Semaphore(MAX_HANDOFFS)
         self._replied: asyncio.Future[bool] = self._loop.create_future()  # The last query's result.
+        # This deadline has passed already, so no caller waits for the replica's first reply.
         self._reply_deadline = self._loop.time()
         self._loop.add_reader(self._channel, self._on_reply)
 
@@ -40,7 +46,8 @@ class HandoffSender:
         async with self._turns:
             if await self.is_usable():
                 with suppress(OSError):  # This end was closed meanwhile.
-                    return bool(socket.send_fds(self._channel, [CONNECTION], [connection.fileno()]))
+                    sent_bytes = socket.send_fds(self._channel, [CONNECTION], [connection.fileno()])
+                    return sent_bytes > 0
         return False
 
     async def is_usable(self) -> bool:
@@ -52,8 +59,9 @@ class HandoffSender:
                 return False
             self._replied = self._loop.create_future()
             self._reply_deadline = self._loop.time() + REPLY_SECONDS
-        replied = self._replied
-        await asyncio.wait([replied], timeout=max(0.0, self._reply_deadline - self._loop.time()))
+        replied = self._replied  # Another caller may begin the next query before this one resumes.
+        seconds_left = max(0.0, self._reply_deadline - self._loop.time())
+        await asyncio.wait([replied], timeout=seconds_left)
         return replied.done() and replied.result()
 
     def _on_reply(self) -> None:
@@ -77,7 +85,9 @@ class HandoffReceiver:
         self, descriptor: int, is_usable: Callable[[], bool], adopt: Callable[[socket.socket], None]
     ) -> None:
         """Raises OSError if `descriptor` is not open."""
-        self._loop, self._is_usable, self._adopt = asyncio.get_running_loop(), is_usable, adopt
+        self._loop = asyncio.get_running_loop()
+        self._is_usable = is_usable
+        self._adopt = adopt
         self._channel = socket.fromfd(descriptor, socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
         self._loop.add_reader(self._channel, self._receive)
@@ -91,9 +101,9 @@ class HandoffReceiver:
         for _ in range(OPTIONS.accept_batch):
             try:
                 message, descriptors, _, _ = socket.recv_fds(self._channel, 1, 1)
-            except OSError:
+            except OSError:  # Usually no further message is waiting.
                 return
-            if not message:
+            if not message:  # The supervisor has closed its end.
                 self._loop.remove_reader(self._channel)
                 return
             if message == QUERY:

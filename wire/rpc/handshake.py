@@ -81,7 +81,9 @@ class FoundingId:
     value: int = 0
 
     def excludes(self, other: int) -> bool:
-        return bool(self.value and other) and self.value != other
+        """Whether `other` is the id of another cluster. An unknown id matches every other."""
+        both_are_known = self.value != 0 and other != 0
+        return both_are_known and self.value != other
 
 
 def _other_cluster(name: str, server: int, client: int) -> str:
@@ -100,9 +102,9 @@ MAX_TEXT_BYTES = 300  # The size limit of each name and address.
 RELOAD_USERS = 1  # A flag in a user's hello: the server must reload the users before it rejects the login.
 _ASSERTION_ACCEPTED = b"asserted"  # It takes the place of the proof in a welcome.
 _ORIGIN_SEPARATOR = " for "  # No address contains a space.
-_HELLO = struct.Struct("<B32sQQ")
-_WELCOME = struct.Struct("<32sQQ")
-_LENGTH = struct.Struct("<H")
+_HELLO = struct.Struct("<B32sQQ")  # The fields are the kind of login, nonce, group and replica.
+_WELCOME = struct.Struct("<32sQQ")  # The fields are nonce, group and replica.
+_LENGTH = struct.Struct("<H")  # The variable fields follow those, each preceded by its length.
 
 
 def _new_nonce(founding: int) -> bytes:
@@ -111,8 +113,11 @@ def _new_nonce(founding: int) -> bytes:
 
 
 def _founding_in(nonce: bytes) -> int:
+    """Return the founding id in a nonce, or 0 if it has none."""
+    if not nonce.startswith(_FOUNDING_PREFIX):
+        return 0
     rest = nonce.removeprefix(_FOUNDING_PREFIX)
-    return int.from_bytes(rest[:8], "little") if rest != nonce else 0
+    return int.from_bytes(rest[:8], "little")
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,17 +164,17 @@ class Hello:
             kind = LoginKind(number)
         except ValueError:
             raise MalformedStream(f"a hello of kind {number}") from None
-        cluster, name, key, dialled, seen = _unpack_fields(data[_HELLO.size :], 5)
+        cluster, name, key, dialled, channel_binding = _unpack_fields(data[_HELLO.size :], 5)
         return cls(
-            nonce,
-            kind,
-            _decode_name(cluster),
-            group,
-            replica,
-            _decode_name(name),
-            key,
-            _decode_name(dialled),
-            seen,
+            nonce=nonce,
+            kind=kind,
+            cluster=_decode_name(cluster),
+            group=group,
+            replica=replica,
+            name=_decode_name(name),
+            key=key,
+            dialled=_decode_name(dialled),
+            channel_binding=channel_binding,
         )
 
 
@@ -209,7 +214,8 @@ def pack_fields(*fields: bytes) -> bytes:
 
 
 def _unpack_fields(data: bytes, count: int) -> list[bytes]:
-    fields, offset = [], 0
+    fields = []
+    offset = 0
     for _ in range(count):
         end = offset + _LENGTH.size
         if end > len(data):
@@ -252,23 +258,27 @@ class Channel:
         ssl_object = transport.get_extra_info("ssl_object")
         encoded = ssl_object.getpeercert(True) if ssl_object is not None else None
         return cls(
-            _address(transport.get_extra_info("peername")),
-            _address(transport.get_extra_info("sockname")),
-            ssl_object is not None,
-            transport.get_extra_info("peercert"),
-            certificate_hash(encoded) if encoded else b"",
+            peer=_address(transport.get_extra_info("peername")),
+            own=_address(transport.get_extra_info("sockname")),
+            tls=ssl_object is not None,
+            certificate=transport.get_extra_info("peercert"),
+            certificate_hash=certificate_hash(encoded) if encoded else b"",
         )
 
 
 def _address(name: Any) -> str:
     if not isinstance(name, tuple):  # The socket is closed, or is not an internet socket.
         return "?"
+    # Both ends must get the same text for the channel binding. So drop the zone of an IPv6 address, which is
+    # local to a machine, and unwrap an IPv4 address that a dual-stack socket reports as ::ffff:10.0.0.1.
+    ip, port = name[:2]
+    ip_without_zone, _, _ = ip.partition("%")
     try:
-        host = ipaddress.ip_address(name[0].partition("%")[0])
+        host = ipaddress.ip_address(ip_without_zone)
     except ValueError:
         return "?"
     mapped = getattr(host, "ipv4_mapped", None)
-    return f"{mapped or host}:{name[1]}"
+    return f"{mapped or host}:{port}"
 
 
 # ---- The client's side
@@ -290,8 +300,11 @@ class ClientHandshake:
         founding: FoundingId | None = None,
     ) -> None:
         """With `reload_users`, the server reloads its users before it rejects the login."""
-        self._credentials, self._expected, self._reload_users = credentials, expected, reload_users
-        self._secret, self._founding = "", founding or FoundingId()
+        self._credentials = credentials
+        self._expected = expected
+        self._reload_users = reload_users
+        self._secret = ""  # The token or the secret that we will prove, if any. `_make_hello` sets it.
+        self._founding = founding or FoundingId()
         self.server_founding = 0  # The founding id in the server's welcome.
         self._hello = self._make_hello(credentials, cluster, address)
         # A process's own streams serve all callers, so they have no origin.
@@ -314,7 +327,8 @@ class ClientHandshake:
                 self._secret = credentials.newest_secret
                 return replace(hello, kind=LoginKind.OPERATOR, key=key_id(self._secret))
             case NodeLogin():
-                member, self._secret = credentials.member, credentials.secrets.first
+                member = credentials.member
+                self._secret = credentials.secrets.first
                 key = key_id(self._secret) if self._secret else b""
                 return replace(hello, kind=LoginKind.NODE, group=member.group, replica=member.replica, key=key)
             case None:
@@ -346,9 +360,9 @@ class ClientHandshake:
         if self._founding.excludes(self.server_founding):  # We have learned our id since the hello.
             raise HandshakeRejected(_other_cluster(server.cluster, self.server_founding, self._founding.value))
         if self._expected is not None and (server.group, server.replica) != self._expected:
+            group, replica = self._expected
             raise HandshakeRejected(
-                f"{server} replied, not replica {self._expected[1]} of group {self._expected[0]}: check the "
-                "address"
+                f"{server} replied, not replica {replica} of group {group}: check the address"
             )
         if channel.tls and not is_valid_for(channel.certificate, server):
             raise HandshakeRejected(f"the server's certificate is not valid for {server}")
@@ -394,6 +408,7 @@ class Greeting:
     rejection: str = ""  # The reason why the stream is rejected and closed, or "".
     # This identity is only a claim after a rejection, and until the proof is verified if `awaits_proof` is set.
     caller: Caller = UNAUTHENTICATED_CALLER
+    # If the client still owes a proof, it must cover this transcript and satisfy this verifier.
     transcript: bytes = b""
     verifier: Verifier | None = field(default=None, repr=False)
 
@@ -425,10 +440,14 @@ class Authenticator:
 
         `refresh` reloads the users.
         """
-        self.refresh, self._founding = refresh, founding or FoundingId()
-        self.member, self._secrets, self._addresses = member, secrets or Secrets(), frozenset(addresses)
-        self._user_verifier, self._certificate_hashes = user_verifier, certificate_hashes
-        self._decoy_secret = random_bytes.token_hex()
+        self.refresh = refresh
+        self._founding = founding or FoundingId()
+        self.member = member
+        self._secrets = secrets or Secrets()
+        self._addresses = frozenset(addresses)
+        self._user_verifier = user_verifier
+        self._certificate_hashes = certificate_hashes
+        self._decoy_secret = random_bytes.token_hex()  # Unknown users get a made-up token, derived from this.
         self.on_dialled: Callable[[str], None] = lambda address: None  # It gets the address in each hello.
 
     def needs_refresh(self, version: int, body: bytes) -> bool:
@@ -457,16 +476,18 @@ class Authenticator:
         if hello.cluster and hello.cluster != self.member.cluster:
             return _reject(f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}")
         self.on_dialled(hello.dialled)
-        if self._founding.excludes(expected := _founding_in(hello.nonce)):
+        expected = _founding_in(hello.nonce)
+        if self._founding.excludes(expected):
             return _reject(_other_cluster(self.member.cluster, self._founding.value, expected))
         welcome = Welcome(_new_nonce(self._founding.value), self.member)
-        if len(names := common_names(channel.certificate)) > 1:
+        names = common_names(channel.certificate)
+        if len(names) > 1:
             return _reject(
                 f"the caller's certificate names {len(names)} users: it must have one common name", DENIED
             )
         caller = Caller(channel.peer, user=common_name(channel.certificate))
         match hello.kind:
-            case LoginKind.ANONYMOUS if hello.name:
+            case LoginKind.ANONYMOUS if hello.name:  # Another process asserts this user's name.
                 caller = Caller(channel.peer, user=hello.name, asserted_certificate=hello.key)
                 if not may_assert_users(channel.certificate, self.member.cluster):
                     return replace(_reject(ASSERTION_REJECTED, DENIED), caller=caller)

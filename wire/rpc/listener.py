@@ -52,13 +52,17 @@ MAX_UNAUTHENTICATED_BYTES = 64 << 10
 # for users.
 MAX_CALLS_WITHOUT_LOGIN = 1024
 HTTP2_HEADER_BYTES = 9  # A frame begins with its length (3 bytes), its type, its flags and its stream.
-HTTP2_PING, HTTP2_PING_BYTES = b"\0\0\x08\x06", 17  # The length and the type of a ping, and its whole size.
-HTTP2_HEADER_TYPES, END_HEADERS = (1, 9), 4  # The types HEADERS and CONTINUATION, and their final flag.
+HTTP2_PING = b"\0\0\x08\x06"  # A ping begins with this length and this type.
+HTTP2_PING_BYTES = 17  # This is the size of a whole ping.
+HTTP2_HEADER_TYPES = (1, 9)  # These are the types HEADERS and CONTINUATION.
+END_HEADERS = 4  # This flag marks the last frame of those two types in a sequence.
 # A GOAWAY without an error, and with the highest stream id: the client must open no further stream, and all of
 # its open ones will be served (RFC 9113, section 6.8).
 HTTP2_GOAWAY = b"\0\0\x08\x07" + bytes(5) + b"\x7f\xff\xff\xff" + bytes(4)
 OPEN_FILES = Path("/proc/self/fd")
-ALPN_EXTENSION, ALPN_HTTP2 = b"\0\x10", b"h2"
+TLS_MESSAGE_HEADER_BYTES = 4  # A handshake message begins with its type (1 byte) and its length (3 bytes).
+ALPN_EXTENSION = b"\0\x10"
+ALPN_HTTP2 = b"h2"
 READY_PROBE = ProtocolSignature(ready_probe.REQUEST, lambda first: len(ready_probe.REQUEST))
 
 
@@ -69,26 +73,48 @@ def is_grpc(first: bytes) -> bool | None:
     much shorter than `max_awaited_bytes`, so a longer one counts as gRPC.
     """
     if not TLS.matches(first):
-        return HTTP2.matches(first) and (len(first) >= len(HTTP2.magic) or None)
-    hello, rest = b"", first
-    while len(hello) < 4 + int.from_bytes(hello[1:4]):  # A ClientHello may span several records.
-        size = TLS.size(rest)
-        if len(rest) < size:
-            return len(first) >= OPTIONS.max_awaited_bytes or None
-        hello, rest = hello + rest[TLS_HEAD_BYTES:size], rest[size:]
-    rest = hello[4 + 2 + 32 :]  # Skip the header, the version and the random bytes (RFC 8446, section 4.1.2).
-    for length_bytes in (1, 2, 1):  # Skip the session id, the cipher suites and the compression methods.
-        _, rest = _split_vector(rest, length_bytes)
-    extensions, protocols = _split_vector(rest, 2)[0], b""
+        if not HTTP2.matches(first):
+            return False
+        return True if len(first) >= len(HTTP2.magic) else None
+    hello = _client_hello(first)
+    if hello is None:
+        return True if len(first) >= OPTIONS.max_awaited_bytes else None
+    return ALPN_HTTP2 in _offered_protocols(hello)
+
+
+def _client_hello(first: bytes) -> bytes | None:
+    """Join the ClientHello from its TLS records, of which there may be several. None if it is incomplete."""
+    hello = b""
+    rest = first
+    while True:
+        stated_length = int.from_bytes(hello[1:TLS_MESSAGE_HEADER_BYTES])
+        if len(hello) >= TLS_MESSAGE_HEADER_BYTES + stated_length:
+            return hello
+        record_bytes = TLS.size(rest)
+        if len(rest) < record_bytes:
+            return None
+        hello += rest[TLS_HEAD_BYTES:record_bytes]
+        rest = rest[record_bytes:]
+
+
+def _offered_protocols(hello: bytes) -> list[bytes]:
+    """Return the names in the ALPN extension of a ClientHello (RFC 8446, section 4.1.2)."""
+    rest = hello[TLS_MESSAGE_HEADER_BYTES + 2 + 32 :]  # Skip the header, the version and the random bytes.
+    _session_id, rest = _split_vector(rest, 1)
+    _cipher_suites, rest = _split_vector(rest, 2)
+    _compression_methods, rest = _split_vector(rest, 1)
+    extensions, _ = _split_vector(rest, 2)
+    protocols = b""
     while extensions:
-        kind, (data, extensions) = extensions[:2], _split_vector(extensions[2:], 2)
+        kind = extensions[:2]
+        data, extensions = _split_vector(extensions[2:], 2)
         if kind == ALPN_EXTENSION:
-            protocols = data[2:]
+            protocols = data[2:]  # The list of names begins with its own length.
+    names = []
     while protocols:
         name, protocols = _split_vector(protocols, 1)
-        if name == ALPN_HTTP2:
-            return True
-    return False
+        names.append(name)
+    return names
 
 
 def _split_vector(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
@@ -144,12 +170,20 @@ class Http2Scanner:
         self._expects_more = True  # Whether no other frame may come next: at the start, or within headers.
 
     def feed(self, data: bytes) -> None:  # Hot path: runs per reply.
-        data, offset = self._header + data, self._skip
+        """Jump from header to header. The bodies of frames are skipped, and never buffered."""
+        data = self._header + data
+        offset = self._skip
         while offset + HTTP2_HEADER_BYTES <= len(data):
-            self.pings += data.startswith(HTTP2_PING, offset)
-            self._expects_more = data[offset + 3] in HTTP2_HEADER_TYPES and not data[offset + 4] & END_HEADERS
-            offset += HTTP2_HEADER_BYTES + int.from_bytes(data[offset : offset + 3])
-        self._header, self._skip = data[offset:], max(0, offset - len(data))
+            if data.startswith(HTTP2_PING, offset):
+                self.pings += 1
+            body_bytes = int.from_bytes(data[offset : offset + 3])
+            frame_type = data[offset + 3]
+            flags = data[offset + 4]
+            self._expects_more = frame_type in HTTP2_HEADER_TYPES and not flags & END_HEADERS
+            offset += HTTP2_HEADER_BYTES + body_bytes
+        # The data ends either inside a header, which is kept, or inside a body, whose remainder is skipped.
+        self._header = data[offset:]
+        self._skip = max(0, offset - len(data))
 
     @property
     def is_between_frames(self) -> bool:
@@ -187,7 +221,7 @@ class _ClientPipe(_Pipe):
         super().__init__(inbound)
         self._pipes = pipes
         self._unauthenticated_bytes = 0
-        self._is_throttled = False
+        self._is_throttled = False  # Reading is paused, because those bytes have exceeded their limit.
         self.calls_without_login = 0  # The open calls that need no login, and last indefinitely.
         self._pings: Http2Scanner | None = Http2Scanner()  # It is None from the first authorized call on.
         self._pings.feed(first)
@@ -217,7 +251,8 @@ class _ClientPipe(_Pipe):
 
     def on_authenticated(self) -> None:
         """Lift the limit, because the client has authenticated."""
-        self._unauthenticated_bytes, self._pings = 0, None
+        self._unauthenticated_bytes = 0
+        self._pings = None
         if self._is_throttled:
             self._is_throttled = False
             self.resume_reading()
@@ -244,6 +279,11 @@ class _ClientCertificate(NamedTuple):
 _NO_CERTIFICATE = _ClientCertificate()
 
 
+class _ProxiedConnection(NamedTuple):
+    inbound: Inbound
+    client_pipe: _ClientPipe
+
+
 class GrpcConnections:
     """The proxied gRPC connections, by the names of their ends of the private socket.
 
@@ -253,11 +293,12 @@ class GrpcConnections:
 
     def __init__(self) -> None:
         self._prefix = f"shardkv-{secrets.token_hex(8)}-"
-        self._count = self._calls_without_login = 0
-        self._by_name: dict[str, tuple[Inbound, _ClientPipe]] = {}
+        self._count = 0  # This numbers the connections, so that no name is used twice.
+        self._calls_without_login = 0  # This is the sum over all connections.
+        self._by_name: dict[str, _ProxiedConnection] = {}
         self._name_of: dict[Inbound, str] = {}
         self._certificates: dict[str, _ClientCertificate] = {}  # Each certificate is parsed only once.
-        self.is_draining = False
+        self.is_draining = False  # From `send_goaway` on, every connection gets a GOAWAY as soon as it can.
 
     @property
     def count(self) -> int:
@@ -275,7 +316,7 @@ class GrpcConnections:
         """Register a connection, and return the name for its end of the private socket."""
         self._count += 1
         name = f"{self._prefix}{self._count}"
-        self._by_name[name] = inbound, outer
+        self._by_name[name] = _ProxiedConnection(inbound, outer)
         self._name_of[inbound] = name
         if inbound.transport is not None:
             certificate = inbound.transport.get_extra_info("peercert")
@@ -292,7 +333,7 @@ class GrpcConnections:
     def address(self, peer: str) -> str:
         """The client's address for a connection that the gRPC server sees as `peer`."""
         connection = self._by_name.get(unix_peer_name(peer))
-        return connection[0].address if connection is not None else "?"
+        return connection.inbound.address if connection is not None else "?"
 
     def certificate_user(self, peer: str) -> str:
         """Return the user in the client's certificate, or "" if there is none."""
@@ -310,7 +351,7 @@ class GrpcConnections:
         """Record that the audit log has a login on this connection."""
         connection = self._by_name.get(unix_peer_name(peer))
         if connection is not None:
-            connection[0].is_audited = True
+            connection.inbound.is_audited = True
 
     @contextmanager
     def without_login_deadline(self, peer: str) -> Iterator[None]:
@@ -322,12 +363,12 @@ class GrpcConnections:
             yield
             return
         self._calls_without_login += 1
-        connection[1].calls_without_login += 1
+        connection.client_pipe.calls_without_login += 1
         try:
             yield
         finally:
             self._calls_without_login -= 1
-            connection[1].calls_without_login -= 1
+            connection.client_pipe.calls_without_login -= 1
 
     def set_auth_state(self, peer: str, auth_state: AuthState, owner: str) -> str:
         """Record the authentication state of a connection's caller after a call.
@@ -338,19 +379,21 @@ class GrpcConnections:
         connection = self._by_name.get(unix_peer_name(peer))
         if connection is None:
             return owner or "?"
-        connection[0].set_auth_state(auth_state, owner)
-        if connection[0].over_quota:
+        inbound, client_pipe = connection
+        inbound.set_auth_state(auth_state, owner)
+        if inbound.over_quota:
             return ""
         if auth_state is not AuthState.UNAUTHENTICATED:
-            connection[1].on_authenticated()
-        return connection[0].owner
+            client_pipe.on_authenticated()
+        return inbound.owner
 
 
 class _PendingConnection(asyncio.Protocol):
     """A new connection, until its first bytes identify the protocol."""
 
     def __init__(self, listener: Listener, inbound: Inbound) -> None:
-        self._listener, self._inbound = listener, inbound
+        self._listener = listener
+        self._inbound = inbound
         self._first = b""
         self._transport: Any = None
 
@@ -365,23 +408,25 @@ class _PendingConnection(asyncio.Protocol):
         if len(self._first) < len(MAGIC):
             return
         if self._first.startswith(HTTP2.magic):
-            outer = _ClientPipe(self._inbound, self._listener.pipes, self._first)
-            self._inbound.set_descriptors(GRPC_DESCRIPTORS)
-            if self._inbound.close_reason:
-                return
-            self._switch_protocol(outer)
-            self._transport.pause_reading()
-            task = asyncio.get_running_loop().create_task(
-                self._listener.proxy(outer, self._inbound, self._first)
-            )
-            self._listener.proxy_tasks.add(task)
-            task.add_done_callback(self._listener.proxy_tasks.discard)
+            self._start_grpc_proxy()
         elif READY_PROBE.matches(self._first):
             self._switch_protocol(ReadyConnection(self._listener.handler, self._inbound))
         else:
             stream = self._listener.new_stream(self._inbound)
             self._switch_protocol(stream)
             stream.data_received(self._first)
+
+    def _start_grpc_proxy(self) -> None:
+        listener = self._listener
+        outer = _ClientPipe(self._inbound, listener.pipes, self._first)
+        self._inbound.set_descriptors(GRPC_DESCRIPTORS)
+        if self._inbound.close_reason:
+            return  # The acceptor has no room for the further descriptors, and is closing the connection.
+        self._switch_protocol(outer)
+        self._transport.pause_reading()  # `proxy` resumes it once the gRPC server is connected.
+        task = asyncio.get_running_loop().create_task(listener.proxy(outer, self._inbound, self._first))
+        listener.proxy_tasks.add(task)
+        task.add_done_callback(listener.proxy_tasks.discard)
 
     def _switch_protocol(self, protocol: Any) -> None:
         self._transport.set_protocol(protocol)
@@ -409,7 +454,8 @@ class Listener:
         batch_handler: BatchHandler | None = None,
     ) -> None:
         """`grpc_socket` returns the gRPC server's private socket. It may start the server, or raise OSError."""
-        self.handler, self._grpc_socket = handler, grpc_socket
+        self.handler = handler
+        self._grpc_socket = grpc_socket
         self._streams: WeakSet[ServerStream] = WeakSet()
 
         def new_stream(inbound: Inbound) -> ServerStream:
@@ -442,7 +488,8 @@ class Listener:
         """Proxy a connection to the gRPC server. `first` is what the client has sent so far."""
         loop = asyncio.get_running_loop()
         inner = _ServerPipe(inbound, self.pipes)
-        outer.other, inner.other = inner, outer
+        outer.other = inner
+        inner.other = outer
         private = socket.socket(socket.AF_UNIX)
         try:
             private.setblocking(False)

@@ -15,11 +15,13 @@ class ReadyConnection(asyncio.Protocol):
     """Replies once, and closes. It never logs in, so it has the limits and the deadline of such connections."""
 
     def __init__(self, handler: Handler, inbound: Inbound) -> None:
-        self._handler, self._inbound = handler, inbound
+        self._handler = handler
+        self._inbound = inbound
         self._task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._reply(cast(asyncio.Transport, transport)))
+        loop = asyncio.get_running_loop()
+        self._task = loop.create_task(self._reply(cast(asyncio.Transport, transport)))
 
     async def _reply(self, transport: asyncio.Transport) -> None:
         try:

@@ -27,26 +27,29 @@ def timeout_text(address: str) -> str:
 async def resolve(host: str) -> list[str]:
     """The IP addresses of `host`. Cancelling the call returns at once. Raises OSError."""
     with suppress(ValueError):
-        ip_address(host)
+        ip_address(host)  # This raises ValueError for a name.
         return [host]
-    return await shielded(_lookups.start(partial(_look_up, host), host))
+    lookup = _lookups.start(partial(_look_up, host), key=host)
+    return await shielded(lookup)  # Other callers may share the lookup, so it must not be cancelled.
 
 
 def _look_up(host: str) -> list[str]:
     """Blocks until the name server replies."""
     getaddrinfo = unpatched("socket", "getaddrinfo", socket.getaddrinfo)
     found = getaddrinfo(host, None, 0, socket.SOCK_STREAM)
-    # An IPv6 socket address ends with its zone, if it is link-local.
-    ips = [
-        f"{sockaddr[0]}%{sockaddr[3]}" if len(sockaddr) == 4 and sockaddr[3] else sockaddr[0]
-        for *_, sockaddr in found
-    ]
+    ips: list[str] = []
+    for *_, sockaddr in found:
+        ip = sockaddr[0]
+        # An IPv6 socket address has four fields. The last is its zone if it is link-local, and otherwise 0.
+        zone = sockaddr[3] if len(sockaddr) == 4 else 0
+        ips.append(f"{ip}%{zone}" if zone else ip)
     return list(dict.fromkeys(ips))  # A hosts file may repeat an address.
 
 
 def is_loopback(host: str) -> bool:
     try:
         address = ip_address(host.strip("[]"))
-        return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+        mapped = getattr(address, "ipv4_mapped", None)  # This is the IPv4 address in ::ffff:127.0.0.1.
+        return (mapped or address).is_loopback
     except ValueError:
         return host == "localhost"

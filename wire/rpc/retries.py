@@ -44,9 +44,10 @@ class CallResult:
         if isinstance(reply, Unreachable):
             return cls(address, Code.STOPPED, error=reply)
         try:
-            return cls(address, *parse_reply(reply))
+            code, body = parse_reply(reply)
         except ValueError as error:
             return cls(address, Code.STOPPED, error=Unreachable(f"{address}: {error}"))
+        return cls(address, code, body)
 
     @property
     def text(self) -> str:
@@ -99,7 +100,8 @@ class ReplicaCaller:
                 self._dialer, address, method, payload, factor * stall_seconds, deadline, replicas
             )
         except Unreachable as error:
-            if isinstance(error, Stalled):  # Attempts that stall together count once.
+            if isinstance(error, Stalled):
+                # `stalls` is the count from before the attempt, so attempts that stall together count once.
                 self._stalls[address, method] = stalls + 1
             return CallResult.of(address, error)
         result = CallResult.of(address, reply)
@@ -130,7 +132,9 @@ class Retries:
 
     def __init__(self, deadline: float, backoff_seconds: BackoffBounds, rng: Random) -> None:
         """`deadline` is a time of the event loop."""
-        self._deadline, self._backoff_seconds, self._rng = deadline, backoff_seconds, rng
+        self._deadline = deadline
+        self._backoff_seconds = backoff_seconds
+        self._rng = rng
         self.count = 0  # The number of pauses so far.
 
     async def pause(self, min_seconds: float = 0.0) -> bool:

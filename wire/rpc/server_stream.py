@@ -123,12 +123,14 @@ class ServerStream(Stream):
     ) -> None:
         super().__init__()
         self._batch_handler = batch_handler
-        self._authenticator, self._handler, self._on_message = authenticator, handler, on_message
+        self._authenticator = authenticator
+        self._handler = handler
+        self._on_message = on_message
         self._authorizer: Authorizer = authorizer or AllowAll()
         self._inbound = inbound or Inbound("?", "?", self._loop.time())
         self._audit = audit or NoAudit()
         self._connection_id = object()  # Handlers may keep it, which must not keep the buffers alive.
-        self._greeting: Greeting | None = None
+        self._greeting: Greeting | None = None  # This is set only while the client's proof is awaited.
         self._channel = Channel()
         self.caller = UNAUTHENTICATED_CALLER
         self._fast_paths: dict[str, FastPath] = {}  # The results of `Authorizer.fast_path`, by method.
@@ -158,11 +160,13 @@ class ServerStream(Stream):
         self._inbound.transport = transport
 
     def data_received(self, data: bytes) -> None:
-        now = self.keepalive.last_received_at = self._loop.time()
+        now = self._loop.time()
+        self.keepalive.last_received_at = now
         self._parser.feed(data)
         # While reading is paused, data that the transport had already read stays in the parser.
         if self._reading:
             self._process_records()
+            # Unless a limit has stopped the processing, whatever is left in the parser is an incomplete record.
             if now >= self._next_arrival_report_at and len(self._parser) and self._reading:
                 self._next_arrival_report_at = now + ARRIVAL_REPORT_SECONDS
                 self._report_arrival()
@@ -179,7 +183,8 @@ class ServerStream(Stream):
 
     def _process_records(self) -> None:
         """Process records up to this stream's limits. The others stay in the parser until `_resume_reading`."""
-        begun = self._busy_rejections = 0
+        begun = 0  # This counts the calls that have been started here.
+        self._busy_rejections = 0
         was_pinged = False
         try:
             if not self._welcomed and not self._process_hello():
@@ -196,10 +201,13 @@ class ServerStream(Stream):
                 elif payload is None:
                     self._reject_skipped(kind, number, method)
                 else:
+                    # Both checks return the payload for the handler, with any forbidden operations marked.
                     fast_path = self._fast_paths.get(method)
                     allowed = None if fast_path is None else fast_path(payload)
-                    if allowed is None and (allowed := self._authorize(kind, number, method, payload)) is None:
-                        continue
+                    if allowed is None:
+                        allowed = self._authorize(kind, number, method, payload)
+                        if allowed is None:
+                            continue  # The record has been rejected.
                     if kind == MESSAGE:
                         self._on_message(method, allowed, self)
                         continue
@@ -223,9 +231,11 @@ class ServerStream(Stream):
         rejection = self._authorizer.rejection(self.caller, method, payload)
         if rejection is not None:
             self._update_auth_state()
-        elif reason := self._busy_reason(method, payload):
-            self._busy_rejections += 1
-            rejection = reject(Code.BUSY, reason)
+        else:
+            reason = self._busy_reason(method, payload)
+            if reason:
+                self._busy_rejections += 1
+                rejection = reject(Code.BUSY, reason)
         if rejection is not None:
             if kind == CALL:
                 self._reply(number, rejection)
@@ -234,7 +244,8 @@ class ServerStream(Stream):
             self._audit_certificate_login()
         if kind == CALL:
             payload = self._authorizer.admit(self.caller, method, payload)
-        if (fast_path := self._authorizer.fast_path(self.caller, method)) is not None:
+        fast_path = self._authorizer.fast_path(self.caller, method)
+        if fast_path is not None:
             self._fast_paths[method] = fast_path
         return payload
 
@@ -302,7 +313,8 @@ class ServerStream(Stream):
         """Reply to the hello once it is complete. Returns whether it was accepted. Raises MalformedStream."""
         assert self._transport is not None
         self._inbound.owes_proof = True  # A rejected hello costs two thirds of a failed login.
-        hello, self._hello = self._hello or self._parser.hello(), None
+        hello = self._hello or self._parser.hello()  # After a reload of the users, this runs a second time.
+        self._hello = None
         if hello is None:
             return False
         if self._refreshing is None and self._authenticator.needs_refresh(*hello):
@@ -354,19 +366,32 @@ class ServerStream(Stream):
         """Record a login that the hello alone decides. Any other is recorded when its proof arrives."""
         caller = greeting.caller
         if caller.asserted_certificate is not None:
-            is_valid = self._authorizer.is_login_valid(caller)
-            failure = greeting.rejection or ("" if is_valid else UNKNOWN_OR_REVOKED)
-            self._audit_login(caller, failure, ASSERTED_LOGIN)
-            self._awaits_audit = bool(failure)
-        elif self._channel.certificate is None or greeting.awaits_proof:
-            return
-        elif greeting.rejection:
+            self._audit_assertion(greeting)
+        elif self._channel.certificate is not None and not greeting.awaits_proof:
+            self._audit_certificate(greeting)
+
+    def _audit_assertion(self, greeting: Greeting) -> None:
+        """Record the hello of a process that asserts a user's name."""
+        is_valid = self._authorizer.is_login_valid(greeting.caller)
+        failure = greeting.rejection
+        if not failure and not is_valid:
+            failure = UNKNOWN_OR_REVOKED
+        self._audit_login(greeting.caller, failure, ASSERTED_LOGIN)
+        self._awaits_audit = bool(failure)
+
+    def _audit_certificate(self, greeting: Greeting) -> None:
+        """Record the hello of a caller whose only credential is its certificate."""
+        caller = greeting.caller
+        if greeting.rejection:
             holder = replace(caller, user=common_name(self._channel.certificate))
             self._audit_login(holder, greeting.rejection, CERTIFICATE_LOGIN)
-        elif not self._authorizer.is_login_valid(caller):
+            return
+        if not self._authorizer.is_login_valid(caller):
             self._audit_login(caller, UNKNOWN_USER, CERTIFICATE_LOGIN)
             self._awaits_audit = True
-        elif self._authorizer.auth_state(caller)[0] is AuthState.UNAUTHENTICATED:
+            return
+        auth_state, _ = self._authorizer.auth_state(caller)
+        if auth_state is AuthState.UNAUTHENTICATED:
             self._awaits_audit = True  # The users are not loaded yet, or the certificate names nobody.
         else:
             self._audit_login(caller, "", CERTIFICATE_LOGIN)
@@ -425,16 +450,18 @@ class ServerStream(Stream):
         size = len(payload)
         self._running += 1
         self._running_bytes += size
-        if self._batch_handler is None or not self._batch_handler(
-            method, payload, self._inbound.owner, partial(self._on_batch_reply, number, method, size)
-        ):
+        is_batched = False
+        if self._batch_handler is not None:
+            on_reply = partial(self._on_batch_reply, number, method, size)
+            is_batched = self._batch_handler(method, payload, self._inbound.owner, on_reply)
+        if not is_batched:
             task = self._loop.create_task(self._run_call(number, method, payload))
             self._tasks.add(task)
             task.add_done_callback(partial(self._on_task_done, size))
 
     def _on_batch_reply(self, number: int, method: str, size: int, reply: bytes) -> None:
         if self._transport is not None:
-            if method not in self._fast_paths:
+            if method not in self._fast_paths:  # A caller with a fast path has no quota.
                 self._authorizer.charge_reply(self.caller, len(reply))
             self._reply(number, reply)
         self._end_call(size)
@@ -471,7 +498,9 @@ class ServerStream(Stream):
             return False
         if self._running >= MAX_CONCURRENT_CALLS:
             return False
-        return not (self._running and self._inbound.buffered_bytes and self._inbound.tracker.is_memory_tight)
+        # While memory is tight, a stream that holds some waits for its running calls, whose end resumes it.
+        holds_memory = self._running and self._inbound.buffered_bytes
+        return not (holds_memory and self._inbound.tracker.is_memory_tight)
 
     async def _run_call(self, number: int, method: str, payload: bytes) -> None:
         OWNER.set(self._inbound.owner)

@@ -33,11 +33,17 @@ from shardkv.wire.util.platform import duplicate_socket, set_tcp_option, tcp_inf
 MAGIC = b"SKV"
 PROTOCOL_VERSION = 3  # Version 3 has mutual authentication.
 # The statuses in the server's reply to a hello.
-WELCOME, REJECTED, DENIED = 0, 1, 2
+WELCOME = 0
+REJECTED = 1
+DENIED = 2
 HELLO = struct.Struct("<3sBH")
 RECORD = struct.Struct("<BQHI")
 # The kinds of record.
-MESSAGE, CALL, REPLY, PING, PONG = 1, 2, 3, 4, 5
+MESSAGE = 1
+CALL = 2
+REPLY = 3
+PING = 4
+PONG = 5
 # The payload of a server's MESSAGE to a user whose connections it limits. That user's clerks then keep to one
 # stream. Clerks before 0.5 ignore it.
 HAS_CONNECTION_QUOTA = b"connection quota"
@@ -60,8 +66,12 @@ def hello_size(first: bytes) -> int:
 
     For an oversized hello, return only the size of its header, which is enough to reject it.
     """
-    length = HELLO.unpack_from(first)[2] if len(first) >= HELLO.size else 0
-    return HELLO.size + (length if length <= MAX_HELLO_BYTES else 0)
+    if len(first) < HELLO.size:
+        return HELLO.size
+    _, _, length = HELLO.unpack_from(first)
+    if length > MAX_HELLO_BYTES:
+        return HELLO.size
+    return HELLO.size + int(length)
 
 
 class Parser:
@@ -75,7 +85,7 @@ class Parser:
         # The buffer is usually the `bytes` of a single read with whole records, which needs no copy.
         self._buffer: bytes | bytearray = b""
         self.limit_payloads = limit_payloads
-        self._to_skip = 0
+        self._to_skip = 0  # This many bytes of a skipped payload have yet to arrive.
 
     def feed(self, data: bytes) -> None:
         if self._to_skip:
@@ -96,7 +106,7 @@ class Parser:
     def hello(self) -> tuple[int, bytes] | None:
         """Return (version or status, body) once the hello is complete. Raises MalformedStream."""
         buffer = self._buffer
-        if buffer[:3] != MAGIC[: len(buffer[:3])]:
+        if not MAGIC.startswith(buffer[: len(MAGIC)]):  # Even the first byte may show another protocol.
             raise MalformedStream(f"the other end does not speak this protocol: it sent {bytes(buffer[:16])!r}")
         if len(buffer) < HELLO.size:
             return None
@@ -123,9 +133,11 @@ class Parser:
 
         Raises MalformedStream.
         """
-        buffer, offset = self._buffer, 0
+        buffer = self._buffer
+        offset = 0
         size = len(buffer)
         try:
+            # A record's header is at `offset`, its method at `start`, and its payload from `body` to `end`.
             while (start := offset + RECORD.size) <= size:
                 kind, number, method_length, length = RECORD.unpack_from(buffer, offset)
                 if (
@@ -151,6 +163,7 @@ class Parser:
                 offset = end
                 yield kind, number, method, payload
         finally:
+            # Drop the records that were yielded. This also runs if the caller has left its loop early.
             if offset == size:
                 self._buffer = b""
             elif isinstance(buffer, bytearray):
@@ -234,26 +247,32 @@ class Keepalive:
         If this process itself was stalled, messages may be waiting unread, so that time does not count against
         the peer.
         """
-        if now - self.next_check_at > 2 * PING_SECONDS:
+        was_stalled = now - self.next_check_at > 2 * PING_SECONDS
+        if was_stalled:
             self.last_received_at = max(self.last_received_at, now - self.ping_interval)
-            self._pinged_at = now if self._pinged_at else 0.0
-        is_ping_due = now - self.last_received_at >= self.ping_interval
+            if self._pinged_at:
+                self._pinged_at = now
+
+        # Any bytes that arrive after a ping count as its reply.
         if self._pinged_at and self.last_received_at >= self._pinged_at:
-            self.pong_seconds = max(self.last_received_at - self._pinged_at, self.pong_seconds / 2)
+            reply_seconds = self.last_received_at - self._pinged_at
+            self.pong_seconds = max(reply_seconds, self.pong_seconds / 2)
             self._pinged_at = 0.0
+        is_ping_due = now - self.last_received_at >= self.ping_interval
         if is_ping_due and not self._pinged_at:
             self._pinged_at = now
-        is_dead = is_ping_due and now - self._pinged_at >= max(
-            DEAD_PEER_SECONDS - PING_SECONDS, 2 * self.rtt_seconds
-        )
+        dead_after_seconds = max(DEAD_PEER_SECONDS - PING_SECONDS, 2 * self.rtt_seconds)
+        is_dead = is_ping_due and now - self._pinged_at >= dead_after_seconds
+
+        # An idle peer that has replied is pinged less often.
         if self._was_ping_due and not is_ping_due:
             self.ping_interval = min(2 * self.ping_interval, MAX_PING_SECONDS)
         self._was_ping_due = is_ping_due
+
         self.next_check_at = now + PING_SECONDS / 2
         if not is_ping_due:
-            self.next_check_at = max(
-                self.next_check_at, self.last_received_at + self.ping_interval + TIMER_SLACK_SECONDS
-            )
+            ping_due_at = self.last_received_at + self.ping_interval + TIMER_SLACK_SECONDS
+            self.next_check_at = max(self.next_check_at, ping_due_at)
         return is_ping_due, is_dead
 
     @property
@@ -263,9 +282,9 @@ class Keepalive:
 
     def is_unresponsive(self, now: float) -> bool:
         """Whether nothing has arrived for so long that a ping was sent and should have had its reply."""
-        return now - self.last_received_at >= max(self.ping_interval, self.rtt_seconds) + max(
-            PING_SECONDS, self.rtt_seconds
-        )
+        until_ping = max(self.ping_interval, self.rtt_seconds)
+        until_pong = max(PING_SECONDS, self.rtt_seconds)
+        return now - self.last_received_at >= until_ping + until_pong
 
     def is_pong_overdue(self, now: float) -> bool:
         """Whether the outstanding ping has timed out."""
@@ -319,7 +338,8 @@ def is_peer_kernel_alive(transport: Any) -> bool:
     # If the process does not read, our kernel sends window probes at growing intervals. The last ack may then
     # be old although every probe got a reply.
     probes, segments, since_ack_ms = info
-    return since_ack_ms < DEAD_PEER_SECONDS * 1000 or not (segments or probes > 1)
+    owes_ack = segments > 0 or probes > 1
+    return since_ack_ms < DEAD_PEER_SECONDS * 1000 or not owes_ack
 
 
 # ---- The base class of both ends
@@ -345,8 +365,8 @@ class Stream(asyncio.Protocol):
         self._parser = Parser()
         # The send queue. Calls are keyed by their number, and all other records by negative numbers.
         self._queued: dict[int, tuple[bytes, bytes]] = {}
-        self._unnumbered = 0
-        self._paused = False
+        self._unnumbered = 0  # The last negative number that was used.
+        self._paused = False  # While this is set, records are queued.
         self._transport: asyncio.Transport | None = None
         self.queued_bytes = 0
         # The bytes that the peer's kernel had acknowledged at the last check, or 0 if no ping was due then.
@@ -361,7 +381,8 @@ class Stream(asyncio.Protocol):
         head = RECORD.pack(kind, number, len(name), len(payload)) + name
         if self._paused or self._transport is None:
             if kind != CALL:
-                self._unnumbered = number = self._unnumbered - 1
+                self._unnumbered -= 1
+                number = self._unnumbered
             self._queued[number] = head, payload
             self.queued_bytes += len(head) + len(payload)
         elif len(payload) < VECTORED_WRITE_BYTES:
@@ -372,7 +393,8 @@ class Stream(asyncio.Protocol):
     def _flush(self) -> None:
         if self._queued and not self._paused and self._transport is not None:
             data = b"".join(chain.from_iterable(self._queued.values()))
-            self._queued, self.queued_bytes = {}, 0
+            self._queued = {}
+            self.queued_bytes = 0
             self._transport.write(data)
 
     def withdraw(self, number: int) -> bool:
@@ -380,17 +402,21 @@ class Stream(asyncio.Protocol):
         record = self._queued.pop(number, None)
         if record is None:
             return False
-        self.queued_bytes -= len(record[0]) + len(record[1])
+        head, payload = record
+        self.queued_bytes -= len(head) + len(payload)
         return True
 
     def take_queue(self, other: Stream) -> None:
         """Take over the send queue of `other`."""
-        self._queued, other._queued = other._queued, {}
-        self._unnumbered, self.queued_bytes, other.queued_bytes = other._unnumbered, other.queued_bytes, 0
+        self._queued = other._queued
+        self._unnumbered = other._unnumbered
+        self.queued_bytes = other.queued_bytes
+        other.clear_queue()
 
     def clear_queue(self) -> None:
         """Drop all queued records."""
-        self._queued, self.queued_bytes = {}, 0
+        self._queued = {}
+        self.queued_bytes = 0
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -469,7 +495,8 @@ class Stream(asyncio.Protocol):
 
     def _is_ack_progressing(self) -> bool:
         """Whether the peer's kernel has acknowledged more than just pings since the last check."""
-        before, self._acked_bytes = self._acked_bytes, acked_bytes(self._transport)
+        before = self._acked_bytes
+        self._acked_bytes = acked_bytes(self._transport)
         return bool(before) and self._acked_bytes - before > PING_TRAFFIC_BYTES
 
     def _on_pong_overdue(self) -> None:

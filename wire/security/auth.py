@@ -193,7 +193,8 @@ def certificate_id(certificate: Mapping[str, Any] | None) -> bytes:
     if not certificate:
         return b""
     issuer = sorted(str(value) for group in certificate.get("issuer", ()) for _, value in group)
-    text = "\0".join([f"{int(certificate.get('serialNumber', '0'), 16):x}", *issuer])
+    serial = int(certificate.get("serialNumber", "0"), 16)  # Parsing removes leading zeros.
+    text = "\0".join([f"{serial:x}", *issuer])
     return blake2b(text.encode(), digest_size=CERTIFICATE_ID_BYTES).digest()
 
 

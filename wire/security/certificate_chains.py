@@ -56,7 +56,8 @@ def chain_of(tls: Tls, context: ssl.SSLContext) -> list[x509.Certificate]:
 def is_authority(certificate: x509.Certificate) -> bool:
     """Whether the certificate is a CA's. A root of X.509 version 1 has no extensions, and counts as one."""
     try:
-        return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+        constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
+        return constraints.value.ca
     except x509.ExtensionNotFound:
         return certificate.version is x509.Version.v1 and certificate.issuer == certificate.subject
     except _PARSE_ERRORS:
@@ -82,9 +83,13 @@ def build_chain(
     certificates, the one that expires last counts, because OpenSSL turns to it once the others have expired.
     """
     chain = [certificate]
-    while len(chain) < MAX_CHAIN_LENGTH and not is_issued_by(chain[-1], chain[-1]):
-        trusted_issuers = [each for each in trusted if is_issued_by(chain[-1], each)]
-        issuers = trusted_issuers or [each for each in intermediates if is_issued_by(chain[-1], each)]
+    while len(chain) < MAX_CHAIN_LENGTH:
+        last = chain[-1]
+        if is_issued_by(last, last):
+            break  # A root has signed itself.
+        issuers = [each for each in trusted if is_issued_by(last, each)]
+        if not issuers:
+            issuers = [each for each in intermediates if is_issued_by(last, each)]
         if not issuers:
             break
         chain.append(max(issuers, key=expiry_of))
@@ -96,7 +101,7 @@ def fingerprint(authority: x509.Certificate) -> str:
     try:
         key = authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     except (ValueError, UnsupportedAlgorithm):
-        key = authority.tbs_certificate_bytes
+        key = authority.tbs_certificate_bytes  # These bytes include the key that cannot be parsed.
     return blake2b(authority.subject.public_bytes() + key, digest_size=FINGERPRINT_BYTES).hexdigest()
 
 

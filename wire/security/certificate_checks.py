@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 
 class DefectKind(Enum):
+    """The kinds of `Defect`. Programs decide by these, and people read the text."""
+
     UNTRUSTED = auto()  # The CA file or the revocation list does not cover the certificate's issuer.
     EXPIRED = auto()
     NOT_YET_VALID = auto()
@@ -75,6 +77,8 @@ _NO_REVOCATION_LIST = 3  # UNABLE_TO_GET_CRL
 _PARTLY_USABLE = (DefectKind.USAGE, DefectKind.GRPC)
 _RSA_PSS = "1.2.840.113549.1.1.10"  # The object identifier of a key that is limited to RSASSA-PSS.
 _GRPC_CURVES = ("secp256r1", "secp384r1")
+# This is how an operator overrules a `continuity_defect`.
+_RESTART = "stop the process, and start it with these files"
 
 # Takes a certificate as `summarize` returns it. Returns why it is not the holder's, or "".
 IdentityCheck = Callable[[Mapping[str, Any]], str]
@@ -158,7 +162,8 @@ def loaded_client_defect(tls: Tls, client: ssl.SSLContext) -> Defect | None:
 
 def _client_auth_defect(tls: Tls, client: ssl.SSLContext, server: ssl.SSLContext) -> Defect | None:
     """Like `_handshake_defect`, but only the client's certificate is verified."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     # The server presents the client's certificate too, which need not be valid for a server.
     client_end = _borrowing_end(client, to_client, to_server, ssl.CERT_NONE, is_server=False)
     server_end = _borrowing_end(server, to_server, to_client, ssl.CERT_REQUIRED, is_server=True)
@@ -170,18 +175,24 @@ def server_defect(files: Presented, holder: Holder, revoked: Collection[bytes] =
 
     `revoked` has the ids of the certificates that the cluster has revoked.
     """
-    path, summary = files.tls.cert, summarize(files.certificate)
-    if problem := holder.identity_problem(summary):
+    path = files.tls.cert
+    summary = summarize(files.certificate)
+    problem = holder.identity_problem(summary)
+    if problem:
         return Defect(DefectKind.IDENTITY, f"{path} {problem}")
     if certificate_id(summary) in revoked:
         return Defect(DefectKind.REVOKED, f"certificate {path}: the cluster has revoked it: get a new one")
+    # If the hosts that peers dial are unknown, one handshake checks everything but the name.
     for host in holder.hosts or (None,):
-        if defect := _handshake_defect(files.tls, files.client, files.server, host):
+        defect = _handshake_defect(files.tls, files.client, files.server, host)
+        if defect is not None:
             return defect
     if not holder.hosts and not hosts_of(files.certificate):
         return Defect(DefectKind.HOST, f"certificate {path} names no host: add the one that clients dial")
-    if holder.is_member and (problem := _grpc_problem(files.certificate)):
-        return Defect(DefectKind.GRPC, f"certificate {path}: gRPC clients reject it, because {problem}")
+    if holder.is_member:
+        problem = _grpc_problem(files.certificate)
+        if problem:
+            return Defect(DefectKind.GRPC, f"certificate {path}: gRPC clients reject it, because {problem}")
     return None
 
 
@@ -217,43 +228,63 @@ def continuity_defect(
     old_defect = server_defect(old, holder, revoked)
     if old_defect is not None and old_defect.kind not in _PARTLY_USABLE:
         return None  # Nobody accepts the old files, so there is nothing to lose.
-    path = new.tls.cert
-    restart = "stop the process, and start it with these files"
-    for host in sorted(dialled):
-        if not _is_valid_for_host(new, host) and _is_valid_for_host(old, host):
-            text = (
-                f"certificate {path} lacks the host {host}, which clients use: add it "
-                f"(`shardkv certs --host`). If they no longer do, {restart}"
-            )
-            return Defect(DefectKind.HOST, text)
+    defect = _lost_dialled_host(old, new, dialled)
+    if defect is not None:
+        return defect
     if not holder.is_member:
-        # Redis clients do not say which host they have dialled, but it is one of these.
-        hosts = hosts_of(old.certificate)
-        kept = [host for host in hosts if host in hosts_of(new.certificate) or _is_valid_for_host(new, host)]
-        if hosts and not kept:
-            text = f"certificate {path} has none of the hosts {', '.join(hosts)}: add one, or {restart}"
-            return Defect(DefectKind.HOST, text)
-        return None  # The servers' CA file may differ from a proxy's, so its old one proves nothing.
+        # The servers' CA file may differ from a proxy's, so its old one proves nothing about the new issuer.
+        return _lost_all_hosts(old, new)
     if _is_for_all_processes(old) and not _is_for_all_processes(new):
         # Forwarding gRPC calls without a token needs such a certificate, and the process checks that only when
         # it starts (`may_assert_users`).
-        text = f"certificate {path} is no longer valid for every process of the cluster: {restart}"
+        text = f"certificate {new.tls.cert} is no longer valid for every process of the cluster: {_RESTART}"
         return Defect(DefectKind.IDENTITY, text)
+    return _issuer_unknown_to_peers(old, new)
+
+
+def _lost_dialled_host(old: Presented, new: Presented, dialled: Iterable[str]) -> Defect | None:
+    """The defect of a renewal that drops a host under which clients have reached the process."""
+    for host in sorted(dialled):
+        if not _is_valid_for_host(new, host) and _is_valid_for_host(old, host):
+            text = (
+                f"certificate {new.tls.cert} lacks the host {host}, which clients use: add it "
+                f"(`shardkv certs --host`). If they no longer do, {_RESTART}"
+            )
+            return Defect(DefectKind.HOST, text)
+    return None
+
+
+def _lost_all_hosts(old: Presented, new: Presented) -> Defect | None:
+    """The defect of a renewal that keeps none of the hosts. Redis clients do not say which one they dial."""
+    old_hosts = hosts_of(old.certificate)
+    if not old_hosts:
+        return None
+    new_hosts = hosts_of(new.certificate)
+    for host in old_hosts:
+        if host in new_hosts or _is_valid_for_host(new, host):
+            return None
+    text = f"certificate {new.tls.cert} has none of the hosts {', '.join(old_hosts)}: add one, or {_RESTART}"
+    return Defect(DefectKind.HOST, text)
+
+
+def _issuer_unknown_to_peers(old: Presented, new: Presented) -> Defect | None:
+    """The defect of a renewal by a CA that the other processes may not trust yet."""
     # We cannot see the peers' CA files, so assume that they equal our old one.
     defect = _handshake_defect(new.tls, old.client, new.server)
     if defect is None or defect.kind is not DefectKind.UNTRUSTED:
         return None
     lists = " and its list to their --tls-crl" if new.tls.crl is not None else ""
     text = (
-        f"certificate {path} is from a CA that this process has not trusted so far, so its peers may not "
-        "either: keep the old certificate until you have added the new CA to the CA file of all "
-        f"processes{lists}. If they trust it already, {restart}"
+        f"certificate {new.tls.cert} is from a CA that this process has not trusted so far, so its peers may "
+        "not either: keep the old certificate until you have added the new CA to the CA file of all "
+        f"processes{lists}. If they trust it already, {_RESTART}"
     )
     return Defect(DefectKind.UNTRUSTED, text)
 
 
 def _is_for_all_processes(files: Presented) -> bool:
-    return any(name.group is None for name in node_names_in(summarize(files.certificate)))
+    names = node_names_in(summarize(files.certificate))
+    return any(name.group is None for name in names)
 
 
 def _is_valid_for_host(files: Presented, host: str) -> bool:
@@ -268,7 +299,8 @@ def _handshake_defect(
 
     Without a `host`, the client checks everything but the server's name.
     """
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     if host is None:
         # Recent Python versions demand a host name from a context that checks names.
         client_end = _borrowing_end(client, to_client, to_server, ssl.CERT_REQUIRED, is_server=False)
@@ -308,6 +340,7 @@ def _borrowing_end(
 def _shake_hands(
     tls: Tls, client_end: ssl.SSLObject, server_end: ssl.SSLObject, host: str | None = None
 ) -> Defect | None:
+    """Let the two ends take turns. Each raises SSLWantReadError when it needs the other's next message."""
     # TLS 1.3 has three flights, or five if the server asks for another key share.
     for end in (client_end, server_end) * 3:
         try:
@@ -326,7 +359,8 @@ def _shake_hands(
 
 def _explain(error: ssl.SSLCertVerificationError, tls: Tls, usage: str, host: str | None) -> Defect:
     """Describe a failed verification. `usage` is the extended key usage that the verifying end has required."""
-    kind, cause = _KINDS.get(error.verify_code, DefectKind.OTHER), error.verify_message
+    kind = _KINDS.get(error.verify_code, DefectKind.OTHER)
+    cause = error.verify_message
     if error.verify_code == _NO_REVOCATION_LIST:
         return Defect(kind, f"revocation list {tls.crl}: the CA that signed {tls.cert} has not signed it")
     if kind is DefectKind.REVOCATION_LIST:
@@ -365,7 +399,8 @@ def _grpc_problem(certificate: Certificate) -> str:
     from cryptography import x509  # The import is local because only servers need this package.
 
     with suppress(x509.ExtensionNotFound):
-        if not certificate.extensions.get_extension_for_class(x509.KeyUsage).value.digital_signature:
+        key_usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
+        if not key_usage.digital_signature:
             return "it lacks the key usage digitalSignature: get one with it"
     if not _has_key_for_grpc(certificate):
         return "of its type of key: get one with plain RSA, or with ECDSA on P-256 or P-384"

@@ -54,8 +54,9 @@ class RefreshingContexts:
     """Provides the SSL context for each new connection. Await `refresh` before each call."""
 
     def __init__(self, current: Callable[[], ssl.SSLContext], reloader: Reloader[Any]) -> None:
-        self._current, self._reloader = current, reloader
-        self._rejected_at = -inf
+        self._current = current
+        self._reloader = reloader
+        self._rejected_at = -inf  # The time of the last `on_rejected`, by `time.monotonic`.
 
     def __call__(self) -> ssl.SSLContext:
         return self._current()
@@ -107,7 +108,8 @@ class ClientContexts(RefreshingContexts):
         required = in_use.assurance
         if required is None:
             required = _assurance_of(loaded_client_defect(self._tls, in_use.context))
-        if time.monotonic() - self._rejected_at < OPTIONS.rejection_seconds:
+        was_just_rejected = time.monotonic() - self._rejected_at < OPTIONS.rejection_seconds
+        if was_just_rejected:
             # The servers reject the files in use, and may trust a CA that our CA file lacks.
             return min(required, Assurance.VALID)
         return required

@@ -18,7 +18,8 @@ from typing import Any
 
 from shardkv.wire.security.tls_contexts import summarize
 
-_HANDSHAKE_RECORD, _CERTIFICATE_MESSAGE = 22, 11  # The numbers are from RFC 8446, sections 5.1 and 4.
+_HANDSHAKE_RECORD = 22  # The content type of a record (RFC 8446, section 5.1).
+_CERTIFICATE_MESSAGE = 11  # The type of a handshake message (section 4).
 _MESSAGE_HEADER_BYTES = 4
 _LENGTH_BYTES = 3
 _ATTRIBUTE = "presented_certificate"  # The attribute of a handshake's error that holds the certificate.
@@ -86,6 +87,8 @@ class ObservedConnection(ssl.SSLObject):
 
 def first_certificate(message: bytes) -> bytes:
     """Return the sender's own certificate from a Certificate message (RFC 8446, section 4.4.2), or b""."""
+    # The body has a request context with a length of one byte, and then the length of the list of entries. Each
+    # entry begins with the length of its certificate. Slices make a truncated message harmless.
     body = message[_MESSAGE_HEADER_BYTES:]
     request_context_bytes = 1 + int.from_bytes(body[:1])
     entries = body[request_context_bytes + _LENGTH_BYTES :]

@@ -38,7 +38,10 @@ class ReloadOptions:
 OPTIONS = ReloadOptions()
 
 _LABELS = {"cert": "certificate", "key": "key", "ca": "CA", "crl": "revocation list"}
-_BLOCK_BEGIN, _BLOCK_END, _DASHES = b"-----BEGIN ", b"-----END ", b"-----"
+# A PEM block lies between lines such as "-----BEGIN CERTIFICATE-----" and "-----END CERTIFICATE-----".
+_BLOCK_BEGIN = b"-----BEGIN "
+_BLOCK_END = b"-----END "
+_DASHES = b"-----"
 
 
 class _Stamp(NamedTuple):
@@ -101,17 +104,20 @@ class Reloader(Generic[T]):
         a change is accepted only once it is `truncation_seconds` old.
         """
         self._paths = paths_of(with_absolute_paths(tls))
-        self._reload, self._on_reloaded, self._on_problem = reload, on_reloaded, on_problem
+        self._reload = reload
+        self._on_reloaded = on_reloaded
+        self._on_problem = on_problem
         self._truncation_seconds = truncation_seconds
-        self._checks = DaemonCalls[_State[T]]()
-        self._is_forced = False
+        self._checks = DaemonCalls[_State[T]]()  # Each event loop has at most one check in progress.
+        self._is_forced = False  # See `force_next_check`.
         # The snapshot comes first, so that the next check notices a change during the load.
         snapshot: Snapshot | None
         try:
             snapshot = self._read()
         except BadCertificate:
             has_pipe = any(stamp.is_special for stamp in self._stamps().values())
-            snapshot = None if has_pipe else Snapshot({}, {}, 0.0)
+            # An empty snapshot differs from any files, so the next check loads them again.
+            snapshot = None if has_pipe else Snapshot(stamps={}, contents={}, age_seconds=0.0)
         self._state = _State(load(), snapshot)
 
     @property
@@ -138,21 +144,25 @@ class Reloader(Generic[T]):
         await asyncio.wait([check], timeout=timeout)
 
     def _adopt(self, before: _State[T], is_forced: bool, check: asyncio.Future[_State[T]]) -> None:
+        """Take over the result of a check that began with the state `before`, and report what has changed."""
         state = check.result()
         if state is before:
             return
-        replaced, known_problem = self.loaded, self.problem
+        replaced = self.loaded
+        known_problem = self.problem
         self._state = state
         if state.loaded is not replaced:
             self._on_reloaded(replaced)
-        if self.problem and (is_forced or self.problem != known_problem):
+        is_new_problem = self.problem != known_problem
+        if self.problem and (is_new_problem or is_forced):
             self._on_problem(self.problem)
 
     # ---- On the thread
 
     def _check(self, state: _State[T], is_forced: bool) -> _State[T]:
         """Return the state that follows from the files as they are now."""
-        in_use, stamps = state.snapshot, self._stamps()
+        in_use = state.snapshot
+        stamps = self._stamps()
         if in_use is None:
             return state
         if not is_forced and not _may_have_changed(in_use, state.failure, stamps):
@@ -160,7 +170,7 @@ class Reloader(Generic[T]):
         try:
             found = self._read()
             if not is_forced and found.contents == in_use.contents:
-                return _State(state.loaded, found)
+                return _State(state.loaded, found)  # Only the stamps are new, and any failure is over.
             self._check_complete(in_use, found)
             loaded = self._reload(in_use, found)
             if self._read().contents != found.contents:
@@ -180,7 +190,8 @@ class Reloader(Generic[T]):
 
     def _read(self) -> Snapshot:
         """Read all files. Raises BadCertificate."""
-        now, stamps = time.time(), self._stamps()
+        now = time.time()
+        stamps = self._stamps()
         contents = {}
         for name, path in self._paths.items():
             if stamps[name].is_special:  # Opening a pipe may block for ever.
@@ -199,11 +210,14 @@ class Reloader(Generic[T]):
         # A timestamp may be in the future, if a file server's clock is ahead.
         is_young = abs(found.age_seconds) < self._truncation_seconds
         for name in changed:
-            file, content = f"{_LABELS[name]} {self._paths[name]}", found.contents[name]
+            file = f"{_LABELS[name]} {self._paths[name]}"
+            content = found.contents[name]
             if _ends_inside_block(content):
                 raise BadCertificate(f"{file}: it is incomplete, because it ends inside a PEM block")
-            is_shortened = bool(content) and in_use.contents.get(name, b"").startswith(content)
-            if is_young and is_shortened and changed == [name]:
+            old_content = in_use.contents.get(name, b"")
+            is_shortened = bool(content) and old_content.startswith(content)
+            is_only_change = changed == [name]
+            if is_young and is_shortened and is_only_change:
                 raise BadCertificate(
                     f"{file}: it has lost its end, so it counts as half written until it has been unchanged "
                     f"for {self._truncation_seconds:g} s"
@@ -223,13 +237,16 @@ def _may_have_changed(in_use: Snapshot, failure: _Failure | None, stamps: Mappin
     """Whether reading the files may have another result than the last time."""
     if failure is not None:
         return stamps != failure.stamps or time.monotonic() >= failure.retry_at
-    return stamps != in_use.stamps or in_use.age_seconds < OPTIONS.timestamp_resolution_seconds
+    # If the files had only just been written when they were read, another write may have kept their stamps.
+    were_young = in_use.age_seconds < OPTIONS.timestamp_resolution_seconds
+    return stamps != in_use.stamps or were_young
 
 
 def _ends_inside_block(content: bytes) -> bool:
     if content.count(_BLOCK_BEGIN) > content.count(_BLOCK_END):
         return True
-    last_line = content.rpartition(b"\n")[2]  # It is empty if the file ends with a line break.
+    # The counts miss a file that ends in the middle of a BEGIN or END line.
+    _, _, last_line = content.rpartition(b"\n")  # It is empty if the file ends with a line break.
     is_cut_begin = bool(last_line) and _BLOCK_BEGIN.startswith(last_line)
     is_cut_end = last_line.startswith(_BLOCK_END) and not last_line.rstrip().endswith(_DASHES)
     return is_cut_begin or is_cut_end

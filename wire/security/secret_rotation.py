@@ -85,7 +85,9 @@ class SecretRotation:
         self, secrets: Secrets, persist: Callable[[Sequence[str]], Awaitable[None]], dialer: Dialer
     ) -> None:
         """`persist` writes the process's secret file durably, and then updates `secrets`."""
-        self._secrets, self._persist, self._dialer = secrets, persist, dialer
+        self._secrets = secrets
+        self._persist = persist
+        self._dialer = dialer
         self._rotation_lock = asyncio.Lock()
 
     @cached_property
@@ -103,7 +105,8 @@ class SecretRotation:
         try:
             shared_key = self._private_key.exchange(X25519PublicKey.from_public_bytes(payload[:KEY_BYTES]))
             plaintext = unseal(self._secrets, _purpose(shared_key), payload[KEY_BYTES:])
-            step, new_secret = Step(plaintext[0]), plaintext[1:].decode()
+            step = Step(plaintext[0])
+            new_secret = plaintext[1:].decode()
         except (ValueError, IndexError) as error:
             return reject(Code.BAD_REQUEST, f"the call is not a step of a renewal: {error}")
         try:
@@ -123,8 +126,10 @@ class SecretRotation:
             )
         async with self._rotation_lock:
             others = sorted(set(addresses) - {own_address})
-            keys = dict(zip(others, await asyncio.gather(*map(self._fetch_public_key, others)), strict=True))
+            public_keys = await asyncio.gather(*(self._fetch_public_key(address) for address in others))
+            keys = dict(zip(others, public_keys, strict=True))
             new_secret = random_bytes.token_urlsafe(32)
+            # The first pass leaves every process with only our current secret, as after a complete rotation.
             for secret in (self._secrets.first, new_secret):
                 for step in Step:
                     await asyncio.gather(
@@ -175,7 +180,7 @@ class SecretRotation:
                 if code is Code.OK:
                     return
                 if code is Code.BAD_REQUEST:
-                    deadline = 0.0
+                    deadline = 0.0  # The process has rejected the step itself, so a retry would not help.
             except (Unreachable, ValueError) as error:
                 reason = str(error)
             if asyncio.get_running_loop().time() > deadline:

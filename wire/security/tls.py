@@ -63,13 +63,13 @@ class _Loaded:
     """The contexts and expiry dates from one version of the files."""
 
     presented: Presented
-    browsers: ssl.SSLContext
+    browsers: ssl.SSLContext  # The context for clients that need no certificate.
     certificate_hash: bytes  # The hash of our own certificate.
-    certificate_id: bytes
+    certificate_id: bytes  # The id by which the cluster would revoke it.
     expires_at: float  # The earliest expiry in our certificate's chain, as a Unix time in seconds.
     expiring_ca: str  # The subject of the CA that expires then, or "" if our own certificate does.
     crl_expires_at: float | None  # When the revocation list must be replaced, if known.
-    crl: bytes
+    crl: bytes  # The content of the revocation list, by which a reload notices that it has changed.
     authorities: dict[str, str]  # See `Certificates.authorities`.
 
 
@@ -83,13 +83,15 @@ class _CheckedConnection(ObservedConnection):
         if self.files.revoked and certificate_id(self.getpeercert()) in self.files.revoked:
             error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, REVOKED)
             error.verify_message = REVOKED
-            PresentedCertificate(self.getpeercert(True) or b"", is_verified=True).attach_to(error)
+            encoded = self.getpeercert(binary_form=True) or b""
+            PresentedCertificate(encoded, is_verified=True).attach_to(error)
             raise error
 
 
 def abort_when_revoked(stream: Any, transport: asyncio.BaseTransport) -> None:
     """Make `TlsFiles.revoke` abort an outgoing stream. A clerk's streams are left alone."""
-    if isinstance(connection := transport.get_extra_info("ssl_object"), _CheckedConnection):
+    connection = transport.get_extra_info("ssl_object")
+    if isinstance(connection, _CheckedConnection):
         connection.files.outgoing[stream] = certificate_id(connection.getpeercert())
 
 
@@ -114,6 +116,8 @@ class TlsFiles:
         self.audit: Audit = audit or NoAudit()
         self.revoked: set[bytes] = set()  # The ids of the certificates that the cluster has revoked.
         self.outgoing: WeakKeyDictionary[Any, bytes] = WeakKeyDictionary()  # Each stream's peer certificate.
+        # `ssl` creates connections from a class, and passes no arguments of ours. So each `TlsFiles` has a
+        # subclass of its own, through which a connection finds the revoked certificates.
         self._connection_class = type("Connection", (_CheckedConnection,), {"files": self})
         self._reloader = Reloader(
             tls,
@@ -123,8 +127,9 @@ class TlsFiles:
             self._on_problem,
             self._truncation_seconds,
         )
+        # A login may be bound to these certificates: the current one and, after a reload, the previous one.
         self.certificate_hashes: tuple[bytes, ...] = (self._loaded.certificate_hash,)
-        self._woken = asyncio.Event()
+        self._woken = asyncio.Event()  # `wake` sets this.
         self._expiry_warnings = LogThrottle(WARNING_INTERVAL_SECONDS)
         # This callback runs when the revocation list has changed.
         self.on_revocations: Callable[[], None] = lambda: None
@@ -165,16 +170,20 @@ class TlsFiles:
         them is new, in which case the caller must close their incoming connections.
         """
         new = set(ids) - self.revoked
+        if not new:
+            return False
         self.revoked |= new
-        for stream in [stream for stream, peer in self.outgoing.items() if peer in new] if new else ():
+        affected = [stream for stream, peer in self.outgoing.items() if peer in new]
+        for stream in affected:
             stream.abort()
-        return bool(new)
+        return True
 
     def record_dialled(self, address: str) -> None:
         """Remember the host that a client says it has dialled. A renewal must stay valid for it."""
         if len(self.dialled_hosts) < MAX_DIALLED_HOSTS:
             with suppress(ValueError):
-                self.dialled_hosts.add(split_address(address)[0])
+                host, _ = split_address(address)
+                self.dialled_hosts.add(host)
 
     def check_revocation_lists(self) -> None:
         """Raise BadCertificate if a running process would not switch to these lists."""
@@ -237,7 +246,8 @@ class TlsFiles:
         loaded = _load(self.tls, self._connection_class)
         _check_revocation_lists(self.tls, loaded)
         dialled = tuple(self.dialled_hosts)  # The event loop may add to the set meanwhile.
-        if defect := switch_defect(self.presented, loaded.presented, self.holder, self.revoked, dialled):
+        defect = switch_defect(self.presented, loaded.presented, self.holder, self.revoked, dialled)
+        if defect is not None:
             raise BadCertificate(defect.text)
         return loaded
 
@@ -248,7 +258,7 @@ class TlsFiles:
 
     async def _check_files_in_use(self) -> None:
         """Find out whether peers reject the files in use, with which the process may have started."""
-        checked = self._loaded, len(self.revoked)
+        checked = (self._loaded, len(self.revoked))  # The set only grows, so its size shows any change.
         if checked == self._checked and not self.defect:  # A defect may pass with time, so it is checked again.
             return
         self._checked = checked
@@ -262,18 +272,18 @@ class TlsFiles:
 
     def _warn_of_expiry(self) -> None:
         """Log a warning, at most daily, for each file that has expired or is about to."""
-        now, loaded = time.monotonic(), self._loaded
-        renewal = certificate_advice(loaded.expiring_ca)
-        for what, expires_at, lead_seconds, advice in (
-            ("TLS certificate or its CA", loaded.expires_at, CERTIFICATE_WARNING_SECONDS, renewal),
+        loaded = self._loaded
+        advice = certificate_advice(loaded.expiring_ca)
+        self._warn_if_due("TLS certificate or its CA", loaded.expires_at, CERTIFICATE_WARNING_SECONDS, advice)
+        if loaded.crl_expires_at is not None:
             # Lists are short-lived, and renewed late. With an expired one, no handshake succeeds.
-            (f"revocation list {self.tls.crl}", loaded.crl_expires_at, CRL_WARNING_SECONDS, LIST_ADVICE),
-        ):
-            if expires_at is None or expires_at - time.time() >= lead_seconds:
-                continue
-            if not self._expiry_warnings.allows(now, what):
-                continue
-            expiry = "has EXPIRED" if expires_at <= time.time() else "expires"
+            what = f"revocation list {self.tls.crl}"
+            self._warn_if_due(what, loaded.crl_expires_at, CRL_WARNING_SECONDS, LIST_ADVICE)
+
+    def _warn_if_due(self, what: str, expires_at: float, lead_seconds: float, advice: str) -> None:
+        seconds_left = expires_at - time.time()
+        if seconds_left < lead_seconds and self._expiry_warnings.allows(time.monotonic(), what):
+            expiry = "has EXPIRED" if seconds_left <= 0 else "expires"
             log.warning("the %s %s on %s: %s", what, expiry, _day(expires_at), advice)
 
 
@@ -308,10 +318,13 @@ def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
         names_by_fingerprint,
     )
 
-    client, server = tls.client(), tls.server()
-    client.sslobject_class = server.sslobject_class = connection_class
+    client = tls.client()
+    server = tls.server()
+    client.sslobject_class = connection_class
+    server.sslobject_class = connection_class
     chain = chain_of(tls, client)
-    own, first_to_expire = chain[0], min(chain, key=expiry_of)
+    own = chain[0]
+    first_to_expire = min(chain, key=expiry_of)
     authorities = names_by_fingerprint([*authorities_of(client), *chain[1:]])
     return _Loaded(
         presented=Presented(tls, server, client, own),
@@ -338,7 +351,9 @@ def _revocation_lists(path: Path) -> list[CertificateRevocationList]:
     """Parse all revocation lists in a file. Raises BadCertificate or ValueError."""
     from cryptography import x509
 
-    return [x509.load_pem_x509_crl(_CRL_BEGIN + part) for part in _read_crl(path).split(_CRL_BEGIN)[1:]]
+    # `cryptography` parses only one list at a time. The first part is the text before the first list.
+    _, *parts = _read_crl(path).split(_CRL_BEGIN)
+    return [x509.load_pem_x509_crl(_CRL_BEGIN + part) for part in parts]
 
 
 def _check_lists_differ(tls: Tls) -> None:
@@ -361,9 +376,11 @@ def _check_lists_differ(tls: Tls) -> None:
     for crl in lists:
         if any(isinstance(extension.value, x509.AuthorityKeyIdentifier) for extension in crl.extensions):
             continue
+        # This list is identified only by its issuer's name. That is ambiguous if another CA of the same name
+        # has signed a list too.
         keys: list[Any] = [ca.public_key() for ca in authorities if ca.subject == crl.issuer]
-        others = [key for key in keys if not crl.is_signature_valid(key)]
-        if any(other.is_signature_valid(key) for key in others for other in lists):
+        namesake_keys = [key for key in keys if not crl.is_signature_valid(key)]
+        if any(other.is_signature_valid(key) for key in namesake_keys for other in lists):
             raise BadCertificate(
                 f"revocation list {tls.crl}: two CAs are named {crl.issuer.rfc4514_string()!r}, so their "
                 "lists cannot be told apart. Create the new CA again with this version of `shardkv certs`, "
@@ -389,15 +406,17 @@ def _crl_expiry(tls: Tls, chain: Sequence[Certificate]) -> float | None:
         raise BadCertificate(f"revocation list {tls.crl}: {error}") from None
     own, *issuers = chain
     authorities = [*trusted, *issuers]  # An intermediate CA may be only in the certificate's file.
-    signed = [
-        crl
-        for crl in lists
-        if any(
-            crl.issuer == authority.subject and crl.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
-            for authority in authorities
-        )
-    ]
+    signed = [crl for crl in lists if _is_signed_by_any(crl, authorities)]
     if all(crl.issuer != own.issuer for crl in signed):
         raise BadCertificate(f"revocation list {tls.crl}: the CA that signed {tls.cert} has not signed it")
     ends = [crl.next_update_utc.timestamp() for crl in signed if crl.next_update_utc is not None]
     return min(ends, default=None)
+
+
+def _is_signed_by_any(crl: CertificateRevocationList, authorities: Iterable[Certificate]) -> bool:
+    for authority in authorities:
+        if crl.issuer == authority.subject:
+            key: Any = authority.public_key()
+            if crl.is_signature_valid(key):
+                return True
+    return False

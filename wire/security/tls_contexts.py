@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not export.
 _HOST_MISMATCHES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH.
 _INVALID_PURPOSE = 26  # OpenSSL's X509_V_ERR_INVALID_PURPOSE.
-_BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
+_BEGIN = "-----BEGIN CERTIFICATE-----"
+_END = "-----END CERTIFICATE-----"
 
 
 def certificate_hash(encoded: bytes) -> bytes:
@@ -60,7 +61,8 @@ class Tls:
 
     def files(self) -> dict[str, str]:
         """The given files by name, as absolute paths. Links are not resolved, as a renewal may swap them."""
-        return {name: str(path) for name, path in paths_of(with_absolute_paths(self)).items()}
+        paths = paths_of(with_absolute_paths(self))
+        return {name: str(path) for name, path in paths.items()}
 
     def server(self) -> ssl.SSLContext:
         """A context for a server. Raises BadCertificate."""
@@ -93,15 +95,18 @@ class Tls:
 
         This does a handshake in memory. It ignores the certificate's dates, because our own clock may be wrong.
         """
-        ours, peers = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        ours = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        peers = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             load_identity(ours, self)
             peers.load_verify_locations(self.ca)
             peers.check_hostname = host is not None
             peers.verify_flags |= _NO_CHECK_TIME
-            to_us, to_peer = ssl.MemoryBIO(), ssl.MemoryBIO()
+            to_us = ssl.MemoryBIO()
+            to_peer = ssl.MemoryBIO()
             server = ours.wrap_bio(to_us, to_peer, server_side=True)
             client = peers.wrap_bio(to_peer, to_us, server_hostname=host)
+            # The client verifies the certificate on its second turn, so the handshake need not be completed.
             for end in (client, server, client):
                 with suppress(ssl.SSLWantReadError):
                     end.do_handshake()
@@ -119,8 +124,10 @@ class Tls:
         """The hash of our own certificate, which is the first in its file. Raises BadCertificate."""
         try:
             text = read_text(self.cert)
+            start = text.index(_BEGIN)
             end = text.index(_END) + len(_END)
-            return certificate_hash(ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : end]))
+            encoded = ssl.PEM_cert_to_DER_cert(text[start:end])
+            return certificate_hash(encoded)
         except (OSError, ValueError) as error:
             raise BadCertificate(f"certificate {self.cert}: {_reason(error)}") from None
 
@@ -161,12 +168,14 @@ def _absolute(path: Path) -> Path:
     try:
         if path.parts[:1] != ("..",):
             return path.absolute()
-        directory, parts = Path.cwd(), path.parts
+        directory = Path.cwd()
+        parts = path.parts
     except OSError:  # The current directory has been deleted. Loading the file reports the consequence.
         return path
     # The path of the current directory contains no links, so each ".." just removes its last name.
     while parts[:1] == ("..",):
-        directory, parts = directory.parent, parts[1:]
+        directory = directory.parent
+        parts = parts[1:]
     return directory.joinpath(*parts)
 
 
@@ -197,6 +206,7 @@ def summarize(certificate: Certificate) -> Mapping[str, Any]:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     users = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    # In that format, a name is a tuple of groups, and each group is a tuple of (attribute, value) pairs.
     return {
         "subject": tuple((("commonName", user.value),) for user in users),
         "subjectAltName": tuple(("URI", uri) for uri in uris),
@@ -214,4 +224,6 @@ def _reason(error: Exception, *files: Path) -> str:
                 return f"{file} begins with a byte order mark: save it as plain text (ASCII)"
     if isinstance(error, ssl.SSLError):
         return error.reason.replace("_", " ").lower() if error.reason else "not a valid PEM file"
-    return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error)

@@ -31,10 +31,10 @@ class DaemonCalls(Generic[T]):
 
     def start(self, function: Callable[[], T], key: Hashable = None) -> asyncio.Future[T]:
         """Start a call, unless it is in progress. Its future is shared, so callers must not cancel it."""
-        if (running := self.running(key)) is not None:
+        running = self.running(key)
+        if running is not None:
             return running
-        for abandoned in [each for each in list(self._running) if each[0].is_closed()]:
-            self._running.pop(abandoned, None)
+        self._forget_closed_loops()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         self._running[loop, key] = future
@@ -44,6 +44,13 @@ class DaemonCalls(Generic[T]):
         except RuntimeError:  # Python 3.12 starts no thread while `atexit` functions run.
             self._call(loop, key, function)
         return future
+
+    def _forget_closed_loops(self) -> None:
+        """Drop the calls whose loop has closed, because `_finish` never runs for them."""
+        # The loops of other threads may change the dict meanwhile, so use a copy, and tolerate a missing key.
+        for loop, key in list(self._running):
+            if loop.is_closed():
+                self._running.pop((loop, key), None)
 
     def _call(self, loop: asyncio.AbstractEventLoop, key: Hashable, function: Callable[[], T]) -> None:
         """Block until `function` returns, and pass its result to the loop."""

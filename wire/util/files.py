@@ -85,7 +85,8 @@ def write_atomically(
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY, mode)
         try:
             # The umask may have removed permissions. Otherwise skip chmod, which some file systems reject.
-            if mode & ~os.fstat(descriptor).st_mode and hasattr(os, "fchmod"):
+            missing_permissions = mode & ~os.fstat(descriptor).st_mode
+            if missing_permissions and hasattr(os, "fchmod"):
                 os.fchmod(descriptor, mode)
             if owner is not None:
                 with suppress(OSError):
@@ -94,8 +95,10 @@ def write_atomically(
             sync_file(descriptor)
         finally:
             os.close(descriptor)
-        # Unlike a rename, a hard link never replaces a file.
-        (rename_over if overwrite else os.link)(temporary, path)
+        if overwrite:
+            rename_over(temporary, path)
+        else:
+            os.link(temporary, path)  # Unlike a rename, a hard link never replaces a file.
     finally:
         with suppress(OSError):  # On a read-only disk, this fails too.
             _remove_if_present(temporary)
@@ -111,7 +114,8 @@ def write_all(descriptor: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
         count = write_at(descriptor, view, offset)
-        view, offset = view[count:], offset + count
+        view = view[count:]
+        offset = offset + count
 
 
 def sync_directory(path: Path, if_supported: bool = False) -> None:

@@ -29,35 +29,41 @@ class _AliasedLogger(Logger):
 
     def __init__(self, name: str, former_names: Sequence[str]) -> None:
         super().__init__(name)
-        self._present = logging.getLogger(name)
+        self._present = logging.getLogger(name)  # This is the ordinary logger of the present name.
         self._names = (name, *former_names)
         self._lineage = _with_ancestors(self._names)
+        # These are the former names, and those of their ancestors that the present logger would not reach.
         # While none of these loggers exists, the present logger does all the work.
-        self._aliases = {*former_names, *(set(self._lineage) - set(_with_ancestors([name])))}
+        former_ancestors = set(self._lineage) - set(_with_ancestors([name]))
+        self._aliases = set(former_names) | former_ancestors
 
     def isEnabledFor(self, level: int) -> bool:
         if not self._existing(self._aliases):
             return self._present.isEnabledFor(level)
-        return level > self.manager.disable and any(level >= each.level for each in _deciding(self._active()))
+        if level <= self.manager.disable:  # The program has called `logging.disable`.
+            return False
+        return any(level >= logger.level for logger in _deciding(self._active()))
 
     def handle(self, record: LogRecord) -> None:
         if not self._existing(self._aliases):
             self._present.handle(record)
             return
-        loggers, merged = self._active(), Logger(self.name)
-        deciding = _deciding(loggers)
+        loggers = self._active()
+        # A temporary logger without a parent collects the filters and handlers, each of them only once.
+        merged = Logger(self.name)
         for logger in loggers:
-            if logger.name in self._names:
-                merged.filters += [each for each in logger.filters if each not in merged.filters]
-            is_hidden = any(not each.propagate and _is_below(each, logger) for each in loggers)
-            # If two names have different levels, the handlers of each keep to their own.
-            levels = [each.level for each in deciding if each is logger or _is_below(each, logger)]
-            if not is_hidden and record.levelno >= min(levels, default=logging.NOTSET):
-                merged.handlers += [each for each in logger.handlers if each not in merged.handlers]
+            if logger.name in self._names:  # As usual in `logging`, the filters of ancestors do not apply.
+                for each_filter in logger.filters:
+                    merged.addFilter(each_filter)
+            if _reaches(record, logger, loggers):
+                merged.handlers += [handler for handler in logger.handlers if handler not in merged.handlers]
         merged.handle(record)
 
     def _existing(self, names: Iterable[str]) -> list[Logger]:
-        return [each for each in map(self.manager.loggerDict.get, names) if isinstance(each, Logger)]
+        """Return the loggers of these names that the program has created."""
+        entries = [self.manager.loggerDict.get(name) for name in names]
+        # For a name that exists only as the ancestor of a logger, `logging` stores a placeholder.
+        return [entry for entry in entries if isinstance(entry, Logger)]
 
     def _active(self) -> list[Logger]:
         """The loggers that take part in a record, with the root. There are none if the logger is disabled.
@@ -65,27 +71,57 @@ class _AliasedLogger(Logger):
         `dictConfig` and `fileConfig` disable every name that they do not mention. So a disabled name silences
         the record only if the program uses no other name.
         """
-        disabled = [each for each in self._existing(self._names) if each.disabled]
-        loggers = [each for each in self._existing(self._lineage) if each not in disabled]
-        used = [
-            each
-            for each in loggers
-            if not each.disabled and (each is not self._present or each.handlers or each.level or each.filters)
-        ]
-        if any(all(_is_below(name, each) for each in used) for name in disabled):
-            return []
+        disabled = [logger for logger in self._existing(self._names) if logger.disabled]
+        loggers = [logger for logger in self._existing(self._lineage) if logger not in disabled]
+        used = [logger for logger in loggers if self._is_used(logger)]
+        for disabled_logger in disabled:
+            uses_only_its_ancestors = all(_is_below(disabled_logger, logger) for logger in used)
+            if uses_only_its_ancestors:
+                return []
         return [*loggers, logging.root]
+
+    def _is_used(self, logger: Logger) -> bool:
+        """Whether the program has asked for this logger, and has not disabled it."""
+        if logger.disabled:
+            return False
+        if logger is self._present:  # We have created this one, so only a configuration shows its use.
+            return bool(logger.handlers or logger.level or logger.filters)
+        return True
+
+
+def _reaches(record: LogRecord, logger: Logger, loggers: Sequence[Logger]) -> bool:
+    """Whether the record goes to the handlers of `logger`, which is one of the active `loggers`."""
+    is_hidden = any(not each.propagate and _is_below(each, logger) for each in loggers)
+    if is_hidden:
+        return False
+    # If two names have different levels, the handlers of each keep to their own.
+    levels = [each.level for each in _deciding(loggers) if each is logger or _is_below(each, logger)]
+    return record.levelno >= min(levels, default=logging.NOTSET)
 
 
 def _with_ancestors(names: Iterable[str]) -> list[str]:
-    return list(dict.fromkeys(name.rsplit(".", n)[0] for name in names for n in range(name.count(".") + 1)))
+    """Return each name followed by its ancestors, as in "a.b.c", "a.b", "a", without repetitions."""
+    lineage: list[str] = []
+    for name in names:
+        while name:
+            if name not in lineage:
+                lineage.append(name)
+            name, _, _ = name.rpartition(".")
+    return lineage
 
 
 def _is_below(logger: Logger, ancestor: Logger) -> bool:
-    return logger is not ancestor and (ancestor is logging.root or logger.name.startswith(f"{ancestor.name}."))
+    if logger is ancestor:
+        return False
+    return ancestor is logging.root or logger.name.startswith(f"{ancestor.name}.")
 
 
 def _deciding(loggers: Sequence[Logger]) -> list[Logger]:
     """The loggers whose levels apply: those that have a level, and no descendant with one."""
     leveled = [each for each in loggers if each.level or each is logging.root]
-    return [logger for logger in leveled if not any(_is_below(each, logger) for each in leveled)]
+    deciding = []
+    for logger in leveled:
+        is_overridden = any(_is_below(each, logger) for each in leveled)
+        if not is_overridden:
+            deciding.append(logger)
+    return deciding

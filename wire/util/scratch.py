@@ -23,8 +23,9 @@ PREFIX = "shardkv-scratch-"
 @contextmanager
 def scratch_directory(size_bytes: int) -> Iterator[Path]:
     """A private directory for files of this size, in memory if there is room. Raises OSError."""
-    parent, descriptor = memory_directory(size_bytes) or tempfile.gettempdir(), None
+    parent = memory_directory(size_bytes) or tempfile.gettempdir()
     _remove_abandoned_in(parent)
+    descriptor = None
     while descriptor is None:  # Until it is locked, another process may take the directory for abandoned.
         path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
         descriptor = _lock(path)
@@ -37,14 +38,19 @@ def scratch_directory(size_bytes: int) -> Iterator[Path]:
 def remove_abandoned_scratch() -> None:
     """Delete the scratch directories of this user's dead processes."""
     with suppress(OSError):  # A read-only container may have no temporary directory.
-        _remove_abandoned_in(memory_directory(-1))  # It may be full.
+        in_memory = memory_directory(-1)  # With this size, the directory is returned even if it is full.
+        if in_memory is not None:
+            _remove_abandoned_in(in_memory)
         _remove_abandoned_in(tempfile.gettempdir())
 
 
-def _remove_abandoned_in(parent: str | None) -> None:
-    for path in Path(parent).glob(f"{PREFIX}*") if parent else ():
+def _remove_abandoned_in(parent: str) -> None:
+    for path in Path(parent).glob(f"{PREFIX}*"):
         with suppress(OSError):
-            if path.lstat().st_uid == os.geteuid() and (descriptor := _lock(path)) is not None:
+            if path.lstat().st_uid != os.geteuid():
+                continue  # The directory belongs to another user.
+            descriptor = _lock(path)
+            if descriptor is not None:
                 _remove(path, descriptor)
 
 

@@ -20,10 +20,13 @@ class TimeSlice:
     __slots__ = ("_began_ms", "_last_ms", "_length_ms", "_now_ms", "_skips", "_stride", "is_over")
 
     def __init__(self, now_ms: Callable[[], int] = lambda: 0, length_ms: int = SLICE_MS) -> None:
-        self._now_ms, self._length_ms = now_ms, length_ms
-        self._began_ms = self._last_ms = now_ms()
-        self._stride = self._skips = 1
-        self.is_over = False
+        self._now_ms = now_ms
+        self._length_ms = length_ms
+        self._began_ms = now_ms()
+        self._last_ms = self._began_ms  # The last reading of the clock.
+        self._stride = 1  # The clock is read once per this many steps.
+        self._skips = 1  # This many calls of `is_up` come before the next reading. So the first step is free.
+        self.is_over = False  # Once this is set, it stays set.
 
     def is_up(self) -> bool:  # Hot path: runs per key.
         """Whether the slice must end. Call this before each step. The first is always allowed, for progress."""
@@ -35,8 +38,15 @@ class TimeSlice:
     def has_elapsed(self) -> bool:
         """Like `is_up`, but it always reads the clock. Call this after each step that may be long."""
         now_ms = self._now_ms()
-        self._stride = min(2 * self._stride, MAX_STRIDE) if now_ms == self._last_ms else 1
-        self._skips, self._last_ms = self._stride - 1, now_ms
+        if now_ms == self._last_ms:
+            # The last stride took less than a millisecond, so the next one may be longer.
+            self._stride = min(2 * self._stride, MAX_STRIDE)
+        else:
+            self._stride = 1
+        self._skips = self._stride - 1
+        self._last_ms = now_ms
+        elapsed_ms = now_ms - self._began_ms
         # A clock that was set back ends the slice too.
-        self.is_over = self.is_over or not 0 <= now_ms - self._began_ms < self._length_ms
+        if elapsed_ms < 0 or elapsed_ms >= self._length_ms:
+            self.is_over = True
         return self.is_over
