@@ -82,21 +82,33 @@ def register(edits: Edits, heartbeats: Mapping[int, pb.Heartbeat], known_groups:
             edits.nodes[id] = changed(heartbeat.node, state=node_state, since=table.version + 1)
             what = "is back" if known else f"registers with {plural(heartbeat.node.slots, 'slot')}"
             edits.record(f"node {heartbeat.node.address} {what}")
-        elif (node := changed(heartbeat.node, state=known.state, since=known.since)) != known:
-            edits.nodes[id] = node
-            edits.record(f"node {node.address} now has {plural(node.slots, 'slot')} and zone {node.zone!r}")
+        else:
+            node = changed(heartbeat.node, state=known.state, since=known.since)
+            if node != known:
+                edits.nodes[id] = node
+                edits.record(f"node {node.address} now has {plural(node.slots, 'slot')} and zone {node.zone!r}")
         settings.next_gid = max(settings.next_gid, heartbeat.settings.next_gid)
         settings.next_replica = max(settings.next_replica, heartbeat.settings.next_replica)
         for local in heartbeat.replicas:
-            reported = local.assignment
-            replica = table.replicas.get(reported.replica)
-            if replica is None and not (local.is_missing and reported.state not in RUNNING):
-                state = State.UNDECIDED if reported.state in RUNNING and not local.is_missing else State.KEPT
-                edits.update(reported, state=state, replaces=0, reason="the controllers were recovered")
-                settings.next_gid = max(settings.next_gid, reported.gid + 1)
-                settings.next_replica = max(settings.next_replica, reported.replica + 1)
-            elif replica is not None and not replica.incarnation:
-                edits.update(replica, incarnation=reported.incarnation)
+            _register_replica(edits, local)
+
+
+def _register_replica(edits: Edits, local: pb.LocalReplica) -> None:
+    """Record the incarnation of a new directory, or a replica that the controllers have forgotten."""
+    reported = local.assignment
+    known = edits.table.replicas.get(reported.replica)
+    if known is not None:
+        if not known.incarnation:
+            edits.update(known, incarnation=reported.incarnation)
+        return
+    should_run = reported.state in RUNNING
+    if local.is_missing and not should_run:
+        return  # Nothing is left of it.
+    # Only its group can say whether it is still a voter (`reconcile`).
+    state = State.UNDECIDED if should_run and not local.is_missing else State.KEPT
+    edits.update(reported, state=state, replaces=0, reason="the controllers were recovered")
+    edits.settings.next_gid = max(edits.settings.next_gid, reported.gid + 1)
+    edits.settings.next_replica = max(edits.settings.next_replica, reported.replica + 1)
 
 
 def recover_nodes(
@@ -110,14 +122,13 @@ def recover_nodes(
     settings.next_replica += SKIPPED_NUMBERS
     settings.is_paused = True
     edits.record("the assignments are rebuilt from the nodes, and the planner is paused")
-    intact = {id: sum(not local.is_missing for local in each.replicas) for id, each in heartbeats.items()}
-    lines = [
-        f"node {node.address} has {plural(intact[id], 'replica')}"
-        if id in heartbeats
-        else f"node {node.address} DOES NOT REPLY"
-        for id, node in sorted((table.nodes | edits.nodes).items(), key=lambda item: item[1].address)
-        if id in heartbeats or node.state != pb.Node.REMOVED
-    ]
+    lines = []
+    for node in sorted((table.nodes | edits.nodes).values(), key=lambda node: node.address):
+        if node.id in heartbeats:
+            intact = [local for local in heartbeats[node.id].replicas if not local.is_missing]
+            lines.append(f"node {node.address} has {plural(len(intact), 'replica')}")
+        elif node.state != pb.Node.REMOVED:
+            lines.append(f"node {node.address} DOES NOT REPLY")
     change = edits.as_change()
     assert change is not None
     return change, [*lines, "the planner stays paused until `shardkv admin node resume`"]
@@ -131,17 +142,14 @@ def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:
         member = members.get(number)
         if state == State.MEMBER and member is not None and member.is_voter:
             continue
-        if (
-            state not in RUNNING
-            and member is None
-            and number not in survey.local
-            and survey.is_missing(replica)
-        ):
+        is_unused = state not in RUNNING and member is None
+        # The node lists a replica until its directory is deleted, by an order or by an operator.
+        if is_unused and number not in survey.local and survey.is_missing(replica):
             edits.dropped.append(number)
         elif is_probe(replica) and not survey.needs_probe(replica):
-            edits.keep(replica, replica.reason)
+            edits.keep(replica, replica.reason)  # This ends the probe.
         elif report is None or report.is_changing or state == State.DELETING:
-            continue
+            continue  # All further steps need a committed membership, and a deletion is final.
         elif member is not None and member.is_voter:
             edits.update(replica, state=State.MEMBER, replaces=0, reason="", is_probe=False)
             edits.record(f"{describe_replica(replica)} is a voter", replica.reason)

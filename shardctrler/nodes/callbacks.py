@@ -18,11 +18,13 @@ from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 
 async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee], options: NodeOptions) -> None:
     """Call each of them once, and record the results in `monitor`."""
-    slots, clock = asyncio.Semaphore(options.max_concurrent_polls), asyncio.get_running_loop().time
+    slots = asyncio.Semaphore(options.max_concurrent_polls)
+    clock = asyncio.get_running_loop().time
 
     async def call(callee: Callee) -> None:
         async with slots:
-            began, level = clock(), None
+            began = clock()
+            level = None  # It stays None without a reply. A node's own port has no level, and counts as 0.
             if callee.replica != OWN_PORT:
                 level = await supported_level(dialer, callee.gid, callee.address)
             else:

@@ -39,15 +39,18 @@ class Executor:
     """Carries out the planner's steps while its controller replica leads a cluster of nodes."""
 
     def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
-        self._replica, self._machine, self._dialer = replica, machine, dialer
+        self._replica = replica
+        self._machine = machine
+        self._dialer = dialer
         self._clock = asyncio.get_running_loop().time
         self.options = OPTIONS
         self.on_event: Callable[[pb.NodeEvent], None] = lambda event: None  # It gets each committed step.
         self.plan = Plan()  # The plan of the last round.
-        self._monitor, self._term = Monitor(self._clock(), OPTIONS), 0
-        self._task: asyncio.Task[None] | None = None
-        self._recalls: asyncio.Task[None] | None = None
-        self._requests: dict[Gid, asyncio.Task[None]] = {}
+        self._monitor = Monitor(self._clock(), OPTIONS)
+        self._term = 0  # The term to which the monitor belongs.
+        self._task: asyncio.Task[None] | None = None  # The loop.
+        self._recalls: asyncio.Task[None] | None = None  # The repeated calls to the nodes and new replicas.
+        self._requests: dict[Gid, asyncio.Task[None]] = {}  # Each group has at most one request in flight.
         self._failures: dict[Gid, PlannerLine] = {}  # Why the last request to a group has failed.
         self._woken = asyncio.Event()
 
@@ -56,8 +59,10 @@ class Executor:
         """The observations of the current term. Raises NotLeader."""
         self._replica.check_leader()
         if self._term != self._replica.term:
-            self._monitor, self._term = Monitor(self._clock(), self.options), self._replica.term
-            self.plan, self._failures = Plan(waits=[PlannerLine(NEW_LEADER)]), {}
+            self._term = self._replica.term
+            self._monitor = Monitor(self._clock(), self.options)
+            self.plan = Plan(waits=[PlannerLine(NEW_LEADER)])
+            self._failures = {}
         return self._monitor
 
     def start_if_due(self) -> None:
@@ -68,7 +73,8 @@ class Executor:
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             self._replica.node.fail(error)
 
     def wake(self) -> None:
@@ -85,7 +91,9 @@ class Executor:
                 await self._run_round()
             polling = self.options.seconds_per_group * len(self._machine.config.groups)
             await asyncio.sleep(max(self.options.busy_round_seconds, polling))
-            if not (self.plan.change or self.plan.doing or self.plan.requests or NEW_LEADER in self.plan.waits):
+            has_work = self.plan.change or self.plan.doing or self.plan.requests
+            awaits_nodes = NEW_LEADER in self.plan.waits  # This term has had no complete round yet.
+            if not has_work and not awaits_nodes:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self.options.idle_round_seconds):
                         await self._woken.wait()
@@ -98,7 +106,7 @@ class Executor:
         await self._call_back(monitor)
         polled = await self.poll(sorted({CONTROLLERS, *running, *machine.config.groups}))
         if self.monitor is not monitor:
-            return
+            return  # A new term has begun meanwhile.
         table, now = machine.nodes, self._clock()
         monitor.record_reports(polled, table, machine.config, machine.known_groups, now)
         if not monitor.is_complete(table, now):
@@ -111,11 +119,14 @@ class Executor:
         self._failures = {gid: reason for gid, reason in self._failures.items() if gid in requested}
         plan.waits += list(self._failures.values())[: planner.MAX_WAITS]
         self.plan = plan
-        if plan.change is not None and (rejection := await self.commit(plan.change)):
-            plan.waits.append(PlannerLine(rejection))
-            return
+        if plan.change is not None:
+            rejection = await self.commit(plan.change)
+            if rejection:
+                plan.waits.append(PlannerLine(rejection))
+                return
         for request in plan.requests:
-            if (gid := request.report.gid) not in self._requests:
+            gid = request.report.gid
+            if gid not in self._requests:
                 if isinstance(request, Transfer):
                     monitor.transferred_at[gid] = now
                 self._requests[gid] = asyncio.get_running_loop().create_task(self._send(request))
@@ -125,13 +136,14 @@ class Executor:
         first, again = monitor.due_calls(self._machine.nodes, self._machine.known_groups, self._clock())
         if self._recalls is None or self._recalls.done():
             if self._recalls is not None:
-                self._recalls.result()
+                self._recalls.result()  # This raises the error of the last calls, if they had one.
             self._recalls = asyncio.create_task(call_back(self._dialer, monitor, again, self.options))
         await call_back(self._dialer, monitor, first, self.options)
 
     async def poll(self, gids: Iterable[Gid]) -> dict[Gid, pb.GroupReport | None]:
         """Fetch the reports of these groups. Raises RaftError."""
         machine, last = self._machine, self.monitor.reports
+        # The last known leader is tried first.
         addresses = {gid: [last[gid].leader] if gid in last else [] for gid in gids}
         for _, replica in sorted(machine.nodes.replicas.items()):
             if replica.state in RUNNING and replica.gid in addresses:
@@ -148,9 +160,11 @@ class Executor:
             known = list(dict.fromkeys([*addresses[gid], *(listed.addresses if listed else ())]))
             async with slots:
                 timeout = self.options.call_seconds
-                return await fetch_report(self._dialer, machine.nodes, gid, known, timeout, listed is None)
+                from_all = listed is None  # The followers of a departed group may still be in use.
+                return await fetch_report(self._dialer, machine.nodes, gid, known, timeout, from_all)
 
-        return dict(zip(addresses, await asyncio.gather(*map(fetch, addresses)), strict=True))
+        reports = await asyncio.gather(*map(fetch, addresses))
+        return dict(zip(addresses, reports, strict=True))
 
     async def commit(self, change: pb.NodeChange) -> str:
         """Commit a change. Returns the reason if it was rejected. Raises RaftError."""
@@ -170,7 +184,10 @@ class Executor:
             method, payload = "raft.members", _encode(request)
         try:
             code, body = parse_reply(await self._dialer.call(report.leader, method, payload, REQUEST_SECONDS))
-            failure = "" if code in (Code.OK, Code.NOT_LEADER) else body.decode(errors="replace") or code.name
+            if code in (Code.OK, Code.NOT_LEADER):  # The next round finds the new leader.
+                failure = ""
+            else:
+                failure = body.decode(errors="replace") or code.name
         except (Unreachable, ValueError) as error:
             failure = str(error)
         finally:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine
-from shardkv.shardctrler.nodes.options import NodeOptions
+from shardkv.shardctrler.nodes.options import CONTROLLERS, NodeOptions
 from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, retention_reason
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
 from shardkv.shardctrler.shard_map import Config, Gid
@@ -70,16 +70,18 @@ class Monitor:
     """Collects the observations of one term."""
 
     def __init__(self, now: float, options: NodeOptions) -> None:
-        self._began, self._polled_at, self._options = now, now, options
-        self._heartbeats: dict[int, tuple[float, pb.Heartbeat]] = {}
-        self.reports: Mapping[Gid, pb.GroupReport] = {}
-        self._down_since: dict[tuple[Gid, int], float] = {}
+        self._options = options
+        self._began = now  # A node that has sent no heartbeat counts as silent since then.
+        self._polled_at = now
+        self._heartbeats: dict[int, tuple[float, pb.Heartbeat]] = {}  # Each node's last one, and its time.
+        self.reports: Mapping[Gid, pb.GroupReport] = {}  # Those of the last poll.
+        self._down_since: dict[tuple[Gid, int], float] = {}  # The key is a group and a replica's number.
         # For each departed group: since when nothing has used it, and its last entry at that time.
         self._unused_since: dict[Gid, tuple[float, int]] = {}
-        self._departed: dict[Gid, PlannerLine] = {}
-        self.transferred_at: dict[Gid, float] = {}
-        self._calls: dict[Callee, _Call | None] = {}
-        self._advances: dict[int, _Advance] = {}
+        self._departed: dict[Gid, PlannerLine] = {}  # See `Observations.departed`.
+        self.transferred_at: dict[Gid, float] = {}  # When the executor last requested a transfer.
+        self._calls: dict[Callee, _Call | None] = {}  # None stands for a process that has not been called yet.
+        self._advances: dict[int, _Advance] = {}  # The key is the number of a replica that lags.
         self._stalled: set[int] = set()
 
     def record_heartbeat(self, heartbeat: pb.Heartbeat, now: float) -> bool:
@@ -96,17 +98,13 @@ class Monitor:
 
     def is_complete(self, table: NodeTable, now: float) -> bool:
         """Whether all nodes have had the time to find this leader, and it has called those that did."""
-        if any(
-            self._calls.get(Callee(id, heartbeat.node.address)) is None
-            for id, heartbeat in self.heartbeats(now).items()
-            if id in table.nodes
-        ):
-            return False
-        return now - self._began >= self._options.unreachable_seconds or all(
-            node.id in self._heartbeats
-            for node in table.nodes.values()
-            if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)
-        )
+        for id, heartbeat in self.heartbeats(now).items():
+            if id in table.nodes and self._calls.get(Callee(id, heartbeat.node.address)) is None:
+                return False
+        if now - self._began >= self._options.unreachable_seconds:
+            return True
+        expected = [node for node in table.nodes.values() if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)]
+        return all(node.id in self._heartbeats for node in expected)
 
     def due_calls(
         self, table: NodeTable, known_groups: Collection[Gid], now: float
@@ -115,28 +113,33 @@ class Monitor:
         heartbeats = self.heartbeats(now)
         callees = [Callee(id, heartbeat.node.address) for id, heartbeat in heartbeats.items()]
         for each in table.replicas.values():
-            is_new = each.state != pb.Assignment.MEMBER or (each.gid and each.gid not in known_groups)
-            if is_new and each.incarnation and each.node in heartbeats:
-                if each.state in RUNNING or is_probe(each):
-                    callees.append(Callee(each.node, each.address, each.gid, each.replica))
+            is_in_new_group = each.gid != CONTROLLERS and each.gid not in known_groups
+            is_new = each.state != pb.Assignment.MEMBER or is_in_new_group
+            should_run = each.state in RUNNING or is_probe(each)
+            # An incarnation shows that the node has created the directory.
+            if is_new and should_run and each.incarnation and each.node in heartbeats:
+                callees.append(Callee(each.node, each.address, each.gid, each.replica))
         self._calls = {callee: self._calls.get(callee) for callee in callees}
         oldest = now - self._options.unreachable_seconds
-        return (
-            [callee for callee, call in self._calls.items() if call is None],
-            [
-                callee
-                for callee, call in self._calls.items()
-                if call and (call.level is None or call.at < oldest)
-            ],
-        )
+        first, again = [], []
+        for callee, call in self._calls.items():
+            if call is None:
+                first.append(callee)
+            elif call.level is None or call.at < oldest:
+                again.append(callee)
+        return first, again
 
     def record_call(self, callee: Callee, began: float, level: int | None) -> None:
         """Record the level in the reply to a call, or None if there was no reply."""
-        last = self._calls.get(callee)
-        if callee not in self._calls or (last is not None and last.level is None and level is None):
-            return
-        self._calls[callee] = _Call(began, level, level is not None or (last is not None and last.has_replied))
-        if last is not None and not last.has_replied and callee.replica != OWN_PORT:
+        if callee not in self._calls:
+            return  # It was forgotten during the call.
+        last = self._calls[callee]
+        if level is None and last is not None and last.level is None:
+            return  # The record keeps the time of the first failure.
+        has_replied_before = last is not None and last.has_replied
+        self._calls[callee] = _Call(began, level, has_replied=has_replied_before or level is not None)
+        is_first_reply_after_failures = last is not None and not has_replied_before
+        if is_first_reply_after_failures and callee.replica != OWN_PORT:
             # The replica has only just started, so its group gets the full time to elect a leader and to reach
             # it. Later starts do not count, or a replica that keeps crashing would never be given up.
             self._down_since.pop((callee.gid, callee.replica), None)
@@ -152,49 +155,57 @@ class Monitor:
     ) -> None:
         """Record the result of polling all groups."""
         self.reports = {gid: report for gid, report in polled.items() if report is not None}
-        failing = {
+        self._find_stalled(now)
+        self._update_down_timers(polled.keys() - self.reports.keys(), table, now)
+        departed = [gid for gid in polled if gid in known_groups and gid not in config.groups]
+        self._unused_since = {gid: since for gid, since in self._unused_since.items() if gid in departed}
+        known = {gid: report for gid, report in polled.items() if gid in known_groups}
+        self._departed = {gid: self._deletion_obstacle(gid, known, config.num, now) for gid in departed}
+
+    def _update_down_timers(self, unreported: Collection[Gid], table: NodeTable, now: float) -> None:
+        """Start the timers of the groups and replicas that are down, and drop those of all others."""
+        down = {(gid, WHOLE_GROUP) for gid in unreported}
+        # While a group has no report, the timers of its replicas stand still.
+        for gid, replica in self._down_since:
+            if replica != WHOLE_GROUP and gid in unreported:
+                down.add((gid, replica))
+                self._down_since[gid, replica] += now - self._polled_at
+        self._polled_at = now
+        # A new replica counts as down until its group reaches it. A paused planner does not add it, though.
+        if not table.settings.is_paused:
+            for each in table.replicas.values():
+                if each.state == pb.Assignment.JOINING and each.gid in self.reports:
+                    down.add((each.gid, each.replica))
+        failing = self._stalled | {
             local.assignment.replica
             for heartbeat in self.heartbeats(now).values()
             for local in heartbeat.replicas
             if local.failure or not heartbeat.spare_bytes
         }
-        self._find_stalled(now)
-        failing |= self._stalled
-        down = {(gid, WHOLE_GROUP) for gid in polled if gid not in self.reports}
-        # While a group has no report, the timers of its replicas stand still.
-        for gid, replica in self._down_since:
-            if replica != WHOLE_GROUP and (gid, WHOLE_GROUP) in down:
-                down.add((gid, replica))
-                self._down_since[gid, replica] += now - self._polled_at
-        self._polled_at = now
-        down |= {
-            (each.gid, each.replica)
-            for each in table.replicas.values()
-            if each.state == pb.Assignment.JOINING and each.gid in self.reports and not table.settings.is_paused
-        }
         for gid, report in self.reports.items():
             for member in report.members:
-                is_well = member.is_reached and member.replica not in failing
-                (down.discard if is_well else down.add)((gid, member.replica))
+                if member.is_reached and member.replica not in failing:
+                    down.discard((gid, member.replica))
+                else:
+                    down.add((gid, member.replica))
         self._down_since = {key: self._down_since.get(key, now) for key in down}
-        departed = [gid for gid in polled if gid in known_groups and gid not in config.groups]
-        self._unused_since = {gid: since for gid, since in self._unused_since.items() if gid in departed}
-        known = {gid: report for gid, report in polled.items() if gid in known_groups}
-        self._departed = {gid: self._deletion_obstacle(gid, known, config.num, now) for gid in departed}
 
     def _find_stalled(self, now: float) -> None:
         """Find the followers that lag, and get neither further entries nor further in a snapshot."""
         advances = {}
         for report in self.reports.values():
             for member in report.members:
-                if member.is_reached and not member.is_caught_up and member.HasField("replication"):
-                    sent, last = member.replication, self._advances.get(member.replica)
-                    position = report.replica, sent.match_index, min(sent.failed_snapshots, MAX_FRESH_SNAPSHOTS)
-                    left = sent.snapshot_bytes_left if sent.HasField("snapshot_bytes_left") else inf
-                    if last is None or position != last.position or left < last.bytes_left:
-                        last = _Advance(now, position, left)
-                    advances[member.replica] = last
-        self._advances, oldest = advances, now - self._options.unreachable_seconds
+                if not member.is_reached or member.is_caught_up or not member.HasField("replication"):
+                    continue
+                sent = member.replication
+                position = report.replica, sent.match_index, min(sent.failed_snapshots, MAX_FRESH_SNAPSHOTS)
+                bytes_left = sent.snapshot_bytes_left if sent.HasField("snapshot_bytes_left") else inf
+                last = self._advances.get(member.replica)
+                if last is None or position != last.position or bytes_left < last.bytes_left:
+                    last = _Advance(now, position, bytes_left)
+                advances[member.replica] = last
+        self._advances = advances
+        oldest = now - self._options.unreachable_seconds
         self._stalled = {replica for replica, advance in advances.items() if advance.at <= oldest}
 
     def _deletion_obstacle(
@@ -204,7 +215,9 @@ class Monitor:
         own = reports[gid]
         since, last_index = self._unused_since.pop(gid, (now, own.applied_index if own else 0))
         is_overdue = now - since >= self._options.archiver_seconds
-        reason = retention_reason(gid, reports, config_num, 0 if is_overdue else last_index)
+        awaited_index = 0 if is_overdue else last_index  # An archiver that takes too long counts as gone.
+        reason = retention_reason(gid, reports, config_num, awaited_index)
+        # Any other reason is a use of the group, after which the timer begins again.
         if reason in (NOT_NEEDED, UNARCHIVED):
             self._unused_since[gid] = since, last_index
         if not reason and now - since < self._options.departed_seconds:
@@ -214,25 +227,29 @@ class Monitor:
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds
         self.transferred_at = {gid: at for gid, at in self.transferred_at.items() if at > oldest}
-        heartbeats, levels = self.heartbeats(now), {}
+        heartbeats = self.heartbeats(now)
+        last_seen_at = {node: at for node, (at, _) in self._heartbeats.items()}
         unanswered = {(node, OWN_PORT): 0.0 for node in heartbeats}
+        levels = {}
         for callee, call in self._calls.items():
             key = callee.node, callee.replica
-            if call is None or call.level is None:
+            if call is None:
+                unanswered[key] = 0.0
+            elif call.level is None:
                 # Only the time until the last heartbeat counts, since a node that has died replies to nothing.
-                unanswered[key] = max(0.0, self._heartbeats[callee.node][0] - call.at) if call else 0.0
+                unanswered[key] = max(0.0, last_seen_at[callee.node] - call.at)
             elif callee.replica == OWN_PORT:
                 unanswered.pop(key, None)
             else:
                 levels[callee.replica] = call.level
         return Observations(
-            heartbeats,
-            self.reports,
-            {node: now - self._heartbeats.get(node, (self._began,))[0] for node in table.nodes},
-            {key: now - since for key, since in self._down_since.items()},
-            self._departed,
-            self.transferred_at,
-            self._stalled,
-            unanswered,
-            levels,
+            heartbeats=heartbeats,
+            reports=self.reports,
+            silent_seconds={node: now - last_seen_at.get(node, self._began) for node in table.nodes},
+            down_seconds={key: now - since for key, since in self._down_since.items()},
+            departed=self._departed,
+            transferred=self.transferred_at,
+            stalled=self._stalled,
+            unanswered_seconds=unanswered,
+            levels=levels,
         )

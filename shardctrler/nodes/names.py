@@ -22,12 +22,15 @@ def id_of(status: pb.NodeStatus) -> str:
 
 def describe_identities(found: Iterable[pb.NodeStatus]) -> str:
     """List nodes with what distinguishes them."""
-    return "; ".join(
-        f"{id_of(each)} at {each.node.address} ({'running' if each.is_reachable else 'unreachable'}, "
-        f"{plural(sum(replica.state in RUNNING for replica in each.replicas), 'replica')}"
-        f"{', being decommissioned' if each.node.state == pb.Node.DRAINING else ''})"
-        for each in found
-    )
+    return "; ".join(map(_describe_identity, found))
+
+
+def _describe_identity(status: pb.NodeStatus) -> str:
+    running = [replica for replica in status.replicas if replica.state in RUNNING]
+    facts = ["running" if status.is_reachable else "unreachable", plural(len(running), "replica")]
+    if status.node.state == pb.Node.DRAINING:
+        facts.append("being decommissioned")
+    return f"{id_of(status)} at {status.node.address} ({', '.join(facts)})"
 
 
 def on_host(listed: pb.NodeList, address: str) -> list[pb.NodeStatus]:
@@ -42,7 +45,8 @@ def _named(listed: pb.NodeList, name: str) -> list[pb.NodeStatus]:
     """
     found = [each for each in listed.nodes if name in (each.node.address, id_of(each))]
     host = name.strip("[]")
-    if first := next((each for each in listed.nodes if host_of(each.node.address) == host), None):
+    first = next((each for each in listed.nodes if host_of(each.node.address) == host), None)
+    if first is not None:
         found = on_host(listed, first.node.address)
     if not found:
         reason = f"there is no node {name!r}: see `shardkv admin node list`"

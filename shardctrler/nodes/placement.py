@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import ZONE, Domain, domains_of, enforced_kinds, vital_domains
 
+MAX_EXPLAINED_NODES = 3  # If no node can take a replica, the text gives the reasons of this many.
 UNREACHABLE = "is unreachable"
 NEW_DISK = "has a new disk, and its old one is neither dead nor decommissioned yet"
 REMOVED_ADVICE = (
@@ -34,9 +35,9 @@ class Site:
     is_unusable: bool = False  # It sends heartbeats, but it or a new replica does not reply to calls.
     load: int = 0  # The group replicas that it has once the pending changes are done.
     leaving: int = 0  # The group replicas that pending changes move away.
-    copies_in: int = 0
-    copies_out: int = 0
-    leaders: int = 0
+    copies_in: int = 0  # The new replicas on it that are being copied.
+    copies_out: int = 0  # The new replicas that its leaders are copying to.
+    leaders: int = 0  # The groups that it leads.
     spare_bytes: float = 0.0
     ports: int = 0  # The number of ports for replicas.
     used_addresses: set[str] = field(default_factory=set)
@@ -54,8 +55,18 @@ class Site:
     def zones(self) -> tuple[Domain, ...]:
         return tuple(domain for domain in self.domains if domain.kind == ZONE)
 
+    @property
+    def share_with_one_more(self) -> float:
+        """The share of its slots that would be in use if it got a replica."""
+        return (self.load + 1) / self.slots
+
+    @property
+    def share_with_one_less(self) -> float:
+        return (self.load - 1) / self.slots
+
     def rank(self) -> tuple[float, int, str]:
-        return (self.load + 1) / self.slots, self.copies_in, self.address
+        """The order of the targets for a replica. The lowest is the best."""
+        return self.share_with_one_more, self.copies_in, self.address
 
     def can_store(self, size: float) -> bool:
         return size < self.spare_bytes and len(self.used_addresses) < self.ports
@@ -63,10 +74,13 @@ class Site:
     def take_address(self, replica: int) -> str:
         """Reserve a free port. The choice rotates, so that a port that another program has is not retried."""
         host = self.address.rpartition(":")[0]
-        ports = (self.node.first_port + (replica - 1 + step) % self.ports for step in range(self.ports))
-        address = next(at for port in ports if (at := f"{host}:{port}") not in self.used_addresses)
-        self.used_addresses.add(address)
-        return address
+        for step in range(self.ports):
+            port = self.node.first_port + (replica - 1 + step) % self.ports
+            address = f"{host}:{port}"
+            if address not in self.used_addresses:
+                self.used_addresses.add(address)
+                return address
+        raise AssertionError("`can_store` has found a free port")
 
 
 def make_sites(
@@ -79,23 +93,26 @@ def make_sites(
         host, _, port = address.rpartition(":")
         ports_by_host.setdefault(host, {})[address] = int(port)
     sites: dict[int, Site] = {}
-    first_at: dict[str, int] = {}
+    active_addresses: set[str] = set()  # Of several active nodes at one address, only the oldest is a target.
     for node in sorted(nodes, key=lambda node: (node.since, node.id)):
         domains = tuple(domain for domain in domains_of(node.address, node.zone) if domain.kind in kinds)
         site = sites[node.id] = Site(node, node.address, node.slots, domains)
         first, last = node.first_port, node.last_port
         on_host = ports_by_host.get(site.address.rpartition(":")[0], {})
         site.used_addresses = {address for address, port in on_host.items() if first <= port <= last}
-        site.ports, site.heartbeat = last - first + 1, heartbeats.get(node.id)
+        site.ports = last - first + 1
+        site.heartbeat = heartbeats.get(node.id)
         if node.state in (pb.Node.DRAINING, pb.Node.REMOVED):
             site.obstacle = "is decommissioned"
-        elif node.state == pb.Node.ACTIVE and first_at.setdefault(site.address, node.id) != node.id:
+        elif node.state == pb.Node.ACTIVE and site.address in active_addresses:
             # The old disk may only have failed to mount. Its replicas are intact if it returns.
             site.obstacle = NEW_DISK
         elif site.heartbeat is None or node.state == pb.Node.DEAD:
             site.obstacle = UNREACHABLE
         elif not site.heartbeat.failure:  # A disk that rejects writes may still report free space.
             site.spare_bytes = site.heartbeat.spare_bytes
+        if node.state == pb.Node.ACTIVE:
+            active_addresses.add(site.address)
     return sites
 
 
@@ -107,8 +124,11 @@ def conflict(site: Site, others: Collection[Site], voters: int) -> Domain | None
 
 
 def _first_vital(own: tuple[Domain, ...], others: Collection[Site], voters: int) -> Domain | None:
+    """The first of a voter's `own` domains that would have too many voters, counting those on `others`."""
     shared = [domain for other in others for domain in other.domains if domain in own]
-    return next(iter(vital_domains([*own, *shared], voters)), None) if shared else None
+    if not shared:
+        return None
+    return next(iter(vital_domains([*own, *shared], voters)), None)
 
 
 class Targets:
@@ -144,31 +164,33 @@ class Targets:
     def explain(self, others: Sequence[Site], voters: int, size: float, outdated: Collection[Site] = ()) -> str:
         """Why `best` finds no node, if it avoids the `outdated` ones."""
         taken = {other.address for other in others}
-        reasons: list[str] = []
-        for site in self._all:
-            if site.address in taken or site.node.state != pb.Node.ACTIVE:
-                continue
-            if len(reasons) == 3:
-                reasons.append("and so on")
-                break
-            if domain := conflict(site, others, voters):
-                reasons.append(f"{site.address} would give {domain} a majority")
+        candidates = [
+            site for site in self._all if site.address not in taken and site.node.state == pb.Node.ACTIVE
+        ]
+        if not candidates:
+            return "there are too few nodes, since each voter needs one of its own: add a node"
+        reasons = []
+        names_unreachable = False
+        for site in candidates[:MAX_EXPLAINED_NODES]:
+            domain = conflict(site, others, voters)
+            if domain:
+                reason = f"would give {domain} a majority"
             elif site in outdated:
-                reasons.append(f"{site.address} runs a version that is too old for the group: upgrade it")
+                reason = "runs a version that is too old for the group: upgrade it"
             elif site.heartbeat is not None and site.heartbeat.failure:
-                reasons.append(f"{site.address} cannot carry out its orders: {site.heartbeat.failure}")
+                reason = f"cannot carry out its orders: {site.heartbeat.failure}"
+            elif site.obstacle:
+                reason = site.obstacle
+                names_unreachable |= site.obstacle == UNREACHABLE
+            elif size >= site.spare_bytes:
+                reason = f"has less than {size:,.0f} bytes to spare"
             else:
-                lack = (
-                    f"has less than {size:,.0f} bytes to spare"
-                    if size >= site.spare_bytes
-                    else "has no free port"
-                )
-                reasons.append(f"{site.address} {site.obstacle or lack}")
-        if any(reason.endswith(UNREACHABLE) for reason in reasons):
-            return f"{'; '.join(reasons)}. If those machines are gone for good, add new ones"
-        return (
-            "; ".join(reasons) or "there are too few nodes, since each voter needs one of its own: add a node"
-        )
+                reason = "has no free port"
+            reasons.append(f"{site.address} {reason}")
+        if len(candidates) > MAX_EXPLAINED_NODES:
+            reasons.append("and so on")
+        text = "; ".join(reasons)
+        return f"{text}. If those machines are gone for good, add new ones" if names_unreachable else text
 
     def capacity(self, voters: int) -> int:
         """The number of groups that fit into the slots, with each voter in another failure domain."""
@@ -177,6 +199,8 @@ class Targets:
             if site.is_unusable or not site.obstacle:
                 usable = min(site.load, site.slots) if site.is_unusable else site.slots
                 slots[site.domain] = slots.get(site.domain, 0) + usable
-        # A domain holds at most one replica of each group, so the largest ones may have slots left over.
+        # A domain holds at most one replica of each group, so the largest ones may have slots left over. If
+        # each group has a voter in each of the `large` largest domains, the others must hold its other voters.
+        # That gives one upper bound for each value of `large`, and the lowest of them can be reached.
         ranked = sorted(slots.values(), reverse=True)
         return min(sum(ranked[large:]) // (voters - large) for large in range(voters))

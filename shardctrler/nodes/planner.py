@@ -35,6 +35,7 @@ from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.text import plural
 
 State = pb.Assignment
+NO_REPLICA = 0  # In place of the voter that a new replica replaces, this means that it is only added.
 MAX_WAITS = 20  # A plan lists this many reasons for waiting.
 RECOVERING = PlannerLine(
     "the controllers were recovered: run `shardkv admin rebuild-map`, and then `shardkv admin node resume`"
@@ -86,40 +87,60 @@ def plan(
     register(edits, seen.heartbeats, known_groups)
     if table.settings.is_paused:
         return Plan(edits.as_change(), waits=[PAUSED])
-    if edits.nodes or edits.settings != table.settings or edits.replicas.keys() - table.replicas.keys():
+    # A survey sees only the committed state, so what the heartbeats have added is committed first.
+    unknown_replicas = edits.replicas.keys() - table.replicas.keys()
+    if edits.nodes or unknown_replicas or edits.settings != table.settings:
         return Plan(edits.as_change(), doing=[PlannerLine("registering nodes")])
     return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups).run()
 
 
 class _Round:
-    """The decisions of one round."""
+    """The decisions of one round.
+
+    Each decision updates the counts in the survey, so that later decisions take it into account. A group gets
+    at most one change: the first step that takes it up sets `is_busy`, so earlier priorities win.
+    """
 
     def __init__(self, survey: Survey, edits: Edits, lost_groups: Collection[Gid]) -> None:
-        self._survey, self._edits, self._lost_groups = survey, edits, lost_groups
-        self._seen, self._options, self._targets = survey.seen, survey.options, survey.targets
-        self._replace_after, self._outage = survey.replace_after, survey.outage
-        self._plan, self._steps = Plan(), 0
-        states = (pb.Node.DRAINING, pb.Node.REMOVED)
-        self._leaving = {site for site in survey.sites.values() if site.node.state in states}
+        self._survey = survey
+        self._seen = survey.seen
+        self._options = survey.options
+        self._targets = survey.targets
+        self._edits = edits  # The change of the state, which is committed at the end of the round.
+        self._lost_groups = lost_groups
+        self._plan = Plan()
+        self._steps = 0  # The moves and new groups that this round has begun.
+        leaving_states = (pb.Node.DRAINING, pb.Node.REMOVED)
+        self._leaving = {site for site in survey.sites.values() if site.node.state in leaving_states}
         # The new groups that need a free slot in place of a voter that does not start, with that voter.
         self._stuck: list[tuple[PlacedGroup, int]] = []
 
     def run(self) -> Plan:
-        groups = [group for group in self._survey.groups.values() if self._advance(group)]
+        with_majority = []  # Only these groups can change their members.
+        for group in self._survey.groups.values():
+            if self._advance(group):
+                with_majority.append(group)
+        joined = [group for group in with_majority if group.gid in self._survey.config.groups]
         self._update_nodes()
-        for group in groups:
+
+        for group in with_majority:
             self._repair(group)
         self._free_stuck_slots()
-        for group in groups if self._leaving else ():
-            self._drain(group)
-        joined = [group for group in groups if group.gid in self._survey.config.groups]
+        if self._leaving:
+            for group in with_majority:
+                self._drain(group)
         for group in (self._survey.groups[CONTROLLERS], *joined):
             self._make_safe(group)
         self._use_slots(joined)
         if not self._plan.doing:
             self._spread_leaders(joined)
+
         self._plan.change = self._edits.as_change()
         return self._plan
+
+    @property
+    def _has_steps_left(self) -> bool:
+        return self._steps < self._options.max_steps
 
     def _wait(self, text: str, gids: Collection[Gid] = (), short_text: str = "") -> None:
         """Report why something cannot be done now. See `PlannerLine` for the arguments."""
@@ -129,7 +150,7 @@ class _Round:
     def _report_addition(self, replica: pb.Assignment) -> None:
         adding = f"adding {describe_replica(replica)}"
         # A replica that replaces none is added because its group has too few voters, which its reason says.
-        short_text = "" if replica.replaces else adding
+        short_text = adding if replica.replaces == NO_REPLICA else ""
         line = PlannerLine(f"{adding}: {replica.reason}", [replica.gid], pb.LineFields.ADDING, short_text)
         self._plan.doing.append(line)
 
@@ -152,7 +173,7 @@ class _Round:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False
         if before != (len(edits.replicas), len(edits.events)):
-            group.is_busy = True
+            group.is_busy = True  # Its assignments have just changed, which the survey does not show yet.
         if not group.is_busy:
             self._continue_change(group)
         return True
@@ -160,7 +181,10 @@ class _Round:
     def _describe_start(self, group: PlacedGroup) -> None:
         """Say that a new group is starting, or which replica keeps it from joining."""
         for replica in group.replicas:
-            if replica.state == State.MEMBER and (reason := hindrance(self._survey, group, replica)):
+            if replica.state != State.MEMBER:
+                continue
+            reason = hindrance(self._survey, group, replica)
+            if reason:
                 self._wait(f"{group.name} joins once {describe_replica(replica)} works: {reason}", [group.gid])
                 return
         self._plan.doing.append(PlannerLine(f"starting {group.name}", [group.gid]))
@@ -174,9 +198,11 @@ class _Round:
         if gid in self._lost_groups:
             reason = "an admin has declared its data lost"
         elif gid in survey.known_groups:
-            if needed := self._seen.departed.get(gid, JUST_LEFT):
+            needed = self._seen.departed.get(gid, JUST_LEFT)
+            if needed:
                 self._wait(f"{group.name} has left, but keeps running: {needed}", [gid, *needed.gids])
                 return False
+            # After `leave --force` or `recover`, these directories may have data that exists nowhere else.
             may_delete = gid not in table.forced and group.report is not None and not group.report.abandoned
             reason = "its group has left, and nothing needs it"
         elif gid < table.settings.first_gid:
@@ -193,104 +219,140 @@ class _Round:
     def _continue_change(self, group: PlacedGroup) -> None:
         """Add or promote the pending replica, cancel it, or remove a learner that was cancelled."""
         assert group.report is not None
-        table, pending = self._survey.table, group.pending
-        voters = {number: member.address for number, member in group.members.items() if member.is_voter}
-        if pending is None and len(voters) == len(group.members):
+        # These are the members that stay. A learner stays only if it runs and has no assignment, because then
+        # it is an operator's.
+        voters: dict[int, str] = {}
+        learners: dict[int, str] = {}
+        for number, member in group.members.items():
+            if member.is_voter:
+                voters[number] = member.address
+            elif member.is_reached and number not in self._survey.table.replicas:
+                learners[number] = member.address
+
+        pending = group.pending
+        if pending is None:
+            if len(voters) + len(learners) < len(group.members):
+                group.is_busy = True
+                self._plan.requests.append(MemberChange(group.report, voters, learners, {}))
             return
-        # A running learner without an assignment is an operator's, and stays.
-        learners = {
-            number: member.address
-            for number, member in group.members.items()
-            if not member.is_voter and member.is_reached and number not in table.replicas
-        }
-        incarnations = {}
-        if pending is not None:
-            group.is_busy = True
-            if reason := cancel_reason(self._survey, group, pending, voters):
-                # The replica keeps running, because its promotion may be in flight. Whether it becomes a probe
-                # is committed now, because another leader would not know for how long it has been silent.
-                needs_probe = self._survey.needs_probe(pending)
-                self._edits.update(pending, state=State.UNDECIDED, reason=reason, is_probe=needs_probe)
-                self._edits.record(f"the addition of {describe_replica(pending)} is cancelled", reason)
-                return
-            member = group.members.get(pending.replica)
-            is_silent = (pending.node, pending.replica) in self._seen.unanswered_seconds
-            is_ready = member.is_caught_up if member is not None else pending.incarnation and not is_silent
-            if not is_ready or self._survey.is_too_old(pending, group):
-                if failure := hindrance(self._survey, group, pending):
-                    self._wait(f"{describe_replica(pending)} cannot catch up: {failure}", [group.gid])
-                return
-            incarnations[pending.replica] = pending.incarnation
-            if member is None:
-                learners[pending.replica] = pending.address
-            else:
-                voters.pop(pending.replaces, None)
-                voters[pending.replica] = pending.address
-        elif len(voters) + len(learners) == len(group.members):
-            return
+
         group.is_busy = True
+        reason = cancel_reason(self._survey, group, pending, voters)
+        if reason:
+            self._cancel(pending, reason)
+            return
+        if not self._is_ready(group, pending):
+            failure = hindrance(self._survey, group, pending)
+            if failure:
+                self._wait(f"{describe_replica(pending)} cannot catch up: {failure}", [group.gid])
+            return
+        if pending.replica in group.members:
+            voters.pop(pending.replaces, None)
+            voters[pending.replica] = pending.address
+        else:
+            learners[pending.replica] = pending.address
+        incarnations = {pending.replica: pending.incarnation}
         self._plan.requests.append(MemberChange(group.report, voters, learners, incarnations))
 
+    def _is_ready(self, group: PlacedGroup, pending: pb.Assignment) -> bool:
+        """Whether a new replica can take its next step: to become a learner, or from there a voter."""
+        if self._survey.is_too_old(pending, group):
+            return False
+        if pending.replica in group.members:
+            return group.members[pending.replica].is_caught_up
+        has_directory = bool(pending.incarnation)
+        is_silent = (pending.node, pending.replica) in self._seen.unanswered_seconds
+        return has_directory and not is_silent
+
+    def _cancel(self, pending: pb.Assignment, reason: str) -> None:
+        # The replica keeps running, because its promotion may be in flight. Whether it becomes a probe is
+        # committed now, because another leader would not know for how long it has been silent.
+        needs_probe = self._survey.needs_probe(pending)
+        self._edits.update(pending, state=State.UNDECIDED, reason=reason, is_probe=needs_probe)
+        self._edits.record(f"the addition of {describe_replica(pending)} is cancelled", reason)
+
     def _update_nodes(self) -> None:
-        """Declare nodes dead, and finish decommissions."""
-        table, edits = self._survey.table, self._edits
-        for id, site in self._survey.sites.items():
-            node = site.node
-            if node.state == pb.Node.DRAINING:
-                waiting = RUNNING if site.heartbeat is None else {*RUNNING, State.REMOVED, State.DELETING}
-                if left := sum(replica.state in waiting for replica in table.replicas_on(id)):
-                    text = f"decommissioning {site.address}: {plural(left, 'replica')} left"
-                    self._plan.doing.append(PlannerLine(text, kind=pb.LineFields.DECOMMISSIONING))
-                else:
-                    edits.nodes[id] = changed(node, state=pb.Node.REMOVED)
-                    edits.record(f"node {site.address} is decommissioned")
-            elif node.state == pb.Node.ACTIVE and site.heartbeat is None and not self._outage:
-                if (silent := self._seen.silent_seconds.get(id, 0.0)) >= self._replace_after:
-                    edits.nodes[id] = changed(node, state=pb.Node.DEAD)
-                    edits.record(f"node {site.address} is dead", f"it was unreachable for {silent:.0f} s")
-                elif self._is_leftover(node):
-                    edits.nodes[id] = changed(node, state=pb.Node.DEAD)
-                    edits.record(f"the empty node {id:016x} is dead", f"{site.address} has its own disk again")
+        """Finish decommissions, and declare nodes dead."""
+        for site in self._survey.sites.values():
+            if site.node.state == pb.Node.DRAINING:
+                self._finish_decommission(site)
+            elif site.node.state == pb.Node.ACTIVE and site.heartbeat is None and not self._survey.outage:
+                self._check_if_dead(site.node)
+
+    def _finish_decommission(self, site: Site) -> None:
+        """Mark a draining node as decommissioned once it is empty."""
+        awaited_states = set(RUNNING)
+        if site.heartbeat is not None:  # Only a reachable node can delete the directories of its old replicas.
+            awaited_states |= {State.REMOVED, State.DELETING}
+        left = [each for each in self._survey.table.replicas_on(site.node.id) if each.state in awaited_states]
+        if left:
+            text = f"decommissioning {site.address}: {plural(len(left), 'replica')} left"
+            self._plan.doing.append(PlannerLine(text, kind=pb.LineFields.DECOMMISSIONING))
+        else:
+            self._edits.nodes[site.node.id] = changed(site.node, state=pb.Node.REMOVED)
+            self._edits.record(f"node {site.address} is decommissioned")
+
+    def _check_if_dead(self, node: pb.Node) -> None:
+        """Mark an unreachable node as dead if it is not expected to return."""
+        edits = self._edits
+        silent_seconds = self._seen.silent_seconds.get(node.id, 0.0)
+        if silent_seconds >= self._survey.replace_after:
+            edits.nodes[node.id] = changed(node, state=pb.Node.DEAD)
+            edits.record(f"node {node.address} is dead", f"it was unreachable for {silent_seconds:.0f} s")
+        elif self._is_leftover(node):
+            edits.nodes[node.id] = changed(node, state=pb.Node.DEAD)
+            edits.record(f"the empty node {node.id:016x} is dead", f"{node.address} has its own disk again")
 
     def _is_leftover(self, node: pb.Node) -> bool:
         """Whether an unreachable node was only an empty mount point, and the real disk runs again."""
         table = self._survey.table
-        return not table.replicas_on(node.id) and any(
-            other.since < node.since or table.replicas_on(other.id)
-            for other in (table.nodes[id] for id in self._seen.heartbeats)
-            if other.address == node.address
-        )
+        if table.replicas_on(node.id):
+            return False
+        reachable = [table.nodes[id] for id in self._seen.heartbeats]
+        at_same_address = [other for other in reachable if other.address == node.address]
+        # The real disk has registered earlier, or has replicas.
+        return any(other.since < node.since or table.replicas_on(other.id) for other in at_same_address)
 
     # ---- Priorities 1 to 3: necessary moves
 
     def _repair(self, group: PlacedGroup) -> None:
         voters = [number for number, member in group.members.items() if member.is_voter]
         for number in voters:
-            if (down := self._seen.down_seconds.get((group.gid, number))) is None:
-                continue
-            name = f"replica {number} of {group.name}"
-            survey, site = self._survey, group.voters.get(number)
-            if self._outage:
-                self._wait(self._outage)
-            elif survey.is_forming(group) and site is not None and site.heartbeat is not None:
-                if down >= backed_off(self._options.start_seconds, group.replicas):
-                    self._replace_founder(group, number, site)
-            elif reason := death(survey, group, number):
-                self._must_move(group, number, f"{name} {reason}")
-            elif group.pending is None or group.pending.replaces != number:
-                if len(self._plan.waits) >= MAX_WAITS:
-                    continue  # The search for a target is costly, and its result would not be shown.
-                prospect = self._describe_replacement(group, number, down)
-                self._wait(f"{name} {symptom(survey, group, number)}, and {prospect}", [group.gid])
+            down_seconds = self._seen.down_seconds.get((group.gid, number))
+            if down_seconds is not None:
+                self._repair_voter(group, number, down_seconds)
         if len(voters) < group.wanted:
-            self._must_move(group, 0, f"{group.name} has only {plural(len(voters), 'voter')}")
+            self._must_move(group, NO_REPLICA, f"{group.name} has only {plural(len(voters), 'voter')}")
+
+    def _repair_voter(self, group: PlacedGroup, number: int, down_seconds: float) -> None:
+        """Replace a voter that is down, or report why that waits."""
+        survey = self._survey
+        if survey.outage:
+            self._wait(survey.outage)
+            return
+        site = group.voters.get(number)
+        if survey.is_forming(group) and site is not None and site.heartbeat is not None:
+            # A new group has no data to copy, so its voters get only the time that a start takes.
+            if down_seconds >= backed_off(self._options.start_seconds, group.replicas):
+                self._replace_founder(group, number, site)
+            return
+        name = f"replica {number} of {group.name}"
+        reason = death(survey, group, number)
+        if reason:
+            self._must_move(group, number, f"{name} {reason}")
+            return
+        is_being_replaced = group.pending is not None and group.pending.replaces == number
+        # The description needs a costly search for a target, so it is skipped if it would not be shown.
+        if not is_being_replaced and len(self._plan.waits) < MAX_WAITS:
+            prospect = self._describe_replacement(group, number, down_seconds)
+            self._wait(f"{name} {symptom(survey, group, number)}, and {prospect}", [group.gid])
 
     def _describe_replacement(self, group: PlacedGroup, number: int, down: float) -> str:
         """When a voter that has been down for `down` seconds is replaced, or why it cannot be."""
         others, outdated = group.others(number), self._survey.outdated_sites(group)
         if self._targets.best(others, group.wanted, group.size, outdated) is None:
             return f"cannot be replaced: {self._targets.explain(others, group.wanted, group.size, outdated)}"
-        return f"is replaced in {self._replace_after - down:.0f} s"
+        return f"is replaced in {self._survey.replace_after - down:.0f} s"
 
     def _replace_founder(self, group: PlacedGroup, number: int, site: Site) -> None:
         """Move a voter that does not start. Its group is new and has no data, so it waits for a free slot."""
@@ -303,7 +365,7 @@ class _Round:
         local = survey.local.get(number)
         is_broken = local is not None and (local.failure or local.is_missing)
         if target is None and is_broken and not site.obstacle and site.can_store(group.size):
-            target = site
+            target = site  # Another port or directory of the same node may work.
         if target is not None:
             self._move(group, number, target, f"replica {number} of the new {group.name} does not work")
         else:
@@ -315,32 +377,34 @@ class _Round:
             return
         *earlier, (last, broken) = self._stuck
         freed = [site for site in last.others(broken) if not site.obstacle and site.load <= site.slots]
-        # A successor needs another node than the voter that it replaces, but may share its host or zone.
-        if any(
-            site is not group.voters[number]
-            and site.can_store(group.size)
-            and not conflict(site, group.others(number), REPLICAS)
-            for group, number in earlier
-            for site in freed
-        ):
-            last.is_busy = True
-            retire(self._survey, self._edits, last, "another new group needs its slots")
+        for group, number in earlier:
+            for site in freed:
+                # A successor may share the host or zone of the voter that it replaces, but not its node.
+                if site is group.voters[number]:
+                    continue
+                if site.can_store(group.size) and not conflict(site, group.others(number), REPLICAS):
+                    last.is_busy = True
+                    retire(self._survey, self._edits, last, "another new group needs its slots")
+                    return
 
     def _drain(self, group: PlacedGroup) -> None:
         # The map does not follow the addresses of a departed group, so its targets would not find it any more.
-        if not self._survey.has_departed(group.gid):
-            for number, site in list(group.voters.items()):
-                if site in self._leaving and self._is_in_map(group):
-                    self._must_move(group, number, f"node {site.address} is being decommissioned")
+        if self._survey.has_departed(group.gid):
+            return
+        for number, site in list(group.voters.items()):
+            if site in self._leaving and self._is_in_map(group):
+                self._must_move(group, number, f"node {site.address} is being decommissioned")
 
     def _make_safe(self, group: PlacedGroup) -> None:
-        crowded = [
-            (site.rank(), number, domain)
-            for number, site in group.voters.items()
-            if (domain := conflict(site, group.others(number), group.wanted))
-        ]
-        for _, number, domain in sorted(crowded, reverse=True) if crowded and self._is_calm(group) else ():
-            self._must_move(group, number, f"{domain} has too many voters of {group.name}")
+        """Move a voter out of a host or zone that has too many. The one on the fullest node goes first."""
+        crowded = []
+        for number, site in group.voters.items():
+            domain = conflict(site, group.others(number), group.wanted)
+            if domain:
+                crowded.append((site.rank(), number, domain))
+        if crowded and self._is_calm(group):
+            for _, number, domain in sorted(crowded, reverse=True):
+                self._must_move(group, number, f"{domain} has too many voters of {group.name}")
 
     def _is_in_map(self, group: PlacedGroup) -> bool:
         """Whether the map has caught up with the group's last change, so that clients can follow the next."""
@@ -353,12 +417,14 @@ class _Round:
         return not group.is_busy and group.is_well and self._is_in_map(group)
 
     def _must_move(self, group: PlacedGroup, number: int, reason: str) -> None:
-        """Replace a voter, or add one if `number` is 0, even if that overcommits the target."""
+        """Replace a voter, or add one if `number` is `NO_REPLICA`, even if that overcommits the target."""
         if group.is_busy:
             return
         others = group.others(number)
         replica = self._survey.table.replicas.get(number)
-        avoid, outdated = self._survey.troubled_sites(group), self._survey.outdated_sites(group)
+        outdated = self._survey.outdated_sites(group)
+        # Nodes on which this group has had trouble, such as that of the old voter, are only the second choice.
+        avoid = self._survey.troubled_sites(group)
         if replica is not None and not self._survey.is_missing(replica):
             avoid.append(self._survey.sites[replica.node])
         target = self._targets.best(others, group.wanted, group.size, avoid)
@@ -369,15 +435,18 @@ class _Round:
         elif len(self._plan.waits) < MAX_WAITS:
             obstacle = self._targets.explain(others, group.wanted, group.size, outdated)
             # If no voter is replaced, the reason is the group's number of voters.
-            self._wait(f"{reason}, but {obstacle}", [group.gid], short_text="" if number else obstacle)
+            self._wait(
+                f"{reason}, but {obstacle}", [group.gid], short_text=obstacle if number == NO_REPLICA else ""
+            )
 
     def _move(self, group: PlacedGroup, number: int, target: Site, reason: str) -> bool:
         """Begin to replace a voter by a replica on `target`. Returns False if a limit is reached."""
         assert group.report is not None and not group.is_busy
         group.is_busy = True
-        sender, limit = group.leader, self._options.max_copies
-        if self._steps >= self._options.max_steps:
+        if not self._has_steps_left:
             return False
+        sender = group.leader
+        limit = self._options.max_copies
         if target.copies_in >= limit or (sender is not None and sender.copies_out >= limit):
             self._wait("further moves wait for the copies in progress")
             return False
@@ -385,23 +454,25 @@ class _Round:
         target.copies_in += 1
         if sender is not None:
             sender.copies_out += 1
-        if (source := group.voters.pop(number, None)) is not None and group.gid != CONTROLLERS:
+        source = group.voters.pop(number, None)
+        if source is not None and group.slots_per_replica:
             source.leaving += 1
             self._targets.reserve(source, -1)
         replica = self._assign(group.gid, target, group.size)
-        replica.state, replica.replaces, replica.reason = State.JOINING, number, reason
+        replica.state = State.JOINING
+        replica.replaces = number
+        replica.reason = reason
         replica.abandoned = group.report.abandoned
         group.voters[replica.replica] = target
-        self._edits.record(
-            f"{describe_replica(replica)} {f'replaces replica {number}' if number else 'is added'}", reason
-        )
+        what = "is added" if number == NO_REPLICA else f"replaces replica {number}"
+        self._edits.record(f"{describe_replica(replica)} {what}", reason)
         self._report_addition(replica)
         return True
 
     def _assign(self, gid: Gid, site: Site, size: float) -> pb.Assignment:
         number = self._edits.settings.next_replica
         self._edits.settings.next_replica += 1
-        self._targets.reserve(site, gid != CONTROLLERS, size)
+        self._targets.reserve(site, 0 if gid == CONTROLLERS else 1, size)  # Controllers use no slots.
         replica = pb.Assignment(gid=gid, replica=number, node=site.node.id, address=site.take_address(number))
         self._edits.replicas[number] = replica
         return replica
@@ -412,7 +483,8 @@ class _Round:
         survey, settings = self._survey, self._survey.table.settings
         forming = [group for group in survey.groups.values() if survey.is_forming(group)]
         self._join(forming)
-        capacity, count = self._targets.capacity(REPLICAS), len(survey.config.groups) + len(forming)
+        capacity = self._targets.capacity(REPLICAS)
+        count = len(survey.config.groups) + len(forming)
         wanted = settings.groups if settings.HasField("groups") else max(capacity, 1)
         for site in survey.sites.values():
             if site.node.state == pb.Node.ACTIVE and site.obstacle and not site.is_unusable:
@@ -420,11 +492,11 @@ class _Round:
                 return
         if any(site.node.state == pb.Node.DRAINING for site in self._leaving):
             return  # The replicas that must move get the free slots first.
-        while (
-            count < wanted and self._steps < self._options.max_steps and self._create_group(count >= capacity)
-        ):
+        while count < wanted and self._has_steps_left:
+            if not self._create_group(may_overcommit=count >= capacity):
+                break
             count += 1
-        if count < wanted and self._steps < self._options.max_steps:
+        if count < wanted and self._has_steps_left:
             self._make_room(joined)
         if count >= wanted or not self._plan.doing:
             self._even_out(joined)
@@ -434,21 +506,25 @@ class _Round:
 
     def _join(self, forming: list[PlacedGroup]) -> None:
         """Join the groups whose voters all work. Groups that start together wait, so that shards move once."""
-        ready, is_early = [], False
+        ready = []
+        is_any_starting = False  # Whether a group is not ready, but has not had the time to start either.
         for group in forming:
-            timers = (self._seen.down_seconds.get((group.gid, each)) for each in (WHOLE_GROUP, *group.members))
-            down = [seconds for seconds in timers if seconds is not None]
-            if group.is_well and not down and len(group.members) >= group.wanted:
+            keys = [(group.gid, number) for number in (WHOLE_GROUP, *group.members)]
+            down_seconds = [self._seen.down_seconds[key] for key in keys if key in self._seen.down_seconds]
+            if group.is_well and not down_seconds and len(group.members) >= group.wanted:
                 ready.append(group)
                 continue
             if not group.is_busy:
                 self._describe_start(group)
-            is_early |= max(down, default=0.0) < self._options.unreachable_seconds
+            if max(down_seconds, default=0.0) < self._options.unreachable_seconds:
+                is_any_starting = True
+        if is_any_starting:
+            return
         settings = self._survey.table.settings
-        room = (
-            settings.groups - len(self._survey.config.groups) if settings.HasField("groups") else len(forming)
-        )
-        for group in () if is_early else ready:
+        room = len(forming)
+        if settings.HasField("groups"):
+            room = settings.groups - len(self._survey.config.groups)
+        for group in ready:
             if not group.is_busy and len(self._edits.joins) < room:
                 self._edits.joins.append(group.gid)
                 self._edits.record(f"{group.name} joins", "all of its voters work")
@@ -457,7 +533,8 @@ class _Round:
     def _free_by_domain(self) -> dict[Domain, int]:
         free: dict[Domain, int] = {}
         for site in self._targets.sites:
-            free[site.domain] = free.get(site.domain, 0) + (site.free_slots if site.can_store(0) else 0)
+            usable_slots = site.free_slots if site.can_store(0) else 0
+            free[site.domain] = free.get(site.domain, 0) + usable_slots
         return free
 
     def _create_group(self, may_overcommit: bool) -> bool:
@@ -465,6 +542,7 @@ class _Round:
         free = self._free_by_domain()
         chosen: list[Site] = []
         for site in sorted(self._targets.sites, key=lambda site: (-free[site.domain], site.rank())):
+            # `free_slots` includes those of replicas that are only about to leave.
             has_room = site.can_store(0) and (may_overcommit or site.free_slots > site.leaving)
             if len(chosen) < REPLICAS and has_room and not conflict(site, chosen, REPLICAS):
                 chosen.append(site)
@@ -485,14 +563,16 @@ class _Round:
         self, joined: list[PlacedGroup], sources: Collection[Site]
     ) -> Iterator[tuple[PlacedGroup, int, Site]]:
         """The voters on these nodes that may move now, fullest node first, and then smallest group first."""
+        if not sources:
+            return
         on_site: dict[Site, list[tuple[PlacedGroup, int]]] = {site: [] for site in sources}
-        for group in sorted(joined, key=lambda group: group.size) if sources else ():
+        for group in sorted(joined, key=lambda group: group.size):
             for number, site in group.voters.items():
                 if site in on_site:
                     on_site[site].append((group, number))
         for site in sorted(sources, key=lambda site: -site.load / site.slots):
             for group, number in on_site[site]:
-                if not group.is_busy and self._steps < self._options.max_steps:
+                if not group.is_busy and self._has_steps_left:
                     yield group, number, site
 
     def _make_room(self, joined: list[PlacedGroup]) -> None:
@@ -500,59 +580,71 @@ class _Round:
         free = self._free_by_domain()
         sources = [site for site in self._targets.sites if not free[site.domain] and site.load == site.slots]
         for group, number, source in self._movable(joined, sources):
-            if sum(map(bool, free.values())) >= REPLICAS:
+            domains_with_room = [domain for domain, slots in free.items() if slots]
+            if len(domains_with_room) >= REPLICAS:
                 return
             if free[source.domain] or not self._is_calm(group):
                 continue
-            others, avoid = group.others(number), self._survey.troubled_sites(group)
-            roomy = (site for site in self._targets.sites if site.free_slots and free[site.domain] > 1)
-            legal = (site for site in roomy if site not in avoid and not conflict(site, others, group.wanted))
-            if (target := next((site for site in legal if site.can_store(group.size)), None)) is not None:
-                if not self._move(group, number, target, f"node {source.address} makes room for a new group"):
-                    return
-                free = self._free_by_domain()
+            target = self._roomy_target(group, number, free)
+            if target is None:
+                continue
+            if not self._move(group, number, target, f"node {source.address} makes room for a new group"):
+                return
+            free = self._free_by_domain()
+
+    def _roomy_target(self, group: PlacedGroup, number: int, free: dict[Domain, int]) -> Site | None:
+        """A legal node for a voter, whose domain still has a free slot afterwards."""
+        others = group.others(number)
+        avoid = self._survey.troubled_sites(group)
+        for site in self._targets.sites:
+            is_roomy = site.free_slots > 0 and free[site.domain] > 1
+            if is_roomy and site not in avoid and site.can_store(group.size):
+                if not conflict(site, others, group.wanted):
+                    return site
+        return None
 
     def _even_out(self, joined: list[PlacedGroup]) -> None:
         """Move replicas to nodes that are no fuller afterwards than their sources."""
         sites = self._targets.sites
-        lowest = min((site.rank()[0] for site in sites if site.can_store(0)), default=None)
-        sources = [site for site in sites if lowest is not None and (site.load - 1) / site.slots >= lowest]
+        lowest_share = min((site.share_with_one_more for site in sites if site.can_store(0)), default=None)
+        if lowest_share is None:
+            return
+        sources = [site for site in sites if site.share_with_one_less >= lowest_share]
         for group, number, source in self._movable(joined, sources):
-            target = self._targets.best(
-                group.others(number), group.wanted, group.size, self._survey.troubled_sites(group)
-            )
-            if (
-                target is not None
-                and target.rank()[0] <= (source.load - 1) / source.slots
-                and self._is_calm(group)
-            ):
+            avoid = self._survey.troubled_sites(group)
+            target = self._targets.best(group.others(number), group.wanted, group.size, avoid)
+            if target is None or target.share_with_one_more > source.share_with_one_less:
+                continue
+            if self._is_calm(group):
                 reason = f"node {source.address} has {source.load} replicas for {plural(source.slots, 'slot')}"
                 self._move(group, number, target, reason)
 
     # ---- Priority 5: leaders
 
     def _spread_leaders(self, joined: list[PlacedGroup]) -> None:
+        """Transfer leaderships to nodes that afterwards lead no more groups per slot than the old leader's."""
         for group in joined:
             report, source = group.report, group.leader
-            if (
-                report is None
-                or source is None
-                or report.preferred_leader
-                or group.gid in self._seen.transferred
-            ):
+            if report is None or source is None:
                 continue
+            if report.preferred_leader or group.gid in self._seen.transferred:
+                continue  # An operator has chosen the leader, or it has moved only recently.
             slow = {member.replica for member in report.members if member.is_slow}
             candidates = [
                 ((site.leaders + 1) / site.slots, number)
                 for number, site in group.voters.items()
                 if not site.obstacle and number not in slow
             ]
-            share, number = min(candidates, default=(0.0, 0))
-            if number and share <= (source.leaders - 1) / source.slots and self._is_calm(group):
-                if len(self._plan.requests) >= self._options.max_steps:
-                    return
-                target = group.voters[number]
-                reason = f"node {source.address} leads {source.leaders} groups"
-                source.leaders, target.leaders = source.leaders - 1, target.leaders + 1
-                self._edits.record(f"the leadership of {group.name} moves to replica {number}", reason)
-                self._plan.requests.append(Transfer(report, number))
+            if not candidates:
+                continue
+            target_share, number = min(candidates)
+            source_share = (source.leaders - 1) / source.slots
+            if target_share > source_share or not self._is_calm(group):
+                continue
+            if len(self._plan.requests) >= self._options.max_steps:
+                return
+            reason = f"node {source.address} leads {source.leaders} groups"
+            source.leaders -= 1
+            group.voters[number].leaders += 1
+            self._edits.record(f"the leadership of {group.name} moves to replica {number}", reason)
+            self._plan.requests.append(Transfer(report, number))

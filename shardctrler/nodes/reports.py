@@ -46,15 +46,19 @@ def _is_own(table: NodeTable, report: pb.GroupReport) -> bool:
     """Whether a report comes from this cluster. One that was founded by mistake may use the same addresses and
     the same numbers, but has other incarnations.
     """
-    if (known := table.replicas.get(report.replica)) is not None:
+    known = table.replicas.get(report.replica)
+    if known is not None:
         return known.gid == report.gid and known.incarnation in (0, report.incarnation)
-    # An operator has added this replica, or its node has not registered since a recovery.
-    return not report.members or any(
-        (known := table.replicas.get(member.replica)) is not None
-        and (known.gid, known.address) == (report.gid, member.address)
-        and known.incarnation in (0, member.incarnation)
-        for member in report.members
-    )
+    # An operator has added this replica, or its node has not registered since a recovery. So one of the other
+    # members must be ours. A follower lists none, and cannot be checked.
+    return not report.members or any(_is_own_member(table, report.gid, member) for member in report.members)
+
+
+def _is_own_member(table: NodeTable, gid: Gid, member: pb.MemberReport) -> bool:
+    known = table.replicas.get(member.replica)
+    if known is None:
+        return False
+    return known.gid == gid and known.address == member.address and known.incarnation in (0, member.incarnation)
 
 
 async def fetch_report(
@@ -69,15 +73,19 @@ async def fetch_report(
     async def fetch(address: str) -> pb.GroupReport:
         with suppress(Unreachable, ValueError, DecodeError):
             code, body = parse_reply(await dialer.call(address, "raft.report", b"", timeout))
-            if code is Code.OK and (report := pb.GroupReport.FromString(body)).gid == gid:
-                return report if _is_own(table, report) else pb.GroupReport()
+            if code is Code.OK:
+                report = pb.GroupReport.FromString(body)
+                if report.gid == gid and _is_own(table, report):
+                    return report
         return pb.GroupReport()
 
+    # Only the report of a leader with a quorum has members.
     reports = [await fetch(address) for address in addresses[:1]]
     if from_all or not any(report.members for report in reports):
         reports += await asyncio.gather(*map(fetch, addresses[1:]))
     if not any(report.members for report in reports):
-        reports += await asyncio.gather(*map(fetch, sorted({each.leader for each in reports} - {""})))
+        named_leaders = sorted({each.leader for each in reports if each.leader})
+        reports += await asyncio.gather(*map(fetch, named_leaders))
     found = next((report for report in reports if report.members), None)
     if found is not None:
         found.is_in_use = any(report.is_in_use for report in reports)

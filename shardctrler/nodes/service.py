@@ -23,6 +23,7 @@ from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.placement import Site
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey
@@ -42,11 +43,15 @@ class NodeService:
     """Handles the calls that concern nodes. Each handler raises RaftError, DecodeError or ValueError."""
 
     def __init__(self, replica: Replica, machine: ControllerMachine, cluster: str, dialer: Dialer) -> None:
-        self._replica, self._machine, self._cluster = replica, machine, cluster
+        self._replica = replica
+        self._machine = machine
+        self._cluster = cluster
         self._clock = asyncio.get_running_loop().time
         self.executor = Executor(replica, machine, dialer)
-        # The last reply of `list_nodes`, with its term and version of the state, and the time when it expires.
-        self._listed = (0, 0), 0.0, b""
+        # The last reply of `list_nodes`, its term and version of the state, and the time when it expires.
+        self._list_reply = b""
+        self._list_key = (0, 0)
+        self._list_expires_at = 0.0
 
     async def _read_state(self) -> None:
         await self._replica.read_barrier()
@@ -59,7 +64,8 @@ class NodeService:
     async def heartbeat(self, payload: bytes) -> bytes:
         """Record a heartbeat, and reply with the node's orders as of the latest committed state."""
         heartbeat = pb.Heartbeat.FromString(payload)
-        check_node(node := heartbeat.node)
+        node = heartbeat.node
+        check_node(node)
         for local in heartbeat.replicas:
             split_address(local.assignment.address)
             if local.assignment.node != node.id:
@@ -71,7 +77,8 @@ class NodeService:
         if heartbeat.founding not in (0, table.founding) or heartbeat.generation > table.generation:
             # The node's own controllers may be at another of its addresses, so it must keep trying.
             return reject(Code.RETRY, "these controllers belong to another cluster than the node's directory")
-        if heartbeat.founding and (known := table.nodes.get(node.id, node)).address != node.address:
+        known = table.nodes.get(node.id, node)
+        if heartbeat.founding and known.address != node.address:
             reason = f"this directory is a copy of the node at {known.address}: a new node needs another --data"
             return reject(Code.BAD_REQUEST, reason)
         monitor, leader = self.executor.monitor, self._replica.leader_address
@@ -80,14 +87,16 @@ class NodeService:
                 Code.BAD_REQUEST, f"the cluster already has {len(table.nodes):,} nodes, which is the limit"
             )
         orders = pb.Orders(founding=table.founding, generation=table.generation, cluster=self._cluster)
-        orders.controllers.extend(sorted(voters(self._replica), key=lambda address: address != leader))
+        leader_first = sorted(voters(self._replica), key=lambda address: address != leader)
+        orders.controllers.extend(leader_first)
+        # A new node first only learns the founding. It is registered once it has stored that.
         if heartbeat.founding:
             if monitor.record_heartbeat(heartbeat, self._clock()):
                 self.executor.wake()
             if not table.is_recovering:
                 orders.settings.CopyFrom(table.settings)
                 orders.replicas.extend(map(as_order, table.replicas_on(node.id)))
-                orders.state = table.nodes.get(node.id, node).state
+                orders.state = known.state
                 addresses, checksum = table.addresses()
                 if heartbeat.HasField("nodes_checksum") and heartbeat.nodes_checksum != checksum:
                     orders.nodes.extend(addresses)
@@ -109,12 +118,12 @@ class NodeService:
 
     def history(self, with_users: bool) -> list[bytes]:
         """The encoded events. The planner's own name is shown to everyone."""
-        return [
-            (
-                event if with_users or event.user == BALANCER_USER else changed(event, user="")
-            ).SerializeToString()
-            for event in self._machine.nodes.events
-        ]
+        encoded = []
+        for event in self._machine.nodes.events:
+            if not with_users and event.user != BALANCER_USER:
+                event = changed(event, user="")
+            encoded.append(event.SerializeToString())
+        return encoded
 
     async def list_nodes(self) -> bytes:
         """Any user may call this, and a list surveys the whole cluster. So a large cluster reuses its reply
@@ -122,10 +131,12 @@ class NodeService:
         """
         await self._read_state()
         key, now = (self._replica.term, self._machine.nodes.version), self._clock()
-        if key != self._listed[0] or now >= self._listed[1]:
+        if key != self._list_key or now >= self._list_expires_at:
+            self._list_reply = ok_reply(self.node_list().SerializeToString())
+            self._list_key = key
             seconds = self.executor.options.seconds_per_group * len(self._machine.config.groups)
-            self._listed = key, now + seconds, ok_reply(self.node_list().SerializeToString())
-        return self._listed[2]
+            self._list_expires_at = now + seconds
+        return self._list_reply
 
     def node_list(self) -> pb.NodeList:
         """The nodes as the leader sees them."""
@@ -138,30 +149,17 @@ class NodeService:
         add_lines(reply, self.executor.plan.doing, self._waits())
         for id, site in sorted(survey.sites.items(), key=lambda item: item[1].address):
             replicas = table.replicas_on(id)
-            status = reply.nodes.add(
+            in_slots = [each for each in replicas if each.gid != CONTROLLERS and each.state in RUNNING]
+            reply.nodes.add(
                 node=site.node,
                 is_reachable=site.heartbeat is not None,
                 silent_ms=int(1000 * seen.silent_seconds[id]),
                 replicas=replicas,
-                used_slots=sum(each.gid != CONTROLLERS and each.state in RUNNING for each in replicas),
+                used_slots=len(in_slots),
                 leaders=site.leaders,
                 spare_bytes=site.heartbeat.spare_bytes if site.heartbeat else 0,
+                problems=_problems_of(survey, site),
             )
-            obstacle = survey.closed_ports.get(id) if site.is_unusable else site.obstacle
-            if site.heartbeat is not None and site.node.state == pb.Node.ACTIVE and obstacle:
-                status.problems.append(f"node {site.address} {obstacle}")
-            if site.heartbeat is not None and site.heartbeat.failure:
-                status.problems.append(
-                    f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}"
-                )
-            if site.heartbeat is not None:
-                status.problems.extend(f"node {site.address} {text}" for text in site.heartbeat.tls_problems)
-            for replica in replicas:
-                local = survey.local.get(replica.replica)
-                if replica.state in RUNNING and survey.is_missing(replica):
-                    status.problems.append(f"{describe_replica(replica)} has lost its directory")
-                elif replica.state in RUNNING and local is not None and local.failure:
-                    status.problems.append(f"{describe_replica(replica)} keeps failing: {local.failure}")
         return reply
 
     def _waits(self) -> list[PlannerLine]:
@@ -216,8 +214,10 @@ class NodeService:
             reply.refusal, reply.message = rejected.kind, str(rejected)
         else:
             if change is not None:
-                change.version, change.events[0].user = self._machine.nodes.version, request.user
-                if rejection := await self.executor.commit(change):
+                change.version = self._machine.nodes.version
+                change.events[0].user = request.user
+                rejection = await self.executor.commit(change)
+                if rejection:
                     raise Busy(rejection)
                 self.executor.wake()
         return ok_reply(reply.SerializeToString())
@@ -235,38 +235,42 @@ class NodeService:
             raise ValueError("the request has no operation that these controllers support")
         if operation in ("pause", "groups"):
             settings, what = self._plan_settings(request)
-            return (
-                pb.NodeChange(settings=settings, events=[{"what": what}])
-                if settings != table.settings
-                else None
-            )
+            if settings == table.settings:
+                return None
+            return pb.NodeChange(settings=settings, events=[{"what": what}])
         if not self.executor.monitor.is_complete(table, self._clock()):
             raise Busy(NEW_LEADER)
-        name, listed = getattr(request, operation), self.node_list()
+        name = getattr(request, operation)  # Each of the other operations has the name of a node.
+        listed = self.node_list()
         if operation == "can_stop":
             stopping = [each.node.id for each in stopped_with(listed, name)]
             reply.node = stopping[-1]
             self._check_can_stop(stopping, await self._poll_groups_of(stopping))
             return None
-        reply.node = choose_node(listed, name, operation == "cancel").node.id
-        reports = {} if operation == "cancel" else await self._poll_groups_of([reply.node])
-        node = self._machine.nodes.nodes[reply.node]  # The state may have changed during the poll.
-        is_leaving = node.state in (pb.Node.DRAINING, pb.Node.REMOVED)
-        if operation == "decommission" and not is_leaving:
-            node = changed(node, state=pb.Node.DRAINING)
-            self._check_decommission(node, reports)
-            return pb.NodeChange(
-                nodes=[node], events=[{"what": f"node {node.address} is being decommissioned"}]
-            )
-        if operation == "cancel" and node.state == pb.Node.REMOVED:
+        reply.node = choose_node(listed, name, is_cancel=operation == "cancel").node.id
+        if operation == "cancel":
+            return self._plan_cancellation(reply.node)
+        return await self._plan_decommission(reply.node)
+
+    async def _plan_decommission(self, id: int) -> pb.NodeChange | None:
+        reports = await self._poll_groups_of([id])
+        node = self._machine.nodes.nodes[id]  # It is read only now, because it may change during the poll.
+        if node.state in (pb.Node.DRAINING, pb.Node.REMOVED):
+            return None
+        node = changed(node, state=pb.Node.DRAINING)
+        self._check_decommission(node, reports)
+        return pb.NodeChange(nodes=[node], events=[{"what": f"node {node.address} is being decommissioned"}])
+
+    def _plan_cancellation(self, id: int) -> pb.NodeChange | None:
+        node = self._machine.nodes.nodes[id]
+        if node.state == pb.Node.REMOVED:
             reason = f"node {node.address} is decommissioned: to add it again, give it another --data"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
-        if operation == "cancel" and is_leaving:
-            node = changed(node, state=pb.Node.ACTIVE, since=self._machine.nodes.version + 1)
-            return pb.NodeChange(
-                nodes=[node], events=[{"what": f"the decommission of {node.address} is cancelled"}]
-            )
-        return None
+        if node.state != pb.Node.DRAINING:
+            return None
+        node = changed(node, state=pb.Node.ACTIVE, since=self._machine.nodes.version + 1)
+        what = f"the decommission of {node.address} is cancelled"
+        return pb.NodeChange(nodes=[node], events=[{"what": what}])
 
     def _plan_settings(self, request: pb.NodeAdminRequest) -> tuple[pb.Settings, str]:
         settings, count = changed(self._machine.nodes.settings), len(self._machine.config.groups)
@@ -291,34 +295,63 @@ class NodeService:
         return [each for node in nodes for each in table.replicas_on(node) if each.state in RUNNING]
 
     def _check_decommission(self, node: pb.Node, reports: dict[int, pb.GroupReport]) -> None:
+        """Raise AdminRejection unless a dry run finds a target for each replica of the node."""
         machine = self._machine
         table = replace(machine.nodes, nodes=machine.nodes.nodes | {node.id: node})
         seen = replace(self._observe(), reports=reports)
         survey = Survey(table, machine.config, machine.known_groups, seen, self.executor.options)
-        if reason := survey.decommission_obstacle(node.id):
+        reason = survey.decommission_obstacle(node.id)
+        if reason:
             raise AdminRejection(
                 RejectionCode.UNSAFE, f"node {node.address} cannot be decommissioned: {reason}"
             )
 
     def _check_can_stop(self, nodes: Collection[int], reports: dict[int, pb.GroupReport]) -> None:
+        """Raise AdminRejection unless every group keeps a majority without these nodes."""
         table = self._machine.nodes
-        own = {each.replica for node in nodes for each in table.replicas_on(node)}
-        holders = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
-        for gid, node in sorted(holders.items()):
-            report = reports.get(gid)
-            members = [member for member in report.members if member.is_voter] if report else []
-            left = sum(member.is_caught_up and member.replica not in own for member in members)
-            if report is None:
-                reason = NO_MAJORITY
-            elif report.is_changing:
-                reason = "is changing its members"
-            elif left < majority(len(members)):
-                reason = f"would have {plural(left, 'caught-up voter')} of {len(members)}"
-                behind = [each.address for each in members if not each.is_caught_up and each.replica not in own]
-                if behind:
-                    reason += f". First start {' and '.join(behind)}, or wait for the catch-up"
-            else:
-                continue
-            raise AdminRejection(
-                RejectionCode.UNSAFE, f"node {node.address} cannot stop now: {name_of(gid)} {reason}"
-            )
+        stopping = {each.replica for node in nodes for each in table.replicas_on(node)}
+        node_by_group = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
+        for gid, node in sorted(node_by_group.items()):
+            reason = _obstacle_to_stop(reports.get(gid), stopping)
+            if reason:
+                text = f"node {node.address} cannot stop now: {name_of(gid)} {reason}"
+                raise AdminRejection(RejectionCode.UNSAFE, text)
+
+
+def _obstacle_to_stop(report: pb.GroupReport | None, stopping: Collection[int]) -> str:
+    """Why a group cannot do without these replicas, as a phrase that follows its name, or an empty string."""
+    if report is None:
+        return NO_MAJORITY
+    if report.is_changing:
+        return "is changing its members"
+    all_voters = [member for member in report.members if member.is_voter]
+    staying = [member for member in all_voters if member.replica not in stopping]
+    behind = [member.address for member in staying if not member.is_caught_up]
+    caught_up = len(staying) - len(behind)
+    if caught_up >= majority(len(all_voters)):
+        return ""
+    reason = f"would have {plural(caught_up, 'caught-up voter')} of {len(all_voters)}"
+    if behind:
+        reason += f". First start {' and '.join(behind)}, or wait for the catch-up"
+    return reason
+
+
+def _problems_of(survey: Survey, site: Site) -> list[str]:
+    """What is wrong with a node and with its replicas, as far as its heartbeat tells."""
+    problems = []
+    if site.heartbeat is not None:
+        obstacle = survey.closed_ports.get(site.node.id) if site.is_unusable else site.obstacle
+        if obstacle and site.node.state == pb.Node.ACTIVE:
+            problems.append(f"node {site.address} {obstacle}")
+        if site.heartbeat.failure:
+            problems.append(f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}")
+        problems += [f"node {site.address} {text}" for text in site.heartbeat.tls_problems]
+    for replica in survey.table.replicas_on(site.node.id):
+        if replica.state not in RUNNING:
+            continue
+        local = survey.local.get(replica.replica)
+        if survey.is_missing(replica):
+            problems.append(f"{describe_replica(replica)} has lost its directory")
+        elif local is not None and local.failure:
+            problems.append(f"{describe_replica(replica)} keeps failing: {local.failure}")
+    return problems

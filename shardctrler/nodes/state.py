@@ -163,8 +163,10 @@ class NodeTable:
                 self.settings = changed(self.settings, groups=max(self.settings.groups, count))
 
     def begin_recovery(self) -> None:
-        self.version += bool(self.founding)
-        self.is_recovering = bool(self.founding)
+        """Record that `shardkv recover` has run. A cluster without nodes has nothing to recover here."""
+        if self.founding:
+            self.version += 1
+            self.is_recovering = True
 
     def finish_recovery(self, change: pb.NodeChange, departed: Collection[Gid], now_ms: int) -> None:
         """Replace all assignments, which may be outdated, by those that the nodes have reported."""

@@ -20,7 +20,8 @@ NO_MAJORITY = "has no majority that replies"
 
 def backed_off(seconds: float, replicas: Iterable[pb.Assignment]) -> float:
     """A timeout that doubles for each of these replicas that was abandoned."""
-    return delay_after(sum(each.state == pb.Assignment.KEPT for each in replicas), (seconds, inf))
+    abandoned = [each for each in replicas if each.state == pb.Assignment.KEPT]
+    return delay_after(len(abandoned), (seconds, inf))
 
 
 @dataclass(slots=True, eq=False)
@@ -28,9 +29,9 @@ class PlacedGroup:
     """A group, or the controllers."""
 
     gid: Gid
-    report: pb.GroupReport | None
+    report: pb.GroupReport | None  # It is None unless a leader with a quorum has replied.
     wanted: int  # The number of voters that it should have.
-    replicas: list[pb.Assignment] = field(default_factory=list)
+    replicas: list[pb.Assignment] = field(default_factory=list)  # Its assignments, in any state.
     members: dict[int, pb.MemberReport] = field(default_factory=dict)  # The members according to the report.
     # The nodes of the voters, as they will be after the pending change.
     voters: dict[int, Site] = field(default_factory=dict)
@@ -44,6 +45,10 @@ class PlacedGroup:
         return name_of(self.gid)
 
     @property
+    def slots_per_replica(self) -> int:
+        return 0 if self.gid == CONTROLLERS else 1
+
+    @property
     def is_well(self) -> bool:
         return bool(self.members) and all(member.is_caught_up for member in self.members.values())
 
@@ -53,7 +58,12 @@ class PlacedGroup:
         return self.report.level if self.report is not None else 0
 
     def others(self, replica: int) -> list[Site]:
+        """The nodes of all voters but this one."""
         return [site for number, site in self.voters.items() if number != replica]
+
+    def voters_on(self, state: pb.Node.State) -> list[int]:
+        """The numbers of the voters whose nodes are in this state."""
+        return [number for number, site in self.voters.items() if site.node.state == state]
 
 
 class Survey:
@@ -68,98 +78,121 @@ class Survey:
         options: NodeOptions,
     ) -> None:
         """`known_groups` has all groups that have ever joined."""
-        self.table, self.config, self.known_groups, self.seen = table, config, known_groups, seen
-        self.options, self.replace_after = options, table.settings.replace_after_ms / 1000
+        self.table = table
+        self.config = config
+        self.known_groups = known_groups
+        self.seen = seen
+        self.options = options
+        self.replace_after = table.settings.replace_after_ms / 1000
         # A new group may overcommit nodes if it is the first one, or if an operator has fixed the number.
         self.may_overcommit = table.settings.HasField("groups") or not config.groups
         used = {each.address for each in table.replicas.values() if each.state in RUNNING or is_probe(each)}
         used.update(address for group in config.groups.values() for address in group.addresses)
         self.sites = make_sites(table.nodes.values(), seen.heartbeats, used)
+        # What the reachable nodes report about their replicas, by the replicas' numbers.
         self.local = {
             local.assignment.replica: local
             for heartbeat in seen.heartbeats.values()
             for local in heartbeat.replicas
         }
-        self.groups: dict[Gid, PlacedGroup] = {}
-        for gid in sorted({CONTROLLERS, *config.groups, *(each.gid for each in table.replicas.values())}):
-            report = seen.reports.get(gid)
-            group = self.groups[gid] = PlacedGroup(gid, report, REPLICAS if gid else table.settings.controllers)
-            group.members = {member.replica: member for member in report.members} if report else {}
-            group.is_busy = report is None or report.is_changing
-        for _, replica in sorted(table.replicas.items()):
-            self.groups[replica.gid].replicas.append(replica)
+        self.groups = self._make_groups()
         for group in self.groups.values():
             self._count(group)
         self.closed_ports: dict[int, str] = {}  # For each node that calls do not reach: which, and what to do.
-        self._find_unusable()
+        for site in self.sites.values():
+            if not site.obstacle:
+                self._exclude_if_unusable(site)
         self.targets = Targets(self.sites.values())
-        self._leveled = [
-            each
-            for number in seen.levels
-            if (each := table.replicas.get(number)) and each.state != pb.Assignment.MEMBER
-        ]
-        holders = {site for group in self.groups.values() for site in group.voters.values()}
-        unreachable = sum(site.heartbeat is None for site in holders)
-        # So many failures at once are more likely a partition, during which copies would only add load.
-        self.outage = (
-            f"repair pauses, because {unreachable} of the {len(holders)} nodes with replicas are unreachable"
-            if unreachable and 2 * unreachable >= len(holders)
-            else ""
-        )
+        # The new and abandoned replicas that have replied with their level. They show their nodes' versions.
+        replied = [table.replicas[number] for number in seen.levels if number in table.replicas]
+        self._with_known_level = [each for each in replied if each.state != pb.Assignment.MEMBER]
+        self.outage = self._describe_outage()  # While this is not empty, nothing counts as dead.
 
-    def _find_unusable(self) -> None:
-        """Exclude the nodes whose own port or new replicas do not reply."""
-        for id, site in self.sites.items():
-            if site.obstacle:
-                continue
-            node, own = site.node, self.seen.unanswered_seconds.get((id, OWN_PORT))
-            silent = [each for each in self.table.replicas_on(id) if self.is_blocking(each)]
-            if own is None and not silent:
-                continue
-            addresses = [node.address] if own is not None else [each.address for each in silent]
-            ports = ", ".join(str(split_address(address)[1]) for address in addresses)
-            site.is_unusable = True
-            site.obstacle = f"does not reply to calls at {'ports' if len(addresses) > 1 else 'port'} {ports}"
-            advice = (
-                f"open its ports {split_address(node.address)[1]} and {node.first_port} to {node.last_port} "
-                "for the other nodes"
-            )
-            if own is None:
-                failures = (local.failure for each in silent if (local := self.local.get(each.replica)))
-                if failure := next(filter(None, failures), ""):
-                    advice = f"a new replica keeps failing: {failure}"
-                else:
-                    advice += ", unless its new replicas are only slow to start"
-            if silent or (own or 0.0) >= self.options.call_seconds:
-                self.closed_ports[id] = f"{site.obstacle}, so it gets no replicas: {advice}"
+    def _make_groups(self) -> dict[Gid, PlacedGroup]:
+        """The controllers, and all groups that are in the map or have assignments."""
+        assigned = {each.gid for each in self.table.replicas.values()}
+        groups = {}
+        for gid in sorted({CONTROLLERS, *self.config.groups, *assigned}):
+            report = self.seen.reports.get(gid)
+            wanted = self.table.settings.controllers if gid == CONTROLLERS else REPLICAS
+            members = {member.replica: member for member in report.members} if report else {}
+            is_busy = report is None or report.is_changing
+            groups[gid] = PlacedGroup(gid, report, wanted, members=members, is_busy=is_busy)
+        for _, replica in sorted(self.table.replicas.items()):
+            groups[replica.gid].replicas.append(replica)
+        return groups
+
+    def _describe_outage(self) -> str:
+        holders = {site for group in self.groups.values() for site in group.voters.values()}
+        unreachable = len([site for site in holders if site.heartbeat is None])
+        if not unreachable or 2 * unreachable < len(holders):
+            return ""
+        # So many failures at once are more likely a partition, during which copies would only add load.
+        return f"repair pauses, because {unreachable} of the {len(holders)} nodes with replicas are unreachable"
+
+    def _exclude_if_unusable(self, site: Site) -> None:
+        """Give a node an obstacle if its own port or one of its new replicas does not reply."""
+        node = site.node
+        # This is None if the node's own port has replied.
+        own_port_seconds = self.seen.unanswered_seconds.get((node.id, OWN_PORT))
+        silent = [each for each in self.table.replicas_on(node.id) if self.is_blocking(each)]
+        if own_port_seconds is None and not silent:
+            return
+        _, own_port = split_address(node.address)
+        advice = f"open its ports {own_port} and {node.first_port} to {node.last_port} for the other nodes"
+        if own_port_seconds is not None:
+            ports = [own_port]
+        else:
+            ports = [split_address(each.address)[1] for each in silent]
+            reported = [self.local[each.replica] for each in silent if each.replica in self.local]
+            failures = [local.failure for local in reported if local.failure]
+            if failures:
+                advice = f"a new replica keeps failing: {failures[0]}"
+            else:
+                advice += ", unless its new replicas are only slow to start"
+        noun = "ports" if len(ports) > 1 else "port"
+        site.is_unusable = True
+        site.obstacle = f"does not reply to calls at {noun} {', '.join(map(str, ports))}"
+        # A node is excluded from before its first call, but it is reported only once a call had time to fail.
+        if silent or (own_port_seconds or 0.0) >= self.options.call_seconds:
+            self.closed_ports[node.id] = f"{site.obstacle}, so it gets no replicas: {advice}"
 
     def _count(self, group: PlacedGroup) -> None:
         """Find the group's voters, and add it to the counts of their nodes."""
-        weight = group.gid != CONTROLLERS  # Controllers use no slots.
         for replica in group.replicas:
-            number, state = replica.replica, replica.state
-            if state in RUNNING:
-                site = group.voters[number] = self.sites[replica.node]
-                site.load += weight
-                if (local := self.local.get(number)) is not None:
-                    group.size = max(group.size, local.bytes * self.options.space_factor)
-                if state == pb.Assignment.JOINING:
-                    group.pending = replica
-        leader = group.leader = group.voters.get(group.report.replica) if group.report is not None else None
-        if leader is not None:
-            leader.leaders += weight
-        if (pending := group.pending) is not None:
-            self.sites[pending.node].copies_in += 1
-            self.sites[pending.node].spare_bytes -= group.size
-            if leader is not None and not self.is_overdue(pending) and not self.is_too_old(pending, group):
-                leader.copies_out += 1
-            if (source := group.voters.pop(pending.replaces, None)) is not None:
-                source.load -= weight
-                source.leaving += weight
+            if replica.state not in RUNNING:
+                continue
+            site = self.sites[replica.node]
+            site.load += group.slots_per_replica
+            group.voters[replica.replica] = site
+            if replica.replica in self.local:
+                group.size = max(group.size, self.local[replica.replica].bytes * self.options.space_factor)
+            if replica.state == pb.Assignment.JOINING:
+                group.pending = replica
+        if group.report is not None:
+            group.leader = group.voters.get(group.report.replica)
+        if group.leader is not None and group.gid != CONTROLLERS:
+            group.leader.leaders += 1
+        if group.pending is not None:
+            self._count_move(group, group.pending)
+
+    def _count_move(self, group: PlacedGroup, pending: pb.Assignment) -> None:
+        """Count the copy to a new replica, and count the voter that it replaces as gone."""
+        target = self.sites[pending.node]
+        target.copies_in += 1
+        target.spare_bytes -= group.size
+        # A replica that cannot receive a copy must not keep the leader's node from sending others.
+        if group.leader is not None and not self.is_overdue(pending) and not self.is_too_old(pending, group):
+            group.leader.copies_out += 1
+        source = group.voters.pop(pending.replaces, None)
+        if source is not None:
+            source.load -= group.slots_per_replica
+            source.leaving += group.slots_per_replica
 
     def site_of(self, replica: int) -> Site | None:
         """The node of a replica, or None if an operator has started it by hand."""
-        return self.sites[found.node] if (found := self.table.replicas.get(replica)) else None
+        assignment = self.table.replicas.get(replica)
+        return self.sites[assignment.node] if assignment else None
 
     def is_overdue(self, replica: pb.Assignment) -> bool:
         """Whether a new replica has had the time to start, and does not reply."""
@@ -202,8 +235,8 @@ class Survey:
         """The nodes that are known to be too old for a group. The controllers have levels of their own."""
         return [
             self.sites[each.node]
-            for each in self._leveled
-            if bool(each.gid) == bool(group.gid) and self.is_too_old(each, group)
+            for each in self._with_known_level
+            if (each.gid == CONTROLLERS) == (group.gid == CONTROLLERS) and self.is_too_old(each, group)
         ]
 
     def troubled_sites(self, group: PlacedGroup) -> list[Site]:
@@ -220,8 +253,9 @@ class Survey:
 
     def is_missing(self, replica: pb.Assignment) -> bool:
         """Whether the node reports that it has no directory for the replica, and will never create one."""
-        if (local := self.local.get(replica.replica)) is not None:
-            return local.is_missing
+        if replica.replica in self.local:
+            return self.local[replica.replica].is_missing
+        # A node never creates a replica below the `next_replica` of the last orders that it has carried out.
         heartbeat = self.seen.heartbeats.get(replica.node)
         return heartbeat is not None and heartbeat.settings.next_replica > replica.replica
 
@@ -235,14 +269,21 @@ class Survey:
             if group.report is None:
                 return f"{group.name} {NO_MAJORITY}"
             # A repair comes first, and may take the only target.
-            for state in (pb.Node.DEAD, pb.Node.DRAINING):
-                for number in [number for number, site in group.voters.items() if site.node.state == state]:
-                    others, old = group.others(number), self.outdated_sites(group)
-                    if (target := self.targets.best(others, group.wanted, group.size, old)) is not None:
-                        self.targets.reserve(target, group.gid != CONTROLLERS, group.size)
-                        target.take_address(number)
-                        group.voters[number] = target
-                    elif state == pb.Node.DRAINING:
-                        reason = self.targets.explain(others, group.wanted, group.size, old)
-                        return f"no node can take a replica of {group.name}: {reason}"
+            for number in group.voters_on(pb.Node.DEAD):
+                self._try_move(group, number)
+            for number in group.voters_on(pb.Node.DRAINING):
+                if not self._try_move(group, number):
+                    outdated = self.outdated_sites(group)
+                    reason = self.targets.explain(group.others(number), group.wanted, group.size, outdated)
+                    return f"no node can take a replica of {group.name}: {reason}"
         return ""
+
+    def _try_move(self, group: PlacedGroup, number: int) -> bool:
+        """Pretend that a voter moves to the best target. Returns False if there is none."""
+        target = self.targets.best(group.others(number), group.wanted, group.size, self.outdated_sites(group))
+        if target is None:
+            return False
+        self.targets.reserve(target, group.slots_per_replica, group.size)
+        target.take_address(number)
+        group.voters[number] = target
+        return True

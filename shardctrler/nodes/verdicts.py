@@ -17,17 +17,19 @@ from shardkv.shardctrler.nodes.placement import Site, conflict
 from shardkv.shardctrler.nodes.survey import PlacedGroup, Survey, backed_off
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
+IS_DOWN = "is down"  # The symptom of a replica about which nothing more is known.
 NO_SPACE = "its node has no disk space to spare"
 
 
 def symptom(survey: Survey, group: PlacedGroup, number: int) -> str:
     """What is wrong with a replica that the monitor counts as down, as a phrase that follows its name."""
-    member, site = group.members.get(number), survey.site_of(number)
+    member = group.members.get(number)
     if member is None or not member.is_reached:
-        return "is down"
+        return IS_DOWN
+    site = survey.site_of(number)
     if site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes:
         return "lacks disk space"
-    return "makes no progress" if number in survey.seen.stalled else "is down"
+    return "makes no progress" if number in survey.seen.stalled else IS_DOWN
 
 
 def death(survey: Survey, group: PlacedGroup, number: int) -> str:
@@ -35,21 +37,24 @@ def death(survey: Survey, group: PlacedGroup, number: int) -> str:
     down = survey.seen.down_seconds.get((group.gid, number))
     if down is None:
         return ""
-    replica, local = survey.table.replicas.get(number), survey.local.get(number)
+    replica = survey.table.replicas.get(number)
     if replica is not None and survey.is_missing(replica):
         return "has lost its directory"
     if down < survey.replace_after:
         return ""
+    local = survey.local.get(number)
     if local is not None and local.failure:
         return f"keeps failing: {local.failure}"
-    if (found := symptom(survey, group, number)) != "is down":
+    found = symptom(survey, group, number)
+    if found != IS_DOWN:
         return f"has been unable to follow for {down:.0f} s, since it {found}"
     return f"was unreachable for {down:.0f} s"
 
 
 def hindrance(survey: Survey, group: PlacedGroup, replica: pb.Assignment) -> str:
     """Why a new replica cannot become a working voter, or an empty string if no reason is known."""
-    heartbeat, local = survey.sites[replica.node].heartbeat, survey.local.get(replica.replica)
+    heartbeat = survey.sites[replica.node].heartbeat
+    local = survey.local.get(replica.replica)
     member = group.members.get(replica.replica)
     if survey.is_too_old(replica, group):
         return f"its version does not know level {group.level} of its group's state: {UPGRADE_FIRST}"
@@ -57,8 +62,10 @@ def hindrance(survey: Survey, group: PlacedGroup, replica: pb.Assignment) -> str
         return ""
     if heartbeat is None:
         return "its node is unreachable"
-    if failure := heartbeat.failure or ("" if heartbeat.spare_bytes else NO_SPACE):
-        return failure
+    if heartbeat.failure:
+        return heartbeat.failure
+    if not heartbeat.spare_bytes:
+        return NO_SPACE
     if local is not None and local.failure:
         return local.failure
     if survey.is_overdue(replica):
@@ -68,43 +75,68 @@ def hindrance(survey: Survey, group: PlacedGroup, replica: pb.Assignment) -> str
 
 def cancel_reason(survey: Survey, group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]) -> str:
     """Why the addition of a replica must end, or an empty string."""
-    assert group.report is not None
-    if pending.abandoned != group.report.abandoned or (
-        pending.replaces not in voters if pending.replaces else len(voters) >= group.wanted
-    ):
+    if _is_overtaken(group, pending, voters):
         return "an operator has changed the group's members"
     if survey.sites[pending.node].node.state == pb.Node.DRAINING:
         return "its node is being decommissioned"
     if survey.outage:
         return ""
-    if reason := _failure_of_pending(survey, group, pending):
-        return reason
+    return _failure_of_pending(survey, group, pending) or _more_urgent_repair(survey, group, pending, voters)
+
+
+def _is_overtaken(group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]) -> bool:
+    """Whether the membership is no longer the one for which a new replica was planned."""
+    assert group.report is not None
+    if pending.abandoned != group.report.abandoned:
+        return True  # `shardkv recover` has run since.
+    if pending.replaces:
+        return pending.replaces not in voters
+    return len(voters) >= group.wanted
+
+
+def _more_urgent_repair(
+    survey: Survey, group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]
+) -> str:
+    """A group has one change at a time. So the move of a live voter gives way to the repair of a dead one."""
     dead = [number for number in voters if death(survey, group, number)]
-    if dead and pending.replaces not in (0, *dead) and not survey.is_forming(group):
-        staying = [each for each in group.replicas if each.replica in voters and each.replica != dead[0]]
-        others = [survey.sites[each.node] for each in staying]
-        # If the repair had no target, the cancelled change would only begin again.
-        if survey.targets.best(others, group.wanted, group.size, survey.outdated_sites(group)) is not None:
-            return f"the repair of replica {dead[0]} comes first"
-    return ""
+    is_repair = not pending.replaces or pending.replaces in dead
+    if not dead or is_repair or survey.is_forming(group):
+        return ""
+    staying = [each for each in group.replicas if each.replica in voters and each.replica != dead[0]]
+    others = [survey.sites[each.node] for each in staying]
+    if survey.targets.best(others, group.wanted, group.size, survey.outdated_sites(group)) is None:
+        return ""  # The repair has no target, so the cancelled change would only begin again.
+    return f"the repair of replica {dead[0]} comes first"
 
 
 def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignment) -> str:
-    number, site = pending.replica, survey.sites[pending.node]
-    if (site.heartbeat is None or survey.is_missing(pending)) and (reason := death(survey, group, number)):
-        return f"it {reason}"
-    member, local = group.members.get(number), survey.local.get(number)
-    # A learner may have copied much data, whereas a replica that was not added yet has nothing to lose.
-    timeout = max(survey.options.start_seconds, survey.replace_after if member is not None else 0.0)
-    down, reason = survey.seen.down_seconds.get((group.gid, number), 0.0), hindrance(survey, group, pending)
+    """Why a new replica is given up for a fault of its own or of its node, or an empty string."""
+    number = pending.replica
+    site = survey.sites[pending.node]
+    if site.heartbeat is None or survey.is_missing(pending):
+        reason = death(survey, group, number)
+        if reason:
+            return f"it {reason}"
+
+    timeout = survey.options.start_seconds
+    if number in group.members:
+        # A learner may have copied much data, whereas a replica that was not added yet has nothing to lose.
+        timeout = max(timeout, survey.replace_after)
+    down = survey.seen.down_seconds.get((group.gid, number), 0.0)
     is_late = down >= backed_off(timeout, group.replicas) and not survey.is_starting(pending)
+    local = survey.local.get(number)
     if is_late and local is not None and local.failure:
         return f"it keeps failing: {local.failure}"  # Another port or directory of the same node may work.
+
+    # Waiting helps neither on a full disk nor with an old version, so these two need not be late.
+    reason = hindrance(survey, group, pending)
+    if not is_late and reason != NO_SPACE and not survey.is_too_old(pending, group):
+        return ""
+
+    # The replica is given up only if another node could do better.
     avoid = [site, *survey.outdated_sites(group)]
     if reason == NO_SPACE and not is_late:
-        avoid += survey.troubled_sites(group)
-    elif not is_late and not survey.is_too_old(pending, group):
-        return ""
+        avoid += survey.troubled_sites(group)  # Without a timeout to double, the attempts must not cycle.
     if (group.gid, pending.replaces) in survey.seen.down_seconds:
         # The broken voter's node is a poor target, unless the voter has merely lost its directory.
         replaced = survey.table.replicas.get(pending.replaces)
@@ -117,19 +149,26 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
 
 def has_failed_to_start(survey: Survey, group: PlacedGroup) -> bool:
     """Whether to give up a new group that has no majority."""
-    sites, down = group.voters.values(), survey.seen.down_seconds.get((group.gid, WHOLE_GROUP))
+    down = survey.seen.down_seconds.get((group.gid, WHOLE_GROUP))
     if down is None or survey.outage:
         return False
+    sites = group.voters.values()
     if any(site.node.state != pb.Node.ACTIVE for site in sites):
         return True
+    # Each attempt is a new group, so the abandoned replicas are counted by node.
     timeout = max(
         backed_off(survey.options.start_seconds, survey.table.replicas_on(site.node.id)) for site in sites
     )
     if down < timeout or any(map(survey.is_starting, group.replicas)):
         return False
+    return _has_room_for_successor(survey, sites)
+
+
+def _has_room_for_successor(survey: Survey, freed: Collection[Site]) -> bool:
+    """Whether another group could be created if the slots on these nodes became free."""
     chosen: list[Site] = []
     for site in survey.targets.sites:
-        has_room = site.can_store(0) and (site.free_slots or site in sites or survey.may_overcommit)
-        if len(chosen) < REPLICAS and has_room and not conflict(site, chosen, REPLICAS):
+        has_slot = site.free_slots or site in freed or survey.may_overcommit
+        if len(chosen) < REPLICAS and has_slot and site.can_store(0) and not conflict(site, chosen, REPLICAS):
             chosen.append(site)
     return len(chosen) == REPLICAS

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from shardkv.observe.old_disks import (
@@ -31,7 +32,9 @@ REVOKED_ADVICE = "If its certificate is revoked (`shardkv admin revoke --list`),
 
 def state_of(status: pb.NodeStatus) -> str:
     """One of `STATES`. A node whose heartbeat a new leader has not received yet still counts as active."""
-    return STATE_NAMES.get(status.node.state, "unreachable" if _is_silent(status) else "active")
+    if status.node.state in STATE_NAMES:
+        return STATE_NAMES[status.node.state]
+    return "unreachable" if _is_silent(status) else "active"
 
 
 def _is_silent(status: pb.NodeStatus) -> bool:
@@ -108,8 +111,9 @@ def _has_replicas(status: pb.NodeStatus) -> bool:
 
 def _successors(listed: pb.NodeList) -> dict[str, pb.Node]:
     """The identity that has sent the latest heartbeat from each address, unless the address is silent."""
-    heard = sorted((each for each in _present(listed) if each.is_reachable), key=lambda each: -each.silent_ms)
-    return {status.node.address: status.node for status in heard}
+    reachable = [each for each in _present(listed) if each.is_reachable]
+    reachable.sort(key=lambda each: -each.silent_ms)  # The latest comes last, and so overwrites the others.
+    return {status.node.address: status.node for status in reachable}
 
 
 def _blocks(status: pb.NodeStatus, successor: pb.Node | None) -> bool:
@@ -119,29 +123,24 @@ def _blocks(status: pb.NodeStatus, successor: pb.Node | None) -> bool:
 
 def node_notes(listed: pb.NodeList) -> list[str]:
     """What the planner does, and what is unusual about the nodes but endangers nothing."""
-    lines, successors = planner_lines(listed), _successors(listed)
+    lines = planner_lines(listed)
+    successors = _successors(listed)
     if listed.settings.HasField("groups"):
         lines.append(
             f"the number of groups is fixed at {listed.settings.groups}, so new machines add none: "
             "`shardkv admin node groups 0` lets it follow the slots again"
         )
     for status in _present(listed):
-        node, successor = status.node, successors.get(status.node.address)
+        node = status.node
+        successor = successors.get(node.address)
         if status.used_slots > node.slots:
             used = f"{plural(status.used_slots, 'replica')} in {plural(node.slots, 'slot')}"
             lines.append(f"node {node.address} is overcommitted, with {used}: add a machine")
         if status.is_reachable and node.state == pb.Node.ACTIVE and not status.spare_bytes:
             lines.append(f"node {node.address} has no disk space to spare, so it gets no replicas: free some")
         is_idle = not _has_replicas(status) and not _blocks(status, successor) and not listed.is_recovering
-        if is_idle and (state := state_of(status)) in ("dead", "unreachable"):
-            if successor is not None:
-                what = f"an earlier disk of node {node.address} has no replicas left"
-            else:
-                what = f"node {node.address} is {state}, and has no replicas left. If it is gone for good"
-            line = f"{what}{':' if successor else ','} {_decommission(status)} retires it"
-            if successor is None and listed_disk(listed, status, (), ()) is OldDisk.UNUSED:
-                line += f". {abandoned_disk_advice(OldDisk.UNUSED, pod_of(node.address))}"
-            lines.append(line)
+        if is_idle and state_of(status) in ("dead", "unreachable"):
+            lines.append(_idle_node_note(listed, status, has_successor=successor is not None))
         lines += [
             f"{describe_replica(each)} is stopped, and only you may delete its directory: {each.reason}"
             for each in status.replicas
@@ -153,6 +152,18 @@ def node_notes(listed: pb.NodeList) -> list[str]:
         if each.node.state == pb.Node.REMOVED and each.is_reachable and each.node.address not in successors
     ]
     return lines
+
+
+def _idle_node_note(listed: pb.NodeList, status: pb.NodeStatus, has_successor: bool) -> str:
+    """The note about a node that is gone, and has no replicas left."""
+    address = status.node.address
+    retire = f"{_decommission(status)} retires it"
+    if has_successor:
+        return f"an earlier disk of node {address} has no replicas left: {retire}"
+    note = f"node {address} is {state_of(status)}, and has no replicas left. If it is gone for good, {retire}"
+    if listed_disk(listed, status, abandoned=(), leaderless=()) is OldDisk.UNUSED:
+        note += f". {abandoned_disk_advice(OldDisk.UNUSED, pod_of(address))}"
+    return note
 
 
 def node_problems(
@@ -167,12 +178,17 @@ def node_problems(
     `running` has the addresses of the replicas that are known to run, and `abandoned` the numbers of those that
     `recover` has given up.
     """
-    texts, successors, explained = list[str](), _successors(listed), set[str]()
+    texts: list[str] = []
+    explained: set[str] = set()  # The controllers' own texts for which a more helpful one is shown.
+    successors = _successors(listed)
     for status in _present(listed):
-        node, successor = status.node, successors.get(status.node.address)
+        node = status.node
         texts += status.problems
-        disk, pod = listed_disk(listed, status, abandoned, leaderless), pod_of(node.address)
-        if successor and successor.id != node.id and (_blocks(status, successor) or _has_replicas(status)):
+        disk = listed_disk(listed, status, abandoned, leaderless)
+        pod = pod_of(node.address)
+        successor = successors.get(node.address)
+        is_replaced = successor is not None and successor.id != node.id
+        if is_replaced and (_blocks(status, successor) or _has_replicas(status)):
             text = f"node {node.address} has returned without its old disk. {empty_node_advice(disk, pod)}"
             condition = "If the disk is lost for good, " if disk.may_help else ""
             remedy = f"{condition}{_decommission(status)} lets the new one get replicas"
@@ -181,10 +197,11 @@ def node_problems(
             text = _describe_silence(status, running, disk, pod)
             if has_revocations and disk.may_help:
                 text += f". {REVOKED_ADVICE}"
-            usable = sum(each.state == pb.Node.ACTIVE for each in successors.values())
-            remedy = _replacement_advice(status, disk, pod, needs_machine=usable < REPLICAS)
+            usable = [each for each in successors.values() if each.state == pb.Node.ACTIVE]
+            remedy = _replacement_advice(status, disk, pod, needs_machine=len(usable) < REPLICAS)
         else:
             continue
+        # The remedy is a decommission, so it is left out if that would be rejected, or has begun.
         is_stuck = listed.is_recovering or any(
             each.gid in leaderless and each.state in RUNNING for each in status.replicas
         )
@@ -232,46 +249,66 @@ def placement_problems(
     """
     listed = nodes or pb.NodeList()
     present = [status.node for status in _present(listed)]
-    zones = {each.address: status.node.zone for status in _present(listed) for each in status.replicas}
-    located = {
-        # The zone of a replica that an operator has started by hand is unknown.
-        address: domains_of(address, zones[address]) if address in zones else domains_of(address)[:1]
-        for addresses in voters.values()
-        for address in addresses
-    }
-    known = {
-        domain
-        for domains in (*located.values(), *(domains_of(node.address, node.zone) for node in present))
-        for domain in domains
-    }
-    kinds = [kind for kind in (HOST, ZONE) if sum(domain.kind == kind for domain in known) > 1]
-    found: dict[Domain, list[tuple[Gid, str]]] = {}
+    located = _locate_voters(voters, listed)
+    known = {domain for domains in located.values() for domain in domains}
+    known |= {domain for node in present for domain in domains_of(node.address, node.zone)}
+    counts = Counter(domain.kind for domain in known)
+    kinds = [kind for kind in (HOST, ZONE) if counts[kind] > 1]  # The cluster spans several of these.
+
+    shares: dict[Domain, dict[Gid, str]] = {}  # For each vital domain, the groups that depend on it.
     for gid, addresses in sorted(voters.items()):
-        domains = (domain for address in addresses for domain in located[address] if domain.kind in kinds)
+        if only is not None and gid not in only:
+            continue
+        domains = [domain for address in addresses for domain in located[address] if domain.kind in kinds]
         for domain, count in vital_domains(domains, len(addresses)).items():
-            if only is None or gid in only:
-                share = f"{count} of the {len(addresses)} voters of {name_of(gid)}"
-                found.setdefault(domain, []).append((gid, share))
-    texts, enforced = [], enforced_kinds(present)
-    for domain, groups in found.items():
-        kind, shares = domain.kind, ", ".join(share for _, share in groups[:MAX_NAMED_GROUPS])
-        if (more := len(groups) - MAX_NAMED_GROUPS) > 0:
-            shares += f", and most voters of {plural(more, 'more group')}"
-        if not present:
-            advice = "Start a replica on another machine, and run "
-            advice += f"`shardkv admin member replace {groups[0][0]} OLD NEW=HOST:PORT`"
-        elif kind in enforced:
-            advice = "The planner moves replicas, or says in `shardkv admin node list` why it waits"
-        else:
-            advice = f"The planner moves replicas once there are nodes in at least three {kind}s"
-        texts.append(f"{domain} has {shares}, so no majority is left if that {kind} fails. {advice}")
-    if ZONE in kinds and only is None and (bare := [node.address for node in present if not node.zone]):
-        names = ", ".join(bare[:MAX_NAMED_GROUPS]) + (", and so on" if len(bare) > MAX_NAMED_GROUPS else "")
-        advice = "restart each of them with --zone"
-        if any_pod(bare):
-            advice = "label their machines with topology.kubernetes.io/zone, and restart their pods one by one"
-        texts.append(
-            f"the zone of {plural(len(bare), 'node')} is unknown ({names}), so a majority may be in one zone "
-            f"unnoticed. Nodes without a zone count as a single zone: {advice}"
-        )
+            shares.setdefault(domain, {})[gid] = f"{count} of the {len(addresses)} voters of {name_of(gid)}"
+    enforced = enforced_kinds(present) if present else None
+    texts = [_describe_vital_domain(domain, by_group, enforced) for domain, by_group in shares.items()]
+
+    without_zone = [node.address for node in present if not node.zone]
+    if without_zone and ZONE in kinds and only is None:
+        texts.append(_describe_unknown_zones(without_zone))
     return [Problem(ProblemKind.PLACEMENT, text) for text in texts]
+
+
+def _locate_voters(voters: Mapping[Gid, Collection[str]], listed: pb.NodeList) -> dict[str, list[Domain]]:
+    """The host and the zone of each voter, by its address."""
+    zones = {each.address: status.node.zone for status in _present(listed) for each in status.replicas}
+    located = {}
+    for addresses in voters.values():
+        for address in addresses:
+            host, zone = domains_of(address, zones.get(address, ""))
+            # The zone of a replica that an operator has started by hand is unknown.
+            located[address] = [host, zone] if address in zones else [host]
+    return located
+
+
+def _describe_vital_domain(domain: Domain, shares: Mapping[Gid, str], enforced: set[str] | None) -> str:
+    """`shares` says for each group that depends on the domain how many of its voters are there.
+
+    `enforced` has the kinds of domain over which the planner spreads voters. It is None without a planner.
+    """
+    named = ", ".join(list(shares.values())[:MAX_NAMED_GROUPS])
+    if len(shares) > MAX_NAMED_GROUPS:
+        named += f", and most voters of {plural(len(shares) - MAX_NAMED_GROUPS, 'more group')}"
+    if enforced is None:
+        command = f"shardkv admin member replace {min(shares)} OLD NEW=HOST:PORT"
+        advice = f"Start a replica on another machine, and run `{command}`"
+    elif domain.kind in enforced:
+        advice = "The planner moves replicas, or says in `shardkv admin node list` why it waits"
+    else:
+        advice = f"The planner moves replicas once there are nodes in at least three {domain.kind}s"
+    return f"{domain} has {named}, so no majority is left if that {domain.kind} fails. {advice}"
+
+
+def _describe_unknown_zones(addresses: Sequence[str]) -> str:
+    names = ", ".join(addresses[:MAX_NAMED_GROUPS])
+    if len(addresses) > MAX_NAMED_GROUPS:
+        names += ", and so on"
+    advice = "restart each of them with --zone"
+    if any_pod(addresses):
+        advice = "label their machines with topology.kubernetes.io/zone, and restart their pods one by one"
+    return (
+        f"the zone of {plural(len(addresses), 'node')} is unknown ({names}), so a majority may be in one zone "
+        f"unnoticed. Nodes without a zone count as a single zone: {advice}"
+    )
