@@ -1,8 +1,8 @@
 """The RPC interface: reply codes, rejections, and the table of all calls with their required permissions.
 
 `TABLE` lists every call. The authorizer (`shardkv/access/authorizer.py`) uses it, metrics take their
-labels from it, and `tests/cluster/test_call_matrix.py` tries every entry with every kind of caller. Importing a
-server fails if it handles a call that is not in the table, or lacks one that is (`check_streams`,
+labels from it, and `tests/cluster/test_call_matrix.py` tries every entry with every kind of caller. A server
+does not start if it handles a call that is not in the table, or lacks one that is (`check_streams`,
 `check_unary`).
 
 A reply begins with a `Code`. Groups and controllers use the same codes, so that clients handle a rejection from
@@ -412,7 +412,7 @@ class NotInTable(Exception):
 
 
 def check_streams(server: ServerKind, handled: Collection[str]) -> None:
-    """Raise NotInTable unless a server handles exactly its calls in `TABLE`. Servers call this on import."""
+    """Raise NotInTable unless a server handles exactly its calls in `TABLE`."""
     wanted = {call.method for call in TABLE if call.server in (server, ServerKind.BOTH) and not call.is_one_way}
     _check(server.value, wanted, handled)
 

@@ -38,13 +38,19 @@ REQUEST_SECONDS = 35.0  # The timeout of a request to a group, which exceeds its
 class Executor:
     """Carries out the planner's steps while its controller replica leads a cluster of nodes."""
 
-    def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        machine: ControllerMachine,
+        dialer: Dialer,
+        on_event: Callable[[pb.NodeEvent], None],
+    ) -> None:
         self._replica = replica
         self._machine = machine
         self._dialer = dialer
         self._clock = asyncio.get_running_loop().time
         self.options = OPTIONS
-        self.on_event: Callable[[pb.NodeEvent], None] = lambda event: None  # It gets each committed step.
+        self.on_event = on_event  # It gets each committed step.
         self.plan = Plan()  # The plan of the last round.
         self._monitor = Monitor(self._clock(), OPTIONS)
         self._term = 0  # The term to which the monitor belongs.

@@ -7,7 +7,7 @@ the same result and needs no session.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 
@@ -42,12 +42,19 @@ COMMIT_ATTEMPTS = 5  # A change is rejected if one of the planner's is committed
 class NodeService:
     """Handles the calls that concern nodes. Each handler raises RaftError, DecodeError or ValueError."""
 
-    def __init__(self, replica: Replica, machine: ControllerMachine, cluster: str, dialer: Dialer) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        machine: ControllerMachine,
+        cluster: str,
+        dialer: Dialer,
+        on_event: Callable[[pb.NodeEvent], None],
+    ) -> None:
         self._replica = replica
         self._machine = machine
         self._cluster = cluster
         self._clock = asyncio.get_running_loop().time
-        self.executor = Executor(replica, machine, dialer)
+        self.executor = Executor(replica, machine, dialer, on_event)
         # The last reply of `list_nodes`, its term and version of the state, and the time when it expires.
         self._list_reply = b""
         self._list_key = (0, 0)

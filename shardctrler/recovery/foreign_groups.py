@@ -29,7 +29,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import attempt
-from shardkv.wire.security.sealing import Sealing, no_sealing
+from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
 
@@ -49,20 +49,27 @@ MAP_IS_LOST = (
 class ForeignGroups:
     """The foreign groups that have called this controller recently."""
 
-    # It raises the feature level for revocations. Raises AdminRejection, RaftError.
-    allow_revocations: Callable[[], Awaitable[object]]
-
-    def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        machine: ControllerMachine,
+        dialer: Dialer,
+        unseal: Sealing,
+        recovered_nodes: Callable[[], tuple[bytes, list[str]]],
+        allow_retention: Callable[[], Awaitable[object]],
+        allow_revocations: Callable[[], Awaitable[object]],
+    ) -> None:
         self._replica, self._machine, self._dialer = replica, machine, dialer
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
         # For each foreign group: its claim, its latest configuration, and the time of its last request.
         self._last_seen: dict[int, tuple[pb.Claim, int, float]] = {}
-        self.unseal: Sealing = no_sealing  # This decrypts a group's copy of the users.
-        # Returns the encoded change that recovers a cluster's nodes, and its description.
-        self.recovered_nodes: Callable[[], tuple[bytes, list[str]]] = lambda: (b"", [])
-        # Raises the feature level for a map with a retention rule. Raises AdminRejection.
-        self.allow_retention: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
+        self.unseal = unseal  # This decrypts a group's copy of the users.
+        # This returns the encoded change that recovers a cluster's nodes, and its description.
+        self.recovered_nodes = recovered_nodes
+        # These raise the feature level for a retention rule or for revocations. They raise AdminRejection
+        # and RaftError.
+        self.allow_retention, self.allow_revocations = allow_retention, allow_revocations
 
     async def rejection_reason(self, group: pb.Claim, since: int) -> str:
         """Why a group at configuration `since` must be rejected, or an empty string. Raises RaftError."""

@@ -6,7 +6,7 @@ the controllers, and begins with an empty shard (`shardkv/server/migration/`). A
 to a lost group stays at its source.
 
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
-lost group that comes back queries the controllers before it serves, and exits (`shardkv/process/listeners.py`).
+lost group that comes back queries the controllers before it serves, and exits (`shardkv/process/users.py`).
 """
 
 from __future__ import annotations

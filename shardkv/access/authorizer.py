@@ -110,6 +110,11 @@ class AccessControl:
         tls: bool,
         limits: Limits,
         audit: Audit | None = None,
+        *,
+        refresh: Callable[[], Awaitable[None]] = _no_refresh,
+        users_lost_reason: Callable[[], str] = lambda: "",
+        migration_target: Callable[[pb.PullRequest], int | None] = lambda request: None,
+        admits_clients: bool = True,
     ) -> None:
         """`accounts` returns the current users, or None while they are unknown. `member` is this process."""
         self._accounts, self._member, self._secrets, self._tls = accounts, member, secrets, tls
@@ -118,16 +123,11 @@ class AccessControl:
         self._grpc_logins = RequestLogins(self._audit, "grpc")
         self._page_logins = RequestLogins(self._audit, "page")
         self.quotas = QuotaEnforcer(accounts, self._audit)
-        self.refresh: Callable[[], Awaitable[None]] = _no_refresh
-        """Fetches the latest users, if a controller is reachable. It is called after a failed login, because
-        the user may be new.
-        """
-        self.users_lost_reason: Callable[[], str] = str
-        """Returns why this process has lost its cluster's users, or an empty string if it has them."""
-        # A group first confirms with the controllers that it belongs to the cluster (`process/listeners.py`).
-        self.admits_clients = True
-        self.migration_target: Callable[[pb.PullRequest], int | None] = lambda request: None
-        """Returns the target group of a migration, or None if this process is not its source."""
+        self.refresh = refresh  # It fetches the latest users after a failed login, whose user may be new.
+        self.users_lost_reason = users_lost_reason  # It says why a controller has lost the users, if it has.
+        self.migration_target = migration_target  # It returns a pull's target group, if this is its source.
+        # A group first confirms with the controllers that it belongs to the cluster (`process/users.py`).
+        self.admits_clients = admits_clients
 
     @property
     def authenticates_processes(self) -> bool:

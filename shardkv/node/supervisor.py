@@ -47,7 +47,7 @@ from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc.acceptor import DescriptorBudget
+from shardkv.wire.rpc.acceptor import DescriptorBudget, UserRules
 from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
@@ -170,10 +170,18 @@ class Supervisor:
         )
         self._adopt_cluster()
         budget = DescriptorBudget.divide(min(raise_open_file_limit() or MAX_DESCRIPTORS, MAX_DESCRIPTORS))
-        listener = Listener(self._authenticator, self._handle, lambda *_: None, _no_grpc, access, budget, audit)
-        listener.acceptor.divert = machine.grpc_port.divert
+        listener = Listener(
+            self._authenticator,
+            self._handle,
+            lambda *_: None,
+            _no_grpc,
+            access,
+            budget,
+            audit,
+            users=UserRules(has_users=lambda: access.has_users),
+            divert=machine.grpc_port.divert,
+        )
         machine.grpc_port.is_spare = lambda: self._agent.is_spare
-        listener.acceptor.has_users = lambda: access.has_users
 
         def on_users() -> None:
             if certificates is not None and certificates.revoke(self._users.revoked):

@@ -1,7 +1,8 @@
 """The composition root: builds a server from injected interfaces for disk, network, time and randomness.
 
 A process passes the real ones, and the simulator passes its own. So production and the simulator run the same
-code.
+code. Both call `open_replica`, and then, without awaiting in between, `build_controller_server` or
+`build_group_server`. Every other controller client of the process must use that server's `controllers`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from shardkv.process import controller_addresses
 from shardkv.process.file_names import FOUNDING
 from shardkv.process.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
-from shardkv.raft import replica as space_watch
 from shardkv.raft.disk import RealDirectory, Volume
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.incarnations import IncarnationTracker
@@ -26,11 +26,13 @@ from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateFile, StateMachine
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.repair import StateStore, open_or_repair
-from shardkv.raft.replica import ReplicaOptions
+from shardkv.raft.replica import Replica, ReplicaOptions, monitor_disk_space
 from shardkv.server.group import GroupServer
+from shardkv.server.host import GroupHost
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
@@ -76,13 +78,10 @@ class Settings:
     reports: bool = False  # Whether a group's leader reports its load to the controllers.
 
 
-async def open_server(
+async def open_replica(
     identity: Identity, disks: IncarnationTracker, interfaces: Interfaces, settings: Settings
-) -> tuple[Server, asyncio.Task[None]]:
-    """Start a replica with its services. Also returns the task that watches the free disk space.
-
-    Every other controller client of the process must use `server.controllers`. Raises StorageError.
-    """
+) -> tuple[Replica, asyncio.Task[None]]:
+    """Start a replica. Also returns the task that watches the free disk space. Raises StorageError."""
     replica = await open_or_repair(
         identity.replica,
         disks.bootstrap,
@@ -95,29 +94,42 @@ async def open_server(
         disks,
     )
     interfaces.transport.on_unreachable = replica.node.report_unreachable
-    watch = space_watch.monitor_disk_space(
-        replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume
+    monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
+    return replica, asyncio.get_running_loop().create_task(monitor)
+
+
+def build_controller_server(
+    replica: Replica, cluster: str, interfaces: Interfaces, settings: Settings, host: ControllerHost
+) -> ControllerServer:
+    directory = interfaces.directory
+    founding = directory.read(FOUNDING) if FOUNDING in directory.names() else b""
+    addresses = ControllerAddresses(settings.controllers)
+    server = ControllerServer(
+        replica,
+        cluster,
+        settings.initial_shards,
+        interfaces.dialer,
+        settings.auto,
+        founding,
+        controllers=addresses,
+        host=host,
     )
-    watching = asyncio.get_running_loop().create_task(watch)
-    if identity.gid == CONTROLLER_GROUP:
-        directory = interfaces.directory
-        founding = directory.read(FOUNDING) if FOUNDING in directory.names() else b""
-        server = ControllerServer(
-            replica, identity.cluster, settings.initial_shards, interfaces.dialer, settings.auto, founding
-        )
-        server.controllers = ControllerAddresses(settings.controllers)
-        controller_addresses.follow_own_membership(replica, server.controllers)
-        return server, watching
+    controller_addresses.follow_own_membership(replica, addresses)
+    return server
+
+
+def build_group_server(
+    replica: Replica, interfaces: Interfaces, settings: Settings, host: GroupHost
+) -> GroupServer:
+    dialer, rng = interfaces.dialer, interfaces.rng
     addresses = controller_addresses.load(interfaces.directory, settings.controllers)
-    follower = ControllerClient(addresses, interfaces.dialer, interfaces.rng)
-    controller_addresses.follow_controllers(replica, follower, interfaces.directory)
-    controller = ControllerClient(addresses, interfaces.dialer, interfaces.rng)
-    group = GroupServer(
-        replica, controller, interfaces.dialer, interfaces.rng, settings.limits, settings.migration
-    )
+    address_follower = ControllerClient(addresses, dialer, rng)
+    controller_addresses.follow_controllers(replica, address_follower, interfaces.directory)
+    controller = ControllerClient(addresses, dialer, rng)
+    server = GroupServer(replica, controller, dialer, rng, settings.limits, settings.migration, host=host)
     if settings.reports:
-        group.reporter.start()
-    return group, watching
+        server.reporter.start()
+    return server
 
 
 # ---- The files of a state machine

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from shardkv.raft.replica import Replica
+from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.state.change_rows import previous_ttls_of, values_of
@@ -17,8 +18,26 @@ from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest, Log
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.log_summary import Arrival, LogSummary
 from shardkv.wire.kv.watches import Span
-from shardkv.wire.status import ChangeLogStatus
+from shardkv.wire.status import ChangeLogStatus, ReplicaStatus
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
+
+
+class HistoryService(Service):
+    """Serves the change log, and reports its extent in the status."""
+
+    def __init__(self, replica: Replica, machine: ShardMachine, levels: LevelUpgrader) -> None:
+        self._replica, self._machine, self._levels = replica, machine, levels
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.history": self._on_history}
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        if not self._machine.change_log.is_on:
+            return ReplicaStatus()
+        return ReplicaStatus(change_log=change_log_status(self._machine))
+
+    async def _on_history(self, payload: bytes) -> bytes:
+        return await read_history(self._replica, self._machine, payload, self._levels)
 
 
 async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, levels: LevelUpgrader) -> bytes:

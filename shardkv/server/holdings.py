@@ -10,12 +10,36 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from shardkv.raft.replica import Replica, voters
+from shardkv.server.host import GroupHost
+from shardkv.server.service import CallHandler, Service
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.codec import group_to_pb
 from shardkv.shardctrler.shard_map import Group, ShardId
+from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, Ownership, QueuedEvent, State
+from shardkv.wire.calls import ok_reply
 
 ShardSpan = tuple[bytes, bytes, int]  # A shard's start, end and epoch.
+
+
+class HoldingsService(Service):
+    """Gives the controllers what this group knows of their state: shards, users and the retention rule."""
+
+    def __init__(self, replica: Replica, machine: ShardMachine, host: GroupHost) -> None:
+        self._replica, self._machine, self._host = replica, machine, host
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.holdings": self._on_holdings}
+
+    async def _on_holdings(self, payload: bytes) -> bytes:
+        await self._replica.read_barrier()
+        machine = self._machine
+        reply = holdings(machine.ownership, machine.incarnation, voters(self._replica))
+        reply.accounts = self._host.users_copy()
+        if machine.change_log.state.terms:  # The group has learned a rule, which may be an empty one.
+            reply.retention.CopyFrom(machine.change_log.rule)
+        return ok_reply(reply.SerializeToString())
 
 
 def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -> ctl.Holdings:

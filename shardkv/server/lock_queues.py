@@ -32,14 +32,15 @@ from operator import attrgetter
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.service import CallHandler, Service
 from shardkv.state import layout
 from shardkv.state.change_buffer import ChangesGone
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.values import value_in
-from shardkv.wire.calls import busy_text
+from shardkv.wire.calls import busy_text, ok_reply
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import HOLD, RELEASE
+from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     Action,
@@ -48,6 +49,8 @@ from shardkv.wire.kv.lock_queue import (
     QueueRequest,
     Ticket,
     lock_keys,
+    pack_reply,
+    unpack_request,
 )
 from shardkv.wire.kv.ttl import pack_release
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
@@ -122,13 +125,18 @@ class LockQueue:
         return next((key for key, token in self.tokens.items() if not token), None)
 
 
-class LockQueues:
+class LockQueues(Service):
     """Serves `kv.queue`. While there are `queues`, call `on_proposal` and `catch_up_soon`."""
 
     def __init__(
-        self, replica: Replica, machine: ShardMachine, options: LockQueueOptions = DEFAULT_OPTIONS
+        self,
+        replica: Replica,
+        machine: ShardMachine,
+        limits: Limits,
+        options: LockQueueOptions = DEFAULT_OPTIONS,
     ) -> None:
         self._replica, self._machine, self._options = replica, machine, options
+        self._limits = limits
         self.queues: dict[tuple[bytes, int], LockQueue] = {}
         self._by_key: dict[bytes, list[LockQueue]] = {}
         self._slots, self._key_bytes = FairSlots(options.max_waiters), 0
@@ -137,12 +145,22 @@ class LockQueues:
         self._term = self._steps = self._index = 0
         self._is_catch_up_scheduled = False
 
-    def stop(self) -> None:
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.queue": self._on_queue}
+
+    async def stop(self) -> None:
+        self._drop_all_queues()
+
+    def _drop_all_queues(self) -> None:
         """Drop all queues. Their waiters look for the new leader."""
         for queue in list(self.queues.values()):
             self._drop_queue(queue)
 
     # ---- Requests
+
+    async def _on_queue(self, payload: bytes) -> bytes:
+        request = unpack_request(payload, self._limits.key_bytes)
+        return ok_reply(pack_reply(await self.serve(request)))
 
     async def serve(self, request: QueueRequest) -> QueueReply:
         """Serve one request. Raises RaftError."""
@@ -382,7 +400,7 @@ class LockQueues:
         if not self.queues:
             return
         if not self._replica.is_leader or self._replica.term != self._term:
-            self.stop()
+            self._drop_all_queues()
             return
         machine, changed = self._machine, None
         if (machine.steps, machine.change_buffer.last) == (self._steps, self._index):
@@ -401,7 +419,7 @@ class LockQueues:
                     self._read(queue, [key])
                     self._notify(queue)
         except RaftError:  # The replica has stopped.
-            self.stop()
+            self._drop_all_queues()
 
     def _notify(self, queue: LockQueue) -> None:
         if not queue.is_served:

@@ -10,9 +10,11 @@ from contextlib import suppress
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands, restore_steps
 from shardkv.state.codec import table_from_pb
 from shardkv.state.machine import ShardMachine
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import Limits
 
@@ -21,6 +23,30 @@ INGEST_WAIT_SECONDS = 5.0
 # A chunk waits at most this long for a lagging archiver. That slows a restore to about 1 MB/s, and stays within
 # the command's timeouts.
 ARCHIVER_WAIT_SECONDS = 5.0
+
+
+class RestoreService(Service):
+    """Serves the steps and the chunks of a restore."""
+
+    def __init__(
+        self, replica: Replica, machine: ShardMachine, limits: Limits, check_level: Callable[[], None]
+    ) -> None:
+        """`check_level` raises Busy while the group's feature level does not allow TTLs."""
+        self._replica, self._machine, self._limits = replica, machine, limits
+        self._check_level = check_level
+        self._table_order = asyncio.Lock()  # It keeps the tables in their order of arrival.
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.restore": self._on_step, "kv.restore_chunk": self._on_chunk}
+
+    async def _on_step(self, payload: bytes) -> bytes:
+        return ok_reply(await restore_step(self._replica, self._machine, payload, self._check_level))
+
+    async def _on_chunk(self, payload: bytes) -> bytes:
+        reply = await restore_chunk(
+            self._replica, self._machine, payload, self._limits, self._check_level, self._table_order
+        )
+        return ok_reply(reply)
 
 
 async def restore_step(

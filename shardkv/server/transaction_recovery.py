@@ -16,6 +16,7 @@ A participant may span several shards of this group. One task then handles all o
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -27,12 +28,13 @@ from random import Random
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS, PeerClient
+from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import Participant, ParticipantState, decide
-from shardkv.wire.calls import Dialer
+from shardkv.wire.calls import Dialer, ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SETTLE, WRITE, MalformedFrame, SectionStatus, Status, version_for
 from shardkv.wire.kv.transactions import (
@@ -42,7 +44,7 @@ from shardkv.wire.kv.transactions import (
     unpack_participant_reply,
     unresolved_start,
 )
-from shardkv.wire.status import Undecided
+from shardkv.wire.status import ReplicaStatus, Undecided
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -107,14 +109,21 @@ class Findings:
     reason: str = ""  # Why the last task ended without a decision.
 
 
-class TransactionResolver:
+class TransactionResolver(Service):
     """Resolves and garbage-collects participants while this replica leads. Call `on_state_change` whenever the
     state may have changed.
     """
 
     def __init__(
-        self, replica: Replica, machine: ShardMachine, controller: ControllerClient, dialer: Dialer, rng: Random
+        self,
+        replica: Replica,
+        machine: ShardMachine,
+        controller: ControllerClient,
+        dialer: Dialer,
+        rng: Random,
+        is_arriving: Callable[[bytes, int], bool],
     ) -> None:
+        """`is_arriving` returns whether the transaction with a session and part number is still arriving."""
         self._replica, self._machine = replica, machine
         self._controller, self._rng = controller, rng
         self._peers = PeerClient(dialer, rng)
@@ -128,14 +137,16 @@ class TransactionResolver:
         self._tried_at: dict[ParticipantKey, float] = {}  # When the last task for each participant started.
         self._findings: dict[ParticipantKey, Findings] = {}
         self._config: Config | None = None
-        # This hook returns whether the transaction with this session and part number is still arriving.
-        self.is_arriving: Callable[[bytes, int], bool] = lambda session, number: False
+        self._is_arriving = is_arriving
         self.decided = Counter[str]()  # Counts the COMMIT and ABORT decisions of recovery since the start.
 
     def on_state_change(self) -> None:
         """Start scanning if this replica leads and has participants. This is cheap if there are none."""
         if self._machine.participants.by_shard and self._scan_task is None and self._replica.is_leader:
             self._scan_task = asyncio.get_running_loop().create_task(self._scan())
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        return ReplicaStatus(undecided=request.visibility.redact_undecided(self.stuck()))
 
     async def stop(self) -> None:
         self._due = []
@@ -212,7 +223,7 @@ class TransactionResolver:
                         continue
                     visited.add(key[1:])
                     since = seen[key] = self._first_seen_at.get(key, now)
-                    if now - since < min_seconds or self.is_arriving(key[1], key[2]):
+                    if now - since < min_seconds or self._is_arriving(key[1], key[2]):
                         continue
                     timeout = (
                         prepared_seconds if key[3] is ParticipantState.PREPARED else OPTIONS.committed_seconds
@@ -433,11 +444,22 @@ def transaction_name(session: bytes, first: int) -> str:
     return f"{session.hex()}-{first}"
 
 
-class UndecidedTransactions:
+class UndecidedTransactions(Service):
     """Lists the transactions that lock keys in this group, with reasons, and resolves one on request."""
 
-    def __init__(self, machine: ShardMachine, resolver: TransactionResolver, now_ms: Callable[[], int]) -> None:
-        self._machine, self._resolver, self._now_ms = machine, resolver, now_ms
+    def __init__(self, replica: Replica, machine: ShardMachine, resolver: TransactionResolver) -> None:
+        self._replica, self._machine, self._resolver = replica, machine, resolver
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.undecided": self._on_undecided}
+
+    async def _on_undecided(self, payload: bytes) -> bytes:
+        if len(payload) > MAX_NAME_BYTES:
+            raise ValueError("the name of the transaction is too long")
+        await self._replica.read_barrier()
+        self._replica.check_leader()  # Only the leader has the other groups' replies.
+        listing = await self.handle(payload.decode())
+        return ok_reply(json.dumps(listing).encode())
 
     async def handle(self, name: str) -> dict[str, object]:
         """Resolve the named transaction if possible, and then list the undecided participants here."""
@@ -475,7 +497,7 @@ class UndecidedTransactions:
             "shard": key[0],
             "part": participant.number - participant.participant_list.first + 1,
             "parts": len(participant.participant_list.spans),
-            "seconds": max(0, self._now_ms() - participant.issued_ms) / 1000,
+            "seconds": max(0, self._replica.now_ms() - participant.issued_ms) / 1000,
             "key": participant.first_key.decode(errors="backslashreplace")[: OPTIONS.max_key_characters],
             "keys": len({*participant.writes, *participant.reads}) + len(participant.ranges),
             "heard": {

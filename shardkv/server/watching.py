@@ -33,6 +33,7 @@ from shardkv.raft.errors import Busy
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
 from shardkv.server.reads.pages import scan_page
+from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.state.change_buffer import ChangeBuffer, ChangesGone, ShardLeft, size_of
 from shardkv.state.change_log_reader import PAGE_BYTES
@@ -43,6 +44,7 @@ from shardkv.wire.calls import Code, busy_text, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Span, WatchCursor, WatchSegment, WatchUpdate, pack_updates, unpack_poll
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel
 
 # The longest time that one poll waits.
@@ -86,7 +88,7 @@ class WaitingPoll:
             self.woken.set_result(may_wait)
 
 
-class WatchService:
+class WatchService(Service):
     """Serves the watchers of one replica. Call `on_state_change` whenever the state may have changed."""
 
     def __init__(self, replica: Replica, machine: ShardMachine) -> None:
@@ -116,6 +118,14 @@ class WatchService:
     def window_seconds(self) -> float:
         """The age of the oldest change in this replica's buffer."""
         return self._machine.change_buffer.window_ms(self._replica.now_ms()) / 1000
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.watch": self.poll}
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        # Until the buffer is full, the age of its oldest change says nothing about how much it can hold.
+        window_seconds = round(self.window_seconds) if self._machine.change_buffer.is_full else None
+        return ReplicaStatus(watchers=self.waiting, watch_window_seconds=window_seconds)
 
     async def stop(self) -> None:
         cancel(self._timer, self._queue_timer)

@@ -79,14 +79,14 @@ def test_no_user_returns_without_the_revocations(is_merging: bool) -> None:
     async def scenario(world: World) -> None:
         server = (await world.leader(CONTROLLER)).controller
         rejection = AdminRejection(RejectionCode.UNSAFE, f"it would be locked out{FORCE_ADVICE}")
-        server.guard = guard = mock.AsyncMock(side_effect=rejection)
+        server.host.preflight = guard = mock.AsyncMock(side_effect=rejection)
         with pytest.raises(Failed, match=r"stays closed.*locked out\. Once that is solved, repeat the restore"):
             await restore_users(world, store, manifest, is_merging)
         assert not server.machine.accounts.users
         sent = pb.Revoke.FromString(guard.call_args.args[0].revoke)
         assert sent.allows_silent and not sent.force
 
-        server.guard = mock.AsyncMock(return_value="")
+        server.host.preflight = mock.AsyncMock(return_value="")
         with mock.patch.object(server, "_allow_revocations", return_value="a controller was skipped"):
             _, left = await restore_users(world, store, manifest, is_merging)
         assert "a controller was skipped" in left

@@ -99,7 +99,7 @@ class Operator(Console):
     def add_status_fields(self, process: Process, **facts: Callable[[], Any]) -> None:
         """Add the status fields that come from the operating system, which is not simulated."""
         assert process.server is not None
-        process.server.process_status = lambda: ReplicaStatus.parse({key: get() for key, get in facts.items()})
+        process.server.host.status = lambda: ReplicaStatus.parse({key: get() for key, get in facts.items()})
 
 
 Scenario = Callable[[Operator], Awaitable[None]]
@@ -557,7 +557,7 @@ async def other_machines_reach_a_process_without_a_login(operator: Operator) -> 
 async def an_archiver_was_turned_off(operator: Operator) -> None:
     world, times = operator.world, BackupTimes(operator.directory, monotonic=world_time)
     server = world.of(0)[0].server
-    server.on_backup, server.process_status = times.record, lambda: ReplicaStatus(backups=times.status())
+    server.host.record_backup, server.host.status = times.record, lambda: ReplicaStatus(backups=times.status())
     with mock.patch.object(asyncio, "to_thread", inline):
         await announce_periods(world._dialer, world.controllers, {"archive": 1, "backup": 1})
         await asyncio.sleep(30)
@@ -575,7 +575,7 @@ async def a_process_accepts_a_guessable_secret(operator: Operator) -> None:
         return ok_reply(b"")
 
     for controller in operator.world.of(0):
-        controller.server.renew_secret = renew
+        controller.server.host.renew_secret = renew
     operator.add_status_fields(
         operator.of(1, 1), lacks=lambda: ["strong secret"] if secrets.any_guessable else []
     )

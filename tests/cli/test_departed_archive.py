@@ -8,10 +8,12 @@ import pytest
 
 from shardkv.backup.archive import Archiver
 from shardkv.backup.source import wall_clocks
+from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
 from tests.backup.in_memory import InMemory
 from tests.cli.test_departed import CAN_STOP
 from tests.sim.console import Console
+from tests.sim.hosts import service_of
 from tests.sim.loop import world_time
 from tests.sim.world import START_MS, in_world
 
@@ -65,7 +67,7 @@ async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_relea
 @two_groups
 async def test_nothing_waits_for_a_backup_or_for_an_archiver_that_is_long_gone(world):
     await start_archiver(world, InMemory())
-    world.of(2)[0].group._archiver._called_at -= OPTIONS.archiver_seconds
+    service_of(world.of(2)[0].group, BackupService)._archiver._called_at -= OPTIONS.archiver_seconds
     assert await wall_clocks(world._dialer, [world.of(2)[0].address])
     began = world_time()
     left = await Console(world).type(*LEAVE)

@@ -52,7 +52,7 @@ class OneGroup:
         self.config = Config()
         self.machine = ShardMachine(gid, MemoryEngine(SimDisk(Random(1)).open()))
         self.watches = WatchService(self, self.machine)
-        self.lock_queues = LockQueues(self, self.machine)
+        self.lock_queues = LockQueues(self, self.machine, Limits())
         first = planner.initialize(self.config, shards)
         assert first is not None
         changes = [first]

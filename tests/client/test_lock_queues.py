@@ -14,12 +14,11 @@ import pytest
 from shardkv.client import AsyncShardClerk, ClerkClosed, LockLost, LockTimeout
 from shardkv.client.coordination.lock_queue import OPTIONS
 from shardkv.raft.errors import Busy
-from shardkv.server.group import GroupServer
 from shardkv.server.lock_queues import LockQueueOptions, LockQueues
-from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import lock_queue
-from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.frames import Limits, MalformedFrame
 from shardkv.wire.kv.lock_queue import Action, Outcome, QueueRequest, Ticket
+from tests.sim.hosts import group_handler
 from tests.sim.legacy_locks import with_legacy_locks
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
@@ -177,16 +176,12 @@ async def test_a_lock_that_expires_goes_to_the_first_waiter(world: World) -> Non
 
 @in_world(**ONE_GROUP)
 async def test_locks_work_with_a_leader_that_has_no_queues(world: World) -> None:
-    async def reject_queue(server: GroupServer, payload: bytes) -> bytes:
-        return reject(Code.BAD_REQUEST, "a group has no call 'kv.queue'")
-
     async def keep_reacquiring(clerk: AsyncShardClerk) -> None:
         while True:
             async with clerk.lock("a"):
                 await asyncio.sleep(0.05)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(GroupServer.HANDLERS, "kv.queue", reject_queue)
+    with group_handler("kv.queue", None):
         clerk = world.clerk()
         await clerk.put("address", "12 Main Street")
         with pytest.raises(ValueError, match="is not a lock"):
@@ -211,7 +206,7 @@ def request_of(number: int, action: Action = Action.WAIT, name: bytes = b"a") ->
 async def test_the_limits_count_only_current_waiters(world: World) -> None:
     group = (await world.leader(1)).group
     for options in (LockQueueOptions(max_waiters=1), LockQueueOptions(max_key_bytes=400)):
-        queues = LockQueues(group.replica, group.machine, options)
+        queues = LockQueues(group.replica, group.machine, Limits(), options)
         for number in range(3):
             assert (await queues.serve(request_of(number))).outcome is Outcome.TURN
             with pytest.raises(Busy):

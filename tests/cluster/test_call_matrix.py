@@ -32,7 +32,7 @@ from tests.cluster.call_matrix import (
 )
 
 
-def test_a_call_without_an_entry_fails_at_import() -> None:
+def test_a_call_without_an_entry_fails_the_check() -> None:
     group = {
         call.method
         for call in TABLE

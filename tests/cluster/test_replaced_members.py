@@ -250,7 +250,7 @@ async def test_a_follower_that_rejects_a_stale_read_gets_only_probes(world: Worl
     await asyncio.sleep(1.0)
     await clerk.put("k", "v")
     await asyncio.sleep(2.0)
-    with mock.patch.object(follower.group, "read_stale", wraps=follower.group.read_stale) as reads:
+    with mock.patch.object(follower.group._reads, "read_stale", wraps=follower.group.read_stale) as reads:
         for _ in range(30):
             assert await clerk.get("k", consistency="stale") == b"v"
     assert 1 <= reads.call_count <= 2

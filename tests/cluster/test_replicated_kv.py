@@ -245,7 +245,7 @@ async def test_the_leader_serves_reads_unless_the_caller_allows_others(world: Wo
             answered.append(process.replica)
             return await read(frame)
 
-        process.group.read = recording_read  # type: ignore[method-assign]
+        process.group._reads.read = recording_read  # type: ignore[method-assign]
 
     for process in world.of(1):
         listen(process)

@@ -58,7 +58,7 @@ async def test_a_group_is_relieved_before_the_disk_of_its_follower_is_full(world
 async def test_a_leave_that_cannot_fit_needs_force(world: World) -> None:
     (controller,), (second,), (third,) = world.of(0), world.of(2), world.of(3)
     dialer = SimDialer(world.network, "guards:1")
-    controller.server.guard = PreflightChecks(controller.server, dialer, world.overview).check
+    controller.server.host.preflight = PreflightChecks(controller.server, dialer, world.overview).check
     set_disks(world, 10 * MB)
     await fill(world, 100_000)
     second.disk_bytes = 250_000

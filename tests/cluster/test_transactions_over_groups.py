@@ -252,13 +252,13 @@ async def test_a_decision_that_one_group_rejected_is_kept_by_the_other(world: Wo
     def forbid(kind: int, key: bytes, value: bytes) -> int:
         return FORBIDDEN if kind == SETTLE and value[0] == ResolveAction.COMMIT and key == keys[1] else kind
 
-    server.write = lambda frame: write(overwrite_kinds(frame, forbid))  # type: ignore[method-assign]
+    server._writes.write = lambda frame: write(overwrite_kinds(frame, forbid))  # type: ignore[method-assign]
     assert await clerk.atomic().put(keys[0], b"1").put(keys[1], b"1").commit()
     await asyncio.sleep(0.05)
     for _ in range(3):  # Each frame carries the low-water mark below which the servers may drop entries.
         assert await clerk.atomic().put(keys[0] + b"+", b"").put(keys[1] + b"+", b"").commit()
     await world.decide_all(30)
-    server.write = write  # type: ignore[method-assign]
+    server._writes.write = write  # type: ignore[method-assign]
     assert await clerk.multi_get(keys) == dict.fromkeys(keys, b"1")
 
 

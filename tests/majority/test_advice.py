@@ -13,7 +13,7 @@ from shardkv.cli.commands import init
 from shardkv.cli.commands.check import _explain_disagreement
 from shardkv.node.founding import CannotFound, NodeUnreachable
 from shardkv.observe.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
-from shardkv.process.listeners import UNREACHABLE_SECONDS, renew
+from shardkv.process.secret_renewal import UNREACHABLE_SECONDS, renew
 from shardkv.state.digests import Digest
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS

@@ -224,7 +224,7 @@ def test_a_zone_with_a_majority_is_a_problem_unless_it_is_the_only_one(zones, co
 async def test_join_warns_of_a_host_with_a_majority(world):
     for process in world.of(0):
         dialer = SimDialer(world.network, process.address)
-        process.server.guard = PreflightChecks(process.server, dialer, world.overview).check
+        process.server.host.preflight = PreflightChecks(process.server, dialer, world.overview).check
     peers = {1: "shared:1", 2: "shared:2", 3: "apart:1"}
     for replica in peers:
         await world.start(world._add(2, replica, peers))

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from shardkv.server import transaction_recovery
-from shardkv.server.group import GroupServer
 from shardkv.server.transaction_recovery import TransactionResolver, UndecidedTransactions, transaction_name
+from shardkv.server.writes.path import WritePath
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.state.txn.participant import ParticipantState
 from shardkv.wire.calls import Unreachable
@@ -43,7 +43,9 @@ class Leader:
     def __init__(self) -> None:
         self.group = Group()
         each: Any = self
-        self.resolver = TransactionResolver(each, self.group.machine, each, each, Random(1))
+        self.resolver = TransactionResolver(
+            each, self.group.machine, each, each, Random(1), lambda *part: False
+        )
 
     def prepare(self, clerk: int, *keys: bytes, number: int = 1, acked_below: int = 0) -> None:
         """Prepare one participant of a transaction that writes these keys, each in its own participant. Its
@@ -271,7 +273,9 @@ def test_operators_see_what_a_transaction_waits_for_and_no_decision_is_guessed()
     leader = Leader()
     leader.prepare(1, b"a", b"x")
     leader.prepare(2, b"b", b"c")
-    undecided = UndecidedTransactions(leader.group.machine, leader.resolver, lambda: 9000)
+    undecided = UndecidedTransactions(
+        SimpleNamespace(now_ms=lambda: 9000), leader.group.machine, leader.resolver
+    )
     names = [transaction_name(b"%016d" % clerk, 1) for clerk in (1, 2)]
 
     async def ask() -> None:
@@ -356,13 +360,13 @@ def test_another_group_may_query_statuses_but_not_decide(action: ResolveAction |
     kind, value = (PUT, b"") if action is None else (SETTLE, pack_resolve(action, 1000))
     section = frames.pack_section(1, b"%016d" % 1, 0, bytes([kind]), [1], [b"a"], [value])
     frame = frames.pack_frame(frames.WRITE, 0, 1000, [section], version=frames.VERSION)
-    server: Any = SimpleNamespace(_limits=frames.Limits(), _writes=SimpleNamespace(resolve=write))
+    server: Any = SimpleNamespace(_limits=frames.Limits(), resolve=write)
     with (
         nullcontext()
         if action in (ResolveAction.QUERY_OR_ABORT, ResolveAction.QUERY_UNDECIDED)
         else pytest.raises(MalformedFrame)
     ):
-        asyncio.run(GroupServer._on_settle(server, frame))
+        asyncio.run(WritePath._on_settle(server, frame))
     assert bool(written) == (action in (ResolveAction.QUERY_OR_ABORT, ResolveAction.QUERY_UNDECIDED))
 
 
@@ -387,7 +391,7 @@ def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
     async def scenario() -> None:
         leader = Leader()
         leader.prepare(1, b"a", b"b")
-        leader.resolver.is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
+        leader.resolver._is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
         leader.resolver.on_state_change()
         await asyncio.sleep(1.9)
         assert not leader.resolver.decided and await leader.work(0.5) == set()

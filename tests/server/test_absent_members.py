@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import partial
 from random import Random
 from unittest import mock
 
@@ -12,7 +11,6 @@ import pytest
 
 from shardkv import BadRequest
 from shardkv.observe.migrations import _advice
-from shardkv.server.group import GroupServer
 from shardkv.server.migration import tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler import oldest_member
@@ -26,32 +24,26 @@ from tests.server.test_group_levels import request_level
 from tests.server.test_retained_changes import retain
 from tests.sim import loop
 from tests.sim.disk import SimDisk
+from tests.sim.hosts import group_handler
 from tests.sim.world import Process, World, in_world
 
 SILENT = None
 MARK_OF_0_8 = 0x5D1E37
 
 
-@contextmanager
-def reporting(server: type, method: str, levels: dict[str, int | None]) -> Iterator[None]:
+async def report_level(levels: dict[str, int | None], on_status, server, payload: bytes) -> bytes:
     """Make the replicas at these addresses report these levels, or reject their status call if SILENT."""
-    on_status = server.HANDLERS[method]
-
-    async def handler(self, payload: bytes) -> bytes:
-        address = self.replica.core.membership.addresses.get(self.replica.id)
-        if address not in levels:
-            return await on_status(self, payload)
-        if levels[address] is SILENT:
-            return reject(Code.STOPPED, "")
-        status = self.status() | ReplicaStatus(knows_level=levels[address], oldest_member_level=None)
-        return ok_reply(status.encode())
-
-    with mock.patch.dict(server.HANDLERS, {method: handler}):
-        yield
+    address = server.replica.core.membership.addresses.get(server.replica.id)
+    if address not in levels:
+        return await on_status(payload)
+    if levels[address] is SILENT:
+        return reject(Code.STOPPED, "")
+    status = server.status() | ReplicaStatus(knows_level=levels[address], oldest_member_level=None)
+    return ok_reply(status.encode())
 
 
 def replicas_reporting(levels: dict[str, int | None]):
-    return reporting(GroupServer, "kv.status", levels)
+    return group_handler("kv.status", partial(report_level, levels))
 
 
 async def levels_of(world: World, gid: int, seconds: float = 8.0) -> set[int]:
@@ -218,6 +210,6 @@ async def test_a_level_that_is_requested_before_the_first_sync_does_not_keep_a_n
     [process] = world.of(2)
     process.disk.faults.sync_seconds = (0.5, 0.5)
     assert not process.group.machine.incarnation
-    process.group._levels.request()
+    process.group._upgrader.request()
     await joining
     assert await levels_of(world, 2) == {LEVEL}

@@ -112,7 +112,7 @@ async def test_no_listing_ends_within_a_concurrent_transaction(world):
 
     with mock.patch.object(history_survey, "read_page", commit_between_summaries):
         assert set(Counter(await values(clerk, "", since)).values()) == {2}
-    assert not world.of(1)[0].server.snapshots.status(with_holders=False).open
+    assert not world.of(1)[0].server.status().read_snapshots.open
 
 
 @three_groups

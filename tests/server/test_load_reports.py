@@ -88,7 +88,11 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
     replica: Any = SimpleNamespace(term=1, node=SimpleNamespace(space=Space.ENOUGH), is_leader=True)
     controller: Any = None
     replica.space_status = ReplicaStatus()
-    return LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock()), machine, replica
+    return (
+        LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock(), lambda: (0, 0, 0)),
+        machine,
+        replica,
+    )
 
 
 def test_a_new_leader_reports_nothing_final_before_it_has_measured_all_sizes() -> None:

@@ -16,6 +16,7 @@ from shardkv.observe.overview import fetch_overview
 from shardkv.process.preflight import PreflightChecks
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.source import FreezePolicy
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.rejections import AdminRejection
@@ -27,6 +28,7 @@ from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
 from tests.server.migrations import freeze, partition, state_at, wait_for
 from tests.sim import take_back
 from tests.sim import world as sim
+from tests.sim.hosts import service_of
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
@@ -169,7 +171,7 @@ async def test_a_source_does_not_close_for_a_target_that_runs_out_of_space_at_th
         world.set_space(process, Space.LOW)
     await asyncio.sleep(1.0)
     for process in world.of(1):
-        process.server._migrations._freeze_policy = FreezePolicy(MigrationOptions())  # type: ignore[union-attr]
+        service_of(process.group, MigrationService)._freeze_policy = FreezePolicy(MigrationOptions())
     seen: set[State] = set()
     for _ in range(400):
         await asyncio.sleep(0.01)

@@ -9,7 +9,6 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import DeadlineExceeded, TransactionConflict
-from shardkv.server.group import GroupServer
 from shardkv.server.writes import turn_line
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import reservations
@@ -21,6 +20,7 @@ from tests.cluster.grpc_world import Context, identity, leader, service_at
 from tests.resp.simulated import SimulatedProxy
 from tests.sim import contention, loop
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, started_world
+from tests.sim.hosts import group_handler
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
@@ -296,10 +296,8 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
     scenario()
 
 
-def test_servers_without_reservations_are_not_asked_again(monkeypatch):
-    handlers = {name: handler for name, handler in GroupServer.HANDLERS.items() if name != reservations.METHOD}
-    monkeypatch.setattr(GroupServer, "HANDLERS", handlers)
-
+@group_handler(reservations.METHOD, None)
+def test_servers_without_reservations_are_not_asked_again():
     @in_small_world
     async def scenario(world):
         calls, note = [], world.network.on_arrival

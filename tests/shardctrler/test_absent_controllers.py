@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from functools import partial
 from random import Random
 from unittest import mock
 
@@ -27,7 +28,7 @@ from shardkv.shardctrler.machine import (
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.kv.features import new_incarnation
 from shardkv.wire.security.tls import Tls
-from tests.server.test_absent_members import SILENT, reporting
+from tests.server.test_absent_members import SILENT, report_level
 from tests.shardctrler.test_history import fresh
 from tests.shardctrler.test_levels import once_old
 from tests.shardctrler.test_revocations import request
@@ -45,7 +46,12 @@ FIRST_USES = {
 
 
 def controllers_reporting(levels: dict[str, int | None]):
-    return reporting(ControllerServer, "ctl.status", levels)
+    on_status = ControllerServer.HANDLERS["ctl.status"]
+
+    async def handler(server: ControllerServer, payload: bytes) -> bytes:
+        return await report_level(levels, partial(on_status, server), server, payload)
+
+    return mock.patch.dict(ControllerServer.HANDLERS, {"ctl.status": handler})
 
 
 def founded_by_an_earlier_release():

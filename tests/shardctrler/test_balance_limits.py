@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process import run
+from shardkv.process import cpu_usage
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb
@@ -94,11 +94,11 @@ def test_a_group_leader_measures_the_cpu_load_of_its_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stat = tmp_path / "stat"
-    monkeypatch.setattr(run, "STAT", stat)
+    monkeypatch.setattr(cpu_usage, "STAT", stat)
     stat.write_text("cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 1 1 1\n")
-    here = run.CpuSampler()
+    here = cpu_usage.CpuSampler()
     stat.write_text("cpu  180 0 110 705 105 0 0 0 50 0\ncpu0 1 1 1 1\n")
-    assert here.sample() == (run.CpuSampler().sample()[0], 90, os.cpu_count())
+    assert here.sample() == (cpu_usage.CpuSampler().sample()[0], 90, os.cpu_count())
     stat.unlink()
     assert here.sample()[1] == 0, "the CPU load is not known yet"
 

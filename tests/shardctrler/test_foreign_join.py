@@ -55,7 +55,7 @@ async def test_the_join_is_rejected_until_the_group_has_empty_disks(world: World
     dialer = SimDialer(world.network, "guards:1")
     for process in world.of(0):
         assert isinstance(process.server, ControllerServer)
-        process.server.guard = PreflightChecks(process.server, dialer, world.overview).check
+        process.server.host.preflight = PreflightChecks(process.server, dialer, world.overview).check
     rejected = await console.type("admin", "join", "2", addresses)
     assert rejected.exit_code == 1 and "follows another map" in rejected.output, rejected.output
     await check_keys(world)

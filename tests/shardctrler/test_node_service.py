@@ -35,7 +35,7 @@ class Leader:
         self.node = SimpleNamespace(fail=self.failures.append)
         self.on_call_back = lambda address: ok_reply(b"")
         self.dialer = Scripted(self._reply)
-        self.service = NodeService(self, self, "test", self.dialer)
+        self.service = NodeService(self, self, "test", self.dialer, lambda event: None)
 
     def check_leader(self): ...
 

@@ -44,7 +44,7 @@ async def test_access_control_never_appears_disabled_after_a_restart(world: Worl
         assert parse_reply(await first.controller.handle("ctl.accounts", request))[0] is Code.RETRY
         await asyncio.sleep(0.05)
     current: list[Accounts | None] = []
-    first.controller.on_current = lambda: current.append(first.controller.accounts)
+    first.controller.host.on_accounts_current = lambda: current.append(first.controller.accounts)
     for process in others:
         await world.start(process)
     async with asyncio.timeout(30):

@@ -20,9 +20,14 @@ from unittest.mock import Mock
 from shardkv.client import AsyncShardClerk
 from shardkv.process import wiring
 from shardkv.process.identity import Identity, claim_directory
-from shardkv.process.listeners import build_authorizer
 from shardkv.process.options import IDENTITY, ProcessOptions
-from shardkv.process.wiring import Interfaces, open_server
+from shardkv.process.users import GroupUsers
+from shardkv.process.wiring import (
+    Interfaces,
+    build_controller_server,
+    build_group_server,
+    open_replica,
+)
 from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.interfaces import Directory
@@ -49,6 +54,7 @@ from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.durability import DurabilityChecker
 from tests.sim.engine import SimEngine, recover_image
+from tests.sim.hosts import SimControllerHost, SimGroupHost
 from tests.sim.inspection import Inspection
 from tests.sim.invariants import Invariants
 from tests.sim.loop import Host, world_time
@@ -229,32 +235,31 @@ class World(Inspection):
 
         dialer = SimDialer(self.network, process.address, host)
         process.configured = process.configured or tuple(self.controllers)
-        server, _ = await open_server(
-            identity,
-            identity.disks(first),
-            Interfaces(
-                directory, StateFile(directory, machine), transport, dialer, rng, clock_ms, free_bytes, volume
-            ),
-            wiring.Settings(
-                process.configured,
-                self.settings.shards,
-                FREE_BYTES[Space.LOW] + 1,
-                migration=self.settings.migration,
-                raft=self.replica_options,
-                auto=self.settings.auto,
-                reports=bool(self.settings.auto),
-            ),
+        interfaces = Interfaces(
+            directory, StateFile(directory, machine), transport, dialer, rng, clock_ms, free_bytes, volume
         )
-        replica = server.replica
+        settings = wiring.Settings(
+            process.configured,
+            self.settings.shards,
+            FREE_BYTES[Space.LOW] + 1,
+            migration=self.settings.migration,
+            raft=self.replica_options,
+            auto=self.settings.auto,
+            reports=bool(self.settings.auto),
+        )
+        replica, _ = await open_replica(identity, identity.disks(first), interfaces, settings)
+        if process.gid == CONTROLLER:
+            server = build_controller_server(replica, CLUSTER, interfaces, settings, SimControllerHost())
+        else:
+            server = build_group_server(replica, interfaces, settings, SimGroupHost())
         # Ignore a dead process that is still shutting down. Its group ID may belong to another group by then.
         replica.on_ready.append(lambda: self.invariants.on_ready(process.gid, replica) if host.alive else None)
         replica.node.on_fault = lambda error: self._faulted(process, host, directory, error)
         if self.settings.users and process.gid != CONTROLLER:
             options = ProcessOptions(process.replica, (), Path(), CLUSTER, process.gid, process.configured)
-            _, tasks = build_authorizer(
-                options, directory, server, dialer, Secrets(), rng, Mock(), lambda: None
-            )
-            replica.node.spawn(_cancel_at_stop(tasks))
+            users = GroupUsers(server, options, interfaces, Secrets(), Mock(), lambda: None, lambda ids: None)
+            server.host.users = users
+            replica.node.spawn(_cancel_at_stop(users.tasks))
         return server
 
     def set_space(self, process: Process, space: Space) -> None:

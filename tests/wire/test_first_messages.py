@@ -18,7 +18,7 @@ import pytest
 
 from shardkv.wire.rpc import acceptor
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
-from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.rpc.acceptor import Inbound, UserRules
 from shardkv.wire.rpc.handshake import Hello, anonymous_hello
 from shardkv.wire.rpc.stream import (
     CALL,
@@ -139,7 +139,7 @@ def test_a_caller_that_left_without_a_login_is_a_suspect_once_the_users_are_load
         await scene.open(unauthenticated=100)
         accepting = scene.listener.acceptor
         for knows_users in (False, True):
-            accepting.has_users = lambda known=knows_users: known  # type: ignore[misc]
+            accepting.users = UserRules(has_users=lambda known=knows_users: known)
             caller = scene.connect("127.0.0.2")
             caller.send(hello)
             caller.shutdown(socket.SHUT_WR)
@@ -154,7 +154,7 @@ def test_a_user_with_too_many_connections_does_not_make_the_address_a_suspect() 
     async def work(scene: Scene) -> None:
         await scene.open()
         accepting = scene.listener.acceptor
-        accepting.max_connections_of = lambda user: 1
+        accepting.users = UserRules(max_connections_of=lambda user: 1)
         await scene.login("user", "127.0.0.3")
         for _ in range(2):
             (await scene.login("user", "127.0.0.2")).close()

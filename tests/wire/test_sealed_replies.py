@@ -93,7 +93,7 @@ def test_controllers_send_each_other_no_verifier_in_clear(tmp_path: Path) -> Non
 @in_world(groups=())
 async def test_a_verifier_is_sealed_with_the_credential_that_the_admin_has_proven(world: World) -> None:
     for process in world.of(0):
-        process.controller.secrets = Secrets(["the cluster's secret"])
+        process.controller.host.secrets = lambda: Secrets(["the cluster's secret"])
     root, app = Verifier.of("root's token").encode(), Verifier.of("app's token").encode()
 
     async def add(name: str, verifier: bytes) -> None:

@@ -447,6 +447,22 @@ def shrink_receive_buffer(connection: socket.socket) -> None:
 Factory = Callable[[Inbound], asyncio.BaseProtocol]
 
 
+class UserRules(NamedTuple):
+    """What a listener must know about the users. The defaults suit a listener without logins or quotas."""
+
+    # Until the users are loaded, every login fails, so a failure does not make its source a suspect.
+    has_users: Callable[[], bool] = lambda: True
+    # This returns how many concurrent connections a user may have, or 0 for no limit.
+    max_connections_of: Callable[[str], int] = lambda user: 0
+    # This is called with a user's name when a connection exceeds that limit.
+    on_over_quota: Callable[[str], None] = lambda user: None
+
+
+# A diverter gets each identified connection before anything is read. If it returns True or raises OSError, we
+# close our descriptor. Until it returns, the connection keeps its slot and its deadline.
+Diverter = Callable[[socket.socket], Awaitable[bool]]
+
+
 class Acceptor:
     """Accepts the connections of one listener, and enforces their limits and deadlines.
 
@@ -465,6 +481,8 @@ class Acceptor:
         hello_seconds: float = OPTIONS.login_timeout_seconds,
         signatures: tuple[ProtocolSignature, ...] = (ANY,),
         head_bytes: int = HEAD_BYTES,
+        users: UserRules | None = None,
+        divert: Diverter | None = None,
     ) -> None:
         """`signatures` are the protocols that a connection without TLS may begin with.
 
@@ -495,18 +513,8 @@ class Acceptor:
         )
         self._closed = False
         self.turned_away: Counter[str] = Counter()  # The number of closed connections, by reason.
-        self.max_connections_of: Callable[[str], int] = lambda user: 0
-        """Returns how many concurrent connections a user may have, or 0 for no limit."""
-        self.on_over_quota: Callable[[str], None] = lambda user: None
-        """Called with a user's name when a connection exceeds that limit."""
-        self.has_users: Callable[[], bool] = lambda: True
-        """Whether the users are loaded. Until then every login fails, so a failure does not make a source a
-        suspect.
-        """
-        self.divert: Callable[[socket.socket], Awaitable[bool]] | None = None
-        """Gets each identified connection before anything is read. If it returns True or raises OSError, we
-        close our descriptor. Until it returns, the connection keeps its slot and its deadline.
-        """
+        self.users = users or UserRules()
+        self.divert = divert
 
     @classmethod
     def of(
@@ -516,9 +524,21 @@ class Acceptor:
         descriptors: DescriptorBudget,
         audit: Audit | None,
         signatures: tuple[ProtocolSignature, ...],
+        users: UserRules | None = None,
+        divert: Diverter | None = None,
     ) -> Acceptor:
         unauthenticated, clients, peers = descriptors.unauthenticated, descriptors.clients, descriptors.peers
-        return cls(name, factory, unauthenticated, clients, peers, audit, signatures=signatures)
+        return cls(
+            name,
+            factory,
+            unauthenticated,
+            clients,
+            peers,
+            audit,
+            signatures=signatures,
+            users=users,
+            divert=divert,
+        )
 
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:
         """Listen, or raise OSError. `context` returns the TLS context for the next connection."""
@@ -570,7 +590,7 @@ class Acceptor:
     def _on_accept(self, accepted: socket.socket, address: Any) -> None:
         host, port = str(address[0]), address[1]
         inbound = Inbound(f"{host}:{port}", source_of(host), self._loop.time(), self)
-        inbound.raw_socket, inbound.predates_users = accepted, not self.has_users()
+        inbound.raw_socket, inbound.predates_users = accepted, not self.users.has_users()
         self._unauthenticated.add(inbound, inbound.owner)
         self._by_age[inbound] = None
         self._begin_checks()
@@ -752,7 +772,7 @@ class Acceptor:
             return
         inbound.over_quota = auth_state is AuthState.KNOWN and self._is_over_quota(user)
         if inbound.over_quota:  # It counts as unauthenticated until its deadline.
-            self.on_over_quota(user)
+            self.users.on_over_quota(user)
             auth_state, owner = AuthState.UNAUTHENTICATED, inbound.source
             if (auth_state, owner) == (inbound.auth_state, inbound.owner):
                 return
@@ -772,10 +792,10 @@ class Acceptor:
 
     def has_quota(self, user: str) -> bool:
         """Whether the number of this user's connections is limited."""
-        return bool(user) and self.max_connections_of(user) > 0
+        return bool(user) and self.users.max_connections_of(user) > 0
 
     def _is_over_quota(self, user: str) -> bool:
-        limit = self.max_connections_of(user) if user else 0
+        limit = self.users.max_connections_of(user) if user else 0
         return 0 < limit <= self._clients.held_by(user)
 
     def set_descriptors(self, inbound: Inbound, descriptors: int) -> None:

@@ -32,8 +32,10 @@ from shardkv.wire.rpc.acceptor import (
     TLS_HEAD_BYTES,
     Acceptor,
     DescriptorBudget,
+    Diverter,
     Inbound,
     ProtocolSignature,
+    UserRules,
 )
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.ready_connection import ReadyConnection
@@ -452,6 +454,8 @@ class Listener:
         audit: Audit | None = None,
         pipes: GrpcConnections | None = None,
         batch_handler: BatchHandler | None = None,
+        users: UserRules | None = None,
+        divert: Diverter | None = None,
     ) -> None:
         """`grpc_socket` returns the gRPC server's private socket. It may start the server, or raise OSError."""
         self.handler = handler
@@ -473,6 +477,8 @@ class Listener:
             descriptors,
             audit,
             (ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE),
+            users,
+            divert,
         )
 
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:

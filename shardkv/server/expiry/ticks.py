@@ -21,8 +21,10 @@ from math import inf
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.service import Service, StatusRequest
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # The maximum and the minimum interval between two ticks, unless expired keys are left over.
@@ -33,7 +35,7 @@ INITIAL_KEYS, MIN_KEYS, MAX_KEYS = 200, 50, 2000  # The initial limit on keys pe
 WORK_SECONDS = 0.005, 0.01
 
 
-class ExpiryTicker:
+class ExpiryTicker(Service):
     """Proposes ticks while this replica leads. Call `on_state_change` whenever the state may have changed."""
 
     def __init__(self, replica: Replica, machine: ShardMachine) -> None:
@@ -53,6 +55,9 @@ class ExpiryTicker:
             self._task = asyncio.get_running_loop().create_task(self._tick(self._replica.term))
         elif self._machine.expiry.is_exact and self._machine.expiry.next_tick_ms != self._scheduled_ms:
             self._reschedule.set()
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        return ReplicaStatus(expiry_late_ms=self._machine.expiry.late_ms)
 
     async def stop(self) -> None:
         await cancel_and_wait(self._task)

@@ -10,13 +10,14 @@ from shardkv.server.log_readers import has_readers
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.tasks import LeaderTasks
+from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util.shield import shielded
 
 
-class MigrationService:
+class MigrationService(Service):
     """Serves the target's pulls, and the source's queries whether the target has taken over."""
 
     def __init__(
@@ -25,6 +26,12 @@ class MigrationService:
         self._replica, self._machine, self._tasks, self._options = replica, machine, tasks, options
         self._freeze_policy = source.FreezePolicy(options, replica.wall_ms)
         self._freezes: dict[tuple[int, int, int], asyncio.Task[bytes]] = {}
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"shard.pull": self.pull, "shard.serves": self.serves}
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
 
     async def pull(self, payload: bytes) -> bytes:
         """At the source: serve a pull, after freezing the shard if it is time to."""

@@ -5,7 +5,7 @@ admitted operations to `reader.py`. Frames with a single get share a barrier (`b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 
@@ -14,13 +14,14 @@ from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import Replica
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.reads.reader import Reader
+from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.group_commit import resolve_future
 from shardkv.server.writes.reservations import Waiters
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import busy_text
+from shardkv.wire.calls import Code, busy_text, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     FrameHeader,
@@ -35,7 +36,7 @@ BUSY_SECONDS = 0.1
 TAIL_BYTES = 1 << 20  # Read-set validation searches at most this much of the log's tail for writes.
 
 
-class ReadPath:
+class ReadPath(Service):
     """Serves read frames: linearizable ones, stale ones, and those of read snapshots."""
 
     def __init__(
@@ -46,13 +47,51 @@ class ReadPath:
         levels: LevelUpgrader,
         waiters: Waiters,
         snapshots: SnapshotStore,
+        reply_with_latency: Callable[[bytes], bytes],
     ) -> None:
+        """`reply_with_latency` is `WritePath.ok_reply`, which adds the base latency to a frame's reply."""
+        self._reply_with_latency = reply_with_latency
         self._replica, self._machine, self._limits = replica, machine, limits
         self._waiters, self._snapshots, self._read_slots = waiters, snapshots, FairSlots(MAX_READS)
         self._reader = Reader(
             machine, replica.guard_read, replica.wall_ms, self._log_after, levels.will_upgrade_soon
         )
         self.batched_gets = BatchedGets(replica, machine, limits, self._read_slots, self._get)
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {
+            "kv.read": self._on_read,
+            "kv.any": self._on_any,
+            "kv.stale": self._on_stale,
+            "kv.snapshot_read": self._on_snapshot_read,
+        }
+
+    async def stop(self) -> None:
+        await self.batched_gets.stop()
+
+    async def _on_read(self, frame: bytes) -> bytes:
+        # A follower could serve the read too, but would need a ReadIndex round trip to the leader each time.
+        if not self._replica.is_leader:
+            return reject(Code.NOT_LEADER, self._replica.leader_address)
+        return self._reply_with_latency(await self.read(frame))
+
+    async def _on_any(self, frame: bytes) -> bytes:
+        if not self.serves_any(frame):
+            return reject(Code.NOT_LEADER, self._replica.leader_address)
+        return self._reply_with_latency(await self.read(frame))
+
+    async def _on_stale(self, frame: bytes) -> bytes:
+        return ok_reply(await self.read_stale(frame))
+
+    async def _on_snapshot_read(self, frame: bytes) -> bytes:
+        return ok_reply(await self.read_snapshot(frame))
+
+    def serves_any(self, frame: bytes) -> bool:  # Hot path: runs per frame.
+        """Whether to serve a linearizable read that any replica may serve, or redirect it to the leader."""
+        if self._replica.is_behind:
+            return False
+        # A retry is served however slowly, because its caller may be unable to reach the leader.
+        return not self._replica.is_slow_follower or not frames.is_first_attempt(frame)
 
     def _log_after(self, index: int) -> Sequence[Entry] | None:
         """The entries applied after `index`, or None if there are too many or some have been compacted."""

@@ -7,10 +7,14 @@ from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.server.service import CallHandler, Service
+from shardkv.server.snapshots.store import SnapshotStore
+from shardkv.server.state_views import Views
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.status import LEASE_SECONDS, ArchiveProgress
 
 BEYOND_ANY_LOG = 1 << 62  # No log reaches this index.
@@ -59,6 +63,28 @@ class ArchiverPosition:
 def _active_shards(machine: ShardMachine) -> list[ShardDescriptor]:
     descriptors = machine.ownership.descriptors.values()
     return [each for each in descriptors if each.state is not State.ABSENT or each.queue]
+
+
+class GroupReportService(Service):
+    """Serves the report to the controllers of a cluster of nodes."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        machine: ShardMachine,
+        views: Views,
+        snapshots: SnapshotStore,
+        archiver: ArchiverPosition,
+    ) -> None:
+        self._replica, self._machine = replica, machine
+        self._views, self._snapshots, self._archiver = views, snapshots, archiver
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"raft.report": self._on_report}
+
+    async def _on_report(self, payload: bytes) -> bytes:
+        has_readers = bool(len(self._views) or self._snapshots.open)
+        return ok_reply(await report_group(self._replica, self._machine, has_readers, self._archiver))
 
 
 async def report_group(

@@ -21,6 +21,7 @@ from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
 from shardkv.server.reports.key_survival import KeySurvival
 from shardkv.server.reports.sizes import ShardSizes
+from shardkv.server.service import Service
 from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
@@ -109,7 +110,7 @@ class _Window:
     stats: dict[int, _ShardStats] = field(default_factory=dict)
 
 
-class LoadReporter:
+class LoadReporter(Service):
     """Sends the load reports of one replica while it leads."""
 
     def __init__(
@@ -119,15 +120,15 @@ class LoadReporter:
         controller: ControllerClient,
         dialer: Dialer,
         sizes: ShardSizes,
+        sample_cpu: Callable[[], tuple[int, int, int]],
     ) -> None:
+        """`sample_cpu` is `GroupHost.sample_cpu`."""
         self._replica, self._machine, self._controller = replica, machine, controller
         self._survey, self._sizes = DiskSurvey(replica, dialer), sizes
         self._number = 0  # The sequence number of the last report.
         self._rotation = 0  # Where the next report continues the rotation through the shards.
         self.latency = LatencyMonitor()
-        # Returns the machine's id, its CPU usage in percent since the last call, and its number of CPUs. 0
-        # means unknown.
-        self.sample_machine: Callable[[], tuple[int, int, int]] = lambda: (0, 0, 0)
+        self._sample_cpu = sample_cpu
         self._reported_at = -math.inf
         self._steady_since = 0.0  # When the first report after a gap reached the controllers.
         self._tasks: list[asyncio.Task[None]] = []
@@ -290,7 +291,7 @@ class LoadReporter:
             work=sum(work_by_shard.values()),
             size=sum(_size(stats, machine.loads[shard]) for shard, stats in window.stats.items()),
         )
-        report.machine, report.busy_percent, report.processors = self.sample_machine()
+        report.machine, report.busy_percent, report.processors = self._sample_cpu()
         self._number += 1
         report.term, report.number = window.term, self._number
         if write_seconds := self.latency.write_seconds(now):

@@ -4,15 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
+from shardkv.raft.replica import Replica
 from shardkv.server.migration.tasks import LeaderTasks
-from shardkv.server.reports.sizes import ShardSize
+from shardkv.server.reports.sizes import ShardSize, ShardSizes
+from shardkv.server.service import Service, StatusRequest
 from shardkv.shardctrler.visibility import KeyVisibility
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.status import ShardStatus
+from shardkv.wire.status import ReplicaStatus, ShardStatus
 
 # The status text for each phase of a migration's copy.
 COPY_PHASES = ("exactly-once records", "data", "changes since")
+
+
+class ShardStatusService(Service):
+    """Adds the shards to the status. Its `stop` ends the scans that measure their sizes."""
+
+    def __init__(self, replica: Replica, machine: ShardMachine, tasks: LeaderTasks, sizes: ShardSizes) -> None:
+        self._replica, self._machine, self._tasks, self._sizes = replica, machine, tasks, sizes
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        may_measure = self._replica.is_leader and request.with_sizes
+        sizes = self._sizes.all() if may_measure else self._sizes.outgoing()
+        return ReplicaStatus(shards=shard_statuses(self._machine, self._tasks, sizes, request.visibility))
+
+    async def stop(self) -> None:
+        await self._sizes.stop()
 
 
 def shard_statuses(

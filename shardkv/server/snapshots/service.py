@@ -19,6 +19,7 @@ from math import ceil
 from shardkv.raft.errors import Busy, OutOfSpace, RaftError
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
+from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.server.snapshots.budget import BarrierBudget
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS, SnapshotOptions
 from shardkv.server.snapshots.store import SnapshotStore
@@ -27,12 +28,12 @@ from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED
-from shardkv.wire.calls import BUCKETS, busy_text
+from shardkv.wire.calls import BUCKETS, busy_text, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import Action, Outcome, Peer, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
-from shardkv.wire.status import ReadSnapshots
+from shardkv.wire.status import ReadSnapshots, ReplicaStatus
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 
@@ -46,7 +47,7 @@ class _HeldBarrier:
     report: SnapshotReply | None = None  # The reply that the clerk got once the transactions had drained.
 
 
-class SnapshotService:
+class SnapshotService(Service):
     """Serves `kv.snapshot` at one replica. Call `on_state_change` whenever the state may have changed while
     barriers stand.
     """
@@ -72,6 +73,13 @@ class SnapshotService:
         # A histogram, by `BUCKETS`, of how long this leader's barriers rejected writes, and the sum.
         self.barrier_counts, self.barrier_seconds = [0] * (len(BUCKETS) + 1), 0.0
 
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.snapshot": self._on_snapshot}
+
+    async def _on_snapshot(self, payload: bytes) -> bytes:
+        reply = await self.handle(SnapshotRequest.unpack(payload))
+        return ok_reply(reply.pack())
+
     async def handle(self, request: SnapshotRequest) -> SnapshotReply:
         """Serve one request of a clerk. Raises RaftError."""
         if request.action is Action.SCOPE:
@@ -92,17 +100,19 @@ class SnapshotService:
             case _:
                 return await self._close(request.id, request.user_tag)
 
-    def status(self, with_holders: bool) -> ReadSnapshots:
+    def status(self, request: StatusRequest) -> ReplicaStatus:
         """A holder is a user, or without logins a client's host. Only the opening leader knows it."""
-        holders = {snapshot.owner for snapshot in self.store.open.values() if with_holders} - {""}
-        oldest = next(iter(self.store.open.values()), None)
-        return ReadSnapshots(
-            open=len(self.store.open),
-            oldest_seconds=round(self._loop.time() - oldest.opened_at) if oldest is not None else 0,
-            holders=sorted(holders),
+        snapshots = list(self.store.open.values())  # The oldest one is first.
+        sees_holders = not request.visibility.prefixes
+        holders = {snapshot.owner for snapshot in snapshots if snapshot.owner}
+        summary = ReadSnapshots(
+            open=len(snapshots),
+            oldest_seconds=round(self._loop.time() - snapshots[0].opened_at) if snapshots else 0,
+            holders=sorted(holders) if sees_holders else [],
             held_bytes=self.store.held_bytes,
             barriers=len(self._machine.barriers.standing),
         )
+        return ReplicaStatus(read_snapshots=summary)
 
     async def stop(self) -> None:
         for id in list(self._held):

@@ -15,6 +15,7 @@ from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server.lock_queues import LockQueues
 from shardkv.server.reports.load_reports import LatencyMonitor
+from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
@@ -33,8 +34,10 @@ from shardkv.wire.kv.frames import (
     VERSION,
     FrameHeader,
     Limits,
+    MalformedFrame,
 )
 from shardkv.wire.kv.short_ttls import round_up_frame
+from shardkv.wire.kv.transactions import only_queries_status
 
 # The obstacles that keep a frame from entering the log unchanged. They are bits of a plain integer, because
 # `enum.Flag` is too slow for the hot path.
@@ -48,7 +51,7 @@ TOO_LATE = 64  # The frame would miss its callers' deadline.
 GUARDED = 128  # The frame may have to wait for a transaction's turn, and so must not be merged with others.
 
 
-class WritePath:
+class WritePath(Service):
     """Admits write frames, and proposes them to the log."""
 
     def __init__(
@@ -71,6 +74,24 @@ class WritePath:
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"kv.write": self._on_write, "shard.settle": self._on_settle}
+
+    async def stop(self) -> None:
+        await self.group_commit.stop()
+
+    async def _on_write(self, frame: bytes) -> bytes:
+        return self.ok_reply(await self.write(frame))
+
+    async def _on_settle(self, frame: bytes) -> bytes:
+        """Serve another group's query for the status of a transaction's participant. Such a caller may not
+        commit or abort a prepared participant.
+        """
+        frames.check_frame(frame, frames.WRITE, self._limits)
+        if not only_queries_status(frame):
+            raise MalformedFrame("another group may only query the status of a transaction's participant")
+        return ok_reply(await self.resolve(frame))
 
     async def write(self, frame: bytes) -> bytes:
         """Commit and apply a write frame, and return the reply. Raises MalformedFrame, RaftError."""

@@ -1,0 +1,50 @@
+"""What a controller needs from the process that hosts it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from shardkv.shardctrler import nodes_pb2
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.status import ReplicaStatus, Throttling
+
+
+class ControllerHost(Protocol):
+    """`shardkv/process/controller_process.py::ControllerProcess` implements this. The simulator has its own.
+
+    A server does not call its host from its constructor, so the host may be the object that creates it.
+    """
+
+    def status(self) -> ReplicaStatus:
+        """The process's fields of the status, such as its version and its connections."""
+
+    def throttled(self) -> list[Throttling]:
+        """The callers that this process's quotas throttle."""
+
+    async def preflight(self, request: pb.AdminRequest) -> str:
+        """Raise AdminRejection if the request could do harm. Otherwise return a warning, which may be empty."""
+
+    async def record_backup(self, payload: bytes) -> None:
+        """Record that a backup was made. Raises ValueError if the payload is malformed."""
+
+    def on_node_event(self, event: nodes_pb2.NodeEvent) -> None:
+        """Take note of a committed step of the nodes' planner."""
+
+    def on_accounts_current(self) -> None:
+        """Take note that `ControllerServer.accounts` is no longer None."""
+
+    def seal_accounts(self, accounts: bytes) -> bytes:
+        """Encrypt the encoded accounts before they are sent, if the connection does not."""
+
+    def unseal_accounts(self, sealed: bytes) -> bytes:
+        """Decrypt a group's copy of the accounts. Raises ValueError."""
+
+    def secrets(self) -> Iterable[str]:
+        """The cluster secrets that this process has now."""
+
+    async def renew_secret(self) -> bytes:
+        """Rotate the secret at all processes, and return the reply to `ctl.renew_secret`."""
+
+    async def handle_secret_step(self, payload: bytes) -> bytes:
+        """Reply to one step of a secret rotation (`wire/security/secret_rotation.py`)."""

@@ -1,0 +1,128 @@
+"""The assembly of a process that hosts one controller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from shardkv.access.accounts import ACCOUNTS
+from shardkv.gateway.controller import ControllerService
+from shardkv.gateway.health import CONTROLLER
+from shardkv.observe.backup_times import BackupTimes
+from shardkv.observe.metrics import placement_metrics
+from shardkv.observe.overview import Overview, fetch_overview
+from shardkv.process.frontend import Frontend, GrpcServices
+from shardkv.process.preflight import PreflightChecks
+from shardkv.process.problem_metrics import ProblemExporter
+from shardkv.process.resources import Resources
+from shardkv.process.secret_renewal import renew
+from shardkv.process.server_process import ServerProcess
+from shardkv.process.users import ControllerUsers
+from shardkv.process.wiring import build_controller_server
+from shardkv.raft.replica import Replica, voters
+from shardkv.shardctrler import nodes_pb2
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.server import ControllerServer
+from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
+from shardkv.wire.security.sealing import seal, unseal
+from shardkv.wire.security.secret_rotation import reject_rotation
+from shardkv.wire.status import ReplicaStatus
+
+OVERVIEW_SECONDS = 2.0  # The timeout of the cluster overview, for a preflight check or for the metrics.
+
+
+class ControllerProcess(ServerProcess):
+    """Creates a `ControllerServer` with its access control, its preflight checks and its metrics. Implements
+    `ControllerHost`.
+    """
+
+    server: ControllerServer
+
+    def __init__(self, resources: Resources, replica: Replica) -> None:
+        super().__init__(resources, replica)
+        options, interfaces = resources.options, resources.interfaces
+        self._has_tls = options.tls is not None
+        self.server = server = build_controller_server(
+            replica, options.cluster, interfaces, resources.settings, host=self
+        )
+
+        users = ControllerUsers(
+            server,
+            options,
+            interfaces.directory,
+            resources.secrets,
+            self._audit,
+            on_change=self._recheck_logins,
+            # The grace lets an admin who has revoked its own certificate still get the reply.
+            revoke=partial(self._revoke, grace_seconds=REVOCATION_GRACE_SECONDS[0]),
+        )
+        self._authorizer = users.authorizer
+        self._tasks += users.tasks
+
+        self._backups = BackupTimes(options.data)
+        self._client = ControllerClient(server.controllers, resources.dialer, interfaces.rng)
+        self._preflight = PreflightChecks(server, resources.dialer, self._fetch_overview)
+        self._export_metrics()
+
+        self._frontend = Frontend(
+            resources,
+            server,
+            self._authorizer,
+            self._audit,
+            GrpcServices([CONTROLLER], self._add_grpc_services, max_servers=1),
+            batch_handler=None,
+            controls_nodes=lambda: bool(server.machine.nodes.founding),
+        )
+
+    def _export_metrics(self) -> None:
+        metrics, replica, nodes = self._resources.metrics, self._replica, self.server.nodes
+        metrics.export_backups(self._backups)
+        metrics.export(lambda: placement_metrics(replica, nodes.node_list()) if replica.is_leader else ())
+        problems = ProblemExporter(replica, partial(self._fetch_overview, with_sizes=False))
+        metrics.export(problems.gather)
+        self._tasks.append(asyncio.create_task(problems.diagnose_on_demand()))
+
+    def _add_grpc_services(self, grpc_server: Any) -> None:
+        service = ControllerService(self.server, self._has_tls, self._resources.dial_as)
+        ctl_grpc.add_ControllerServicer_to_server(service, grpc_server)
+
+    async def _fetch_overview(self, with_sizes: bool = True) -> Overview:
+        addresses = list(voters(self._replica))
+        return await fetch_overview(
+            self._client, self._resources.dialer, addresses, OVERVIEW_SECONDS, with_sizes=with_sizes
+        )
+
+    def _status_of_kind(self) -> ReplicaStatus:
+        return ReplicaStatus(backup_ms=self._backups.until_ms["backup"], backups=self._backups.status())
+
+    # ---- The rest of `ControllerHost`
+
+    async def preflight(self, request: pb.AdminRequest) -> str:
+        return await self._preflight.check(request)
+
+    async def record_backup(self, payload: bytes) -> None:
+        await self._backups.record(payload)
+
+    def on_node_event(self, event: nodes_pb2.NodeEvent) -> None:
+        self._audit.record("admin", who=event.user, what=event.what, allowed=True, why=event.reason)
+
+    def on_accounts_current(self) -> None:
+        self._recheck_logins()
+
+    def seal_accounts(self, accounts: bytes) -> bytes:
+        return accounts if self._has_tls else seal(self._resources.secrets, ACCOUNTS, accounts)
+
+    def unseal_accounts(self, sealed: bytes) -> bytes:
+        return sealed if self._has_tls else unseal(self._resources.secrets, ACCOUNTS, sealed)
+
+    def secrets(self) -> Iterable[str]:
+        return self._resources.secrets
+
+    async def renew_secret(self) -> bytes:
+        if self._rotation is None:
+            return await reject_rotation(b"")
+        return await renew(self._rotation, self.server, self._resources.dialer, self._resources.options.address)

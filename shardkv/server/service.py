@@ -1,0 +1,36 @@
+"""The interface between a replica's dispatcher (`group.py`) and each of its services."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from shardkv.shardctrler.visibility import KeyVisibility
+from shardkv.wire.status import ReplicaStatus
+
+# A handler maps the payload of a call to its whole reply, which begins with a `Code`. It may also raise
+# MalformedFrame, DecodeError, ValueError, ViewGone or RaftError, which the dispatcher turns into rejections.
+CallHandler = Callable[[bytes], Awaitable[bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class StatusRequest:
+    """What the caller of `kv.status` wants, and what it may see."""
+
+    with_sizes: bool  # Whether to include the figures that a leader must read its engine for.
+    visibility: KeyVisibility
+
+
+class Service:
+    """One feature of a group's replica. A subclass overrides only the methods that it needs."""
+
+    def handlers(self) -> dict[str, CallHandler]:
+        """The calls that this service serves, by method. Each needs a row in `wire/calls.py::TABLE`."""
+        return {}
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        """The fields that this service adds to the replica's status."""
+        return ReplicaStatus()
+
+    async def stop(self) -> None:
+        """End this service's tasks, timers and waiting calls."""

@@ -1,0 +1,89 @@
+"""The hosts of simulated servers. A simulated process has no secret file, quotas, listeners or CPU."""
+
+from contextlib import contextmanager
+from functools import partial
+from unittest import mock
+
+from shardkv.server.group import GroupServer
+from shardkv.wire.security.secret_rotation import reject_rotation
+from shardkv.wire.status import ReplicaStatus
+
+
+class SimHost:
+    def status(self):
+        return ReplicaStatus()
+
+    def throttled(self):
+        return []
+
+    async def handle_secret_step(self, payload):
+        return await reject_rotation(payload)
+
+
+class SimGroupHost(SimHost):
+    """Implements `GroupHost`."""
+
+    users = None  # It is a `GroupUsers` in a world whose groups fetch the users.
+
+    def users_version(self):
+        return self.users.version() if self.users is not None else None
+
+    def users_copy(self):
+        return self.users.sealed_copy() if self.users is not None else b""
+
+    def sample_cpu(self):
+        return 0, 0, 0
+
+
+class SimControllerHost(SimHost):
+    """Implements `ControllerHost`. It allows every admin request."""
+
+    async def preflight(self, request):
+        return ""
+
+    async def record_backup(self, payload):
+        pass
+
+    def on_node_event(self, event):
+        pass
+
+    def on_accounts_current(self):
+        pass
+
+    def seal_accounts(self, accounts):
+        return accounts
+
+    def unseal_accounts(self, sealed):
+        return sealed
+
+    def secrets(self):
+        return ()
+
+    async def renew_secret(self):
+        return await reject_rotation(b"")
+
+
+def service_of(server, kind):
+    (service,) = [each for each in server.services if isinstance(each, kind)]
+    return service
+
+
+@contextmanager
+def group_handler(method, replacement):
+    """Replace a handler at all groups' servers, including those that start meanwhile.
+
+    `replacement` gets the real handler, the server and the payload. If it is None, the call is unknown.
+    """
+
+    def get_handlers(server):
+        handlers = dict(vars(server)["handlers"])
+        real = handlers.pop(method)
+        if replacement is not None:
+            handlers[method] = partial(replacement, real, server)
+        return handlers
+
+    def set_handlers(server, handlers):
+        vars(server)["handlers"] = handlers
+
+    with mock.patch.object(GroupServer, "handlers", property(get_handlers, set_handlers), create=True):
+        yield
