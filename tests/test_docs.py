@@ -23,7 +23,7 @@ from shardkv.state.ownership import TRANSITIONS
 from tests.check.sources import sources
 
 ROOT = Path(__file__).parent.parent
-DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "examples/README.md"])
+DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "examples/README.md"])
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
 FILE = re.compile(r"`((?:raft|shardctrler|shardkv|client|tests|bench|docs|proto)/[\w./-]+\.\w+)`")

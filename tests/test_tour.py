@@ -49,6 +49,7 @@ def test_a_chapter_has_a_scenario_to_run(chapter) -> None:
     assert names and set(names) <= BY_NAME.keys()
 
 
+@pytest.mark.smoke
 @each_chapter
 def test_the_patch_of_a_chapter_applies(chapter) -> None:
     (planting,) = PLANTING.finditer(chapter.read_text())
