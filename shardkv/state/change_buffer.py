@@ -71,7 +71,8 @@ ShardEvent = ShardArrived | ShardLeft | RangeRestored
 BufferItem = tuple[Any, ...]
 # The number of fields before the event or the keys.
 HEADER_FIELDS = 5
-_index_of = itemgetter(0)
+INDEX, TIME, SIZE = range(3)  # The positions of the first three.
+_index_of = itemgetter(INDEX)  # This also works for the elements of `ChangeBuffer._terms`.
 
 
 @dataclass(slots=True)
@@ -94,14 +95,17 @@ class ChangeBuffer:
         self.base = self.last = applied.index  # The buffer covers the entries after `base`, through `last`.
         self._terms = [(applied.index, applied.term)]  # Each term, with its first index that matters here.
         self._items: list[BufferItem] = []
-        self._arrivals: dict[tuple[ShardId, int], Index] = {}
-        self._bytes, self._evicts = 0, True
+        self._arrivals: dict[tuple[ShardId, int], Index] = {}  # The keys are (shard, epoch).
+        self._bytes = 0  # The total size of the items.
+        self._evicts = True  # A page of the change log must keep all its items.
 
     @classmethod
     def for_page(cls, base: Index, last: Index, terms: list[tuple[Index, Term]]) -> ChangeBuffer:
         """An empty buffer for a page of the change log."""
         buffer = cls(SnapshotMeta(base, 0))
-        buffer.last, buffer._terms, buffer._evicts = last, terms, False
+        buffer.last = last
+        buffer._terms = terms
+        buffer._evicts = False
         return buffer
 
     # ---- Appending, for the state machine
@@ -133,7 +137,7 @@ class ChangeBuffer:
 
     def _add(self, item: BufferItem) -> None:
         self._items.append(item)
-        self._bytes += item[2]
+        self._bytes += item[SIZE]
         if self._bytes > MAX_BUFFER_BYTES and self._evicts:
             self._evict()
 
@@ -149,21 +153,25 @@ class ChangeBuffer:
     def _evict(self) -> None:
         size = count = 0
         while size < MAX_BUFFER_BYTES // EVICTION_DIVISOR:
-            size += self._items[count][2]
+            size += self._items[count][SIZE]
             count += 1
-        self.base = self._items[count - 1][0]
+        self.base = self._items[count - 1][INDEX]
         # An entry may have several items, which must be evicted together.
         count = bisect_right(self._items, self.base, key=_index_of)
-        self._bytes -= sum(item[2] for item in self._items[:count])
+        self._bytes -= sum(item[SIZE] for item in self._items[:count])
         del self._items[:count]
         self._arrivals = {migration: index for migration, index in self._arrivals.items() if index > self.base}
-        del self._terms[: bisect_right(self._terms, self.base, key=_index_of) - 1]
+        del self._terms[: self._position_of_term(self.base)]  # A watcher may still resume after `base`.
+
+    def _position_of_term(self, index: Index) -> int:
+        """The position in `_terms` of the term of this entry, which is the last that began at or before it."""
+        return bisect_right(self._terms, index, key=_index_of) - 1
 
     # ---- Reading, for watches
 
     def window_ms(self, now_ms: int) -> int:
         """The age of the oldest item, by the group's clock."""
-        return max(0, now_ms - self._items[0][1]) if self._items else 0
+        return max(0, now_ms - self._items[0][TIME]) if self._items else 0
 
     @property
     def is_full(self) -> bool:
@@ -171,11 +179,13 @@ class ChangeBuffer:
         return self._bytes > MAX_BUFFER_BYTES - 2 * MAX_BUFFER_BYTES // EVICTION_DIVISOR
 
     def term_of(self, index: Index) -> Term:
-        return self._terms[bisect_right(self._terms, index, key=_index_of) - 1][1]
+        _, term = self._terms[self._position_of_term(index)]
+        return term
 
     def arrival_index(self, shard: ShardId, epoch: int) -> Index:
         """The index of the entry that completed the shard's migration to this group. Raises ChangesGone."""
-        if (index := self._arrivals.get((shard, epoch))) is None:
+        index = self._arrivals.get((shard, epoch))
+        if index is None:
             raise ChangesGone
         return index
 
@@ -198,15 +208,19 @@ class ChangeBuffer:
         if not self.base <= after <= self.last:
             raise ChangesGone
         found = ChangePage(self.last, list(ranges), [], [])
-        changes, size = found.changes, 0
+        changes = found.changes
+        size = 0
         for at in range(bisect_right(self._items, after, key=_index_of), len(self._items)):
             item = self._items[at]
-            index, first_field = item[0], item[HEADER_FIELDS]
-            if changes and index != changes[-1][0] and (size > max_bytes or index > self._end_of_term(changes)):
+            index = item[INDEX]
+            begins_next_entry = changes and index != changes[-1][0]
+            if begins_next_entry and (size > max_bytes or index > self._end_of_term(changes)):
                 found.upto = index - 1
                 break
+            first_field = item[HEADER_FIELDS]  # This is a written key, or else a shard event.
             if isinstance(first_field, bytes):
-                size += _add_changes(found, item, delivered if index == after + 1 else 0, with_previous)
+                skipped = delivered if index == after + 1 else 0
+                size += _add_changes(found, item, skipped, with_previous)
             elif not isinstance(first_field, ShardArrived):
                 found.ranges, removed = partition_ranges(found.ranges, first_field)
                 found.ended += [(span, first_field) for span in removed]
@@ -221,17 +235,24 @@ class ChangeBuffer:
 
     def _end_of_term(self, changes: Sequence[Change]) -> Index:
         """The last entry of the term in which the last of these changes was made."""
-        following = bisect_right(self._terms, changes[-1][0], key=_index_of)
-        return min(self._terms[following][0] - 1, self.last) if following < len(self._terms) else self.last
+        last_index, _, _ = changes[-1]
+        following = bisect_right(self._terms, last_index, key=_index_of)
+        if following == len(self._terms):
+            return self.last
+        next_term_start, _ = self._terms[following]
+        return min(next_term_start - 1, self.last)  # A page may end before the next term of the log begins.
 
     def summary_after(self, after: Index) -> ChangeSummary:
         """The keys and shard events of all entries after that one. Raises ChangesGone."""
         if after < self.base:
             raise ChangesGone
-        keys, events = list[bytes](), list[ShardEvent]()
-        for item in self._items[bisect_right(self._items, after, key=_index_of) :]:
+        keys: list[bytes] = []
+        events: list[ShardEvent] = []
+        first = bisect_right(self._items, after, key=_index_of)
+        for item in self._items[first:]:
             if isinstance(item[HEADER_FIELDS], bytes):
-                keys += item[HEADER_FIELDS : (len(item) + HEADER_FIELDS) // 2]
+                values_at = (len(item) + HEADER_FIELDS) // 2  # There are as many values as keys.
+                keys += item[HEADER_FIELDS:values_at]
             else:
                 events.append(item[HEADER_FIELDS])
         keys.sort()
@@ -258,13 +279,13 @@ class ChangeSummary:
 
 def _add_changes(page: ChangePage, item: BufferItem, skipped: int, with_previous: bool) -> int:
     """Add an item's changes within the page's ranges, except for the first `skipped`. Returns their size."""
-    middle = (len(item) + HEADER_FIELDS) // 2
-    keys = item[HEADER_FIELDS:middle]
+    values_at = (len(item) + HEADER_FIELDS) // 2  # There are as many values as keys.
+    keys = item[HEADER_FIELDS:values_at]
     chosen = _positions_within(page.ranges, keys)[skipped:]
     if not chosen:
         return 0
     index, _, _, all_versions, all_previous = item[:HEADER_FIELDS]
-    changes = [(index, keys[at], item[middle + at]) for at in chosen]
+    changes = [(index, keys[at], item[values_at + at]) for at in chosen]
     versions = [all_versions[at] for at in chosen] if all_versions else [0] * len(chosen)
     known = all_previous or {}
     previous = [known.get(version, UNKNOWN_PREVIOUS) for version in versions] if with_previous else []
@@ -275,7 +296,8 @@ def _add_changes(page: ChangePage, item: BufferItem, skipped: int, with_previous
 
 
 def size_of(changes: Sequence[Change], previous: Sequence[bytes]) -> int:
-    return sum([len(key) + len(value or b"") for _, key, value in changes]) + sum(map(len, previous))
+    change_bytes = sum([len(key) + len(value or b"") for _, key, value in changes])
+    return change_bytes + sum(map(len, previous))
 
 
 def _positions_within(ranges: Sequence[Span], keys: Sequence[bytes]) -> list[int]:
@@ -284,23 +306,26 @@ def _positions_within(ranges: Sequence[Span], keys: Sequence[bytes]) -> list[int
         ((low, high),) = ranges
         return [at for at, key in enumerate(keys) if low <= key and (not high or key < high)]
     starts = [start for start, _ in ranges]
-    return [
-        at
-        for at, key in enumerate(keys)
-        if (following := bisect_right(starts, key)) and inside(key, *ranges[following - 1])
-    ]
+    positions = []
+    for at, key in enumerate(keys):
+        following = bisect_right(starts, key)  # Only the range before this one can contain the key.
+        if following and inside(key, *ranges[following - 1]):
+            positions.append(at)
+    return positions
 
 
 def partition_ranges(ranges: Iterable[Span], hole: KeyRange) -> tuple[list[Span], list[Span]]:
     """Split the ranges into their pieces outside `hole` and their pieces inside it."""
-    remaining, removed = list[Span](), list[Span]()
+    remaining: list[Span] = []
+    removed: list[Span] = []
     for start, end in ranges:
         if not hole.overlaps(RangeRestored(start, end)):
             remaining.append((start, end))
             continue
         if start < hole.start:
             remaining.append((start, hole.start))
-        removed.append((max(start, hole.start), min(filter(None, (end, hole.end)), default=b"")))
+        removed_end = min(filter(None, (end, hole.end)), default=b"")  # An empty end is open.
+        removed.append((max(start, hole.start), removed_end))
         if hole.end and inside(hole.end, start, end):
             remaining.append((hole.end, end))
     return remaining, removed

@@ -56,7 +56,8 @@ def put_items(reply: pb.PullReply, items: Items, level: int) -> list[bytes]:
 
 def items_of(chunk: pb.PullReply | pb.Install) -> Items:
     """The items of a chunk, in either encoding. Raises MalformedFrame."""
-    if not (page := chunk.page):
+    page = chunk.page  # Each access to this field copies it.
+    if not page:
         return {item.key: None if item.absent else item.value for item in chunk.items}
     items: Items = dict(unpack_page(page)[2])
     items.update(dict.fromkeys(chunk.gone))

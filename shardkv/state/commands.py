@@ -51,8 +51,10 @@ def with_elapsed(head: bytes, command: bytes, elapsed_ms: int) -> tuple[bytes, .
     kind = (head or command)[0]
     if kind == FRAME:
         if not head:
-            head, command = command[: FRAME_HEADER.size], command[FRAME_HEADER.size :]
-        return frame_head(FRAME_HEADER.unpack(head)[1] | HAS_ELAPSED), command, ELAPSED.pack(elapsed_ms)
+            head = command[: FRAME_HEADER.size]
+            command = command[FRAME_HEADER.size :]
+        _, max_value = FRAME_HEADER.unpack(head)
+        return frame_head(max_value | HAS_ELAPSED), command, ELAPSED.pack(elapsed_ms)
     if kind not in PROTOBUF_KINDS:
         return None
     return head, command, pb.Elapsed(elapsed_ms=elapsed_ms).SerializeToString()

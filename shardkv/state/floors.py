@@ -17,19 +17,27 @@ def uniform_floors(floor: int) -> Floors:
 
 
 def floor_at(floors: Floors, key: bytes) -> int:
-    return floors[bisect_right(floors, key, key=itemgetter(0)) - 1][1]
+    following = bisect_right(floors, key, key=itemgetter(0))
+    _, floor = floors[following - 1]
+    return floor
 
 
 def split_floors(floors: Floors, at: bytes) -> tuple[Floors, Floors]:
     """The floors of the keys below `at`, and those of the other keys."""
     if not floors:
         return (), ()
-    below, above = [each for each in floors if each[0] < at], [each for each in floors if each[0] > at]
-    return tuple(below), (*uniform_floors(floor_at(floors, at)), *above)
+    below = tuple((start, floor) for start, floor in floors if start < at)
+    above = tuple((start, floor) for start, floor in floors if start > at)
+    # The upper half begins with the floor that applies at the split key.
+    return below, uniform_floors(floor_at(floors, at)) + above
 
 
 def join_floors(below: Floors, above: Floors, at: bytes) -> Floors:
     """The inverse of `split_floors`."""
-    if not above or below[-1][1] == above[0][1]:
+    if not above:
+        return below
+    _, floor_before = below[-1]
+    _, floor_after = above[0]
+    if floor_before == floor_after:  # The two ranges that meet at the boundary become one.
         return below + above[1:]
-    return (*below, (at, above[0][1]), *above[1:])
+    return (*below, (at, floor_after), *above[1:])

@@ -56,7 +56,8 @@ class Locks:
         except MalformedFrame:
             return BAD_OPERATION
         if not token or self._expiry.fencing_tokens([key]) != [token]:
-            self.failed_renewals += kind == RENEW
+            if kind == RENEW:
+                self.failed_renewals += 1
             return NOT_FOUND if self._batch.get(layout.data_key(key)) is None else CAS_FAILED
         if ttl_ms:
             self._expiry.set(descriptor, (key,), (ttl_ms,), (token,))
@@ -83,9 +84,8 @@ class Locks:
     def count_held(self) -> int:
         """The number of held keys, for monitoring. It is too high for a while after a shard migrates away."""
         end = layout.timer_key(0, b"", False)  # The timers of all held keys sort before this.
-        return len(
-            self._batch.first(layout.timer_key(self._expiry.counted_ms, b"", True), end, MAX_COUNTED_LOCKS)
-        )
+        start = layout.timer_key(self._expiry.counted_ms, b"", True)
+        return len(self._batch.first(start, end, MAX_COUNTED_LOCKS))
 
     @property
     def token_bound(self) -> int:
@@ -103,7 +103,8 @@ class Locks:
     def skip_unknown_tokens(self, level: int, wall_ms: int, min_skip: int = MIN_SKIP) -> None:
         """Skip the tokens that may have been issued but are unknown here. `wall_ms` is the log entry's time."""
         if level >= Feature.TOKEN_CEILING.level:
-            self.advance_token(token_above(self.token_bound, 0, max(wall_ms, self._clock.now_ms), min_skip))
+            now_ms = max(wall_ms, self._clock.now_ms)
+            self.advance_token(token_above(self.token_bound, passed_ms=0, wall_ms=now_ms, min_skip=min_skip))
         elif level >= Feature.TTLS.level:  # These levels skip a month ahead of the clock instead.
             self.advance_token(max(self.last_token, self._clock.now_ms * 1000 + MONTH_US) + HOUR_US)
 

@@ -38,27 +38,34 @@ def items_of_operation(kind: int, key: bytes, value: bytes, any_ttls: bool) -> l
     """The items that one operation reads. `any_ttls` is `Expiry.any_ttls`."""
     if kind in _NO_POINT_READS:
         return []
-    keys = read = [key]
+    used_keys = read_keys = [key]
     try:
         if kind in KINDS_WITH_BODY:
             body = unpack(packed_body_of(kind, value))
-            keys, is_blind = body.keys, kind in (TRANSACT, PREPARE)
-            read = [name for name, _ in body.expected] + [start for start, _, _ in body.ranges]
-            read += [name for write, name, _ in body.writes if write != PUT or not is_blind]
+            used_keys = body.keys
+            read_keys = [name for name, _ in body.expected] + [start for start, _, _ in body.ranges]
+            # The full formats return a result for each write, and so read the keys that they put, too.
+            has_blind_puts = kind in (TRANSACT, PREPARE)
+            read_keys += [name for write, name, _ in body.writes if write != PUT or not has_blind_puts]
         elif kind == PUT or (kind == WITH_TTL and unpack_with_ttl(value)[1] == PUT):
-            read = []
+            read_keys = []
     except MalformedFrame:
         return []
-    items = list(map(layout.data_key, read))
-    return items + list(map(layout.expiry_key, keys)) if any_ttls and kind != GET else items
+    items = list(map(layout.data_key, read_keys))
+    if any_ttls and kind != GET:  # Even a put reads the key's expiry entry, to replace it.
+        items += map(layout.expiry_key, used_keys)
+    return items
 
 
 def items_of_section(section: Section, any_ttls: bool, start: int = 0, stop: int | None = None) -> list[bytes]:
     """The items that the section's operations from `start` to `stop` read, without its session entry."""
-    kinds, keys = section.kinds[start:stop], section.keys[start:stop]
-    if kinds.count(GET) == len(kinds) or (kinds.count(TTL) == len(kinds) and not any_ttls):
+    kinds = section.kinds[start:stop]
+    keys = section.keys[start:stop]
+    # Most sections have only one kind, and need no call for each operation.
+    count = len(kinds)
+    if kinds.count(GET) == count or (not any_ttls and kinds.count(TTL) == count):
         return [b"d" + key for key in keys]
-    if kinds.count(PUT) == len(kinds):
+    if kinds.count(PUT) == count:
         return [b"x" + key for key in keys] if any_ttls else []
     operations = zip(kinds, keys, section.values[start:stop], strict=True)
     return [item for operation in operations for item in items_of_operation(*operation, any_ttls)]
@@ -66,7 +73,9 @@ def items_of_section(section: Section, any_ttls: bool, start: int = 0, stop: int
 
 def sample_of_reads(sections: Iterable[Section], any_ttls: bool, start: int, count: int) -> Iterator[bytes]:
     """The items of one in `TRIAL_KEYS` of the `count` operations from `start` on."""
-    at, stop = start + TRIAL_KEYS, start + count  # Both count from the current section's first operation.
+    # Both positions count from the current section's first operation.
+    at = start + TRIAL_KEYS
+    stop = start + count
     for section in sections:
         kinds, keys = section.kinds, section.keys
         while at < len(keys):
@@ -77,7 +86,8 @@ def sample_of_reads(sections: Iterable[Section], any_ttls: bool, start: int, cou
             else:
                 yield from items_of_operation(kinds[at], keys[at], section.values[at], any_ttls)[::ITEM_STRIDE]
             at += TRIAL_KEYS
-        at, stop = at - len(keys), stop - len(keys)
+        at -= len(keys)
+        stop -= len(keys)
 
 
 class WriteSampler:
@@ -93,29 +103,47 @@ class WriteSampler:
     ) -> Iterator[bytes]:  # Hot path.
         """The sample of the frame that begins at `offset`. `check_frame` must have accepted it.
 
-        A put of a key with a `retained` prefix reads its previous value, for the change log.
+        A put of a key with a `retained` prefix reads its previous value, for the change log. For n operations,
+        a section has this layout (`wire/kv/frames.py`):
+
+            header | n kinds | n sequence numbers | n key lengths | n value lengths | each key and its value
         """
-        sections, end = frames.FRAME.unpack_from(frame, offset)[3], offset + frames.FRAME.size
-        for _ in range(sections):
-            shard, session, _, count, size = frames.SECTION.unpack_from(frame, end)
-            kinds = end + frames.SECTION.size
-            end = kinds + count * frames.WRITE_BYTES + size
-            first = 0 if size >= SAMPLED_TRANSACTION_BYTES and frame[kinds] in KINDS_WITH_BODY else self._skip
+        section_count = frames.FRAME.unpack_from(frame, offset)[3]
+        end = offset + frames.FRAME.size  # The end of the previous section.
+        for _ in range(section_count):
+            shard, session, _, count, data_bytes = frames.SECTION.unpack_from(frame, end)
+            kinds_at = end + frames.SECTION.size
+            data_at = kinds_at + count * frames.WRITE_BYTES
+            end = data_at + data_bytes
+
+            # Find the first pick. The stride continues across sections and frames, however small they are.
+            has_large_transactions = (
+                data_bytes >= SAMPLED_TRANSACTION_BYTES and frame[kinds_at] in KINDS_WITH_BODY
+            )
+            first = 0 if has_large_transactions else self._skip
             if first >= count:
                 self._skip -= count
                 continue
             self._skip = (first - count) % TRIAL_KEYS
-            if not any_ttls and frame.count(PUT, kinds, kinds + count) == count:
+
+            # Without TTLs, a put reads nothing but its session entry, unless its key is retained.
+            if not any_ttls and frame.count(PUT, kinds_at, kinds_at + count) == count:
                 if count == 1:  # Such sections come from group commit, and each has a session of its own.
                     yield layout.session_key(shard, session)
                 if not retained:
                     continue
-            lengths = array("I", frame[end - size - LENGTHS_BYTES * count : end - size])
-            start, passed = end - size, 0
+
+            # `lengths[at]` is that of an operation's key, and `lengths[count + at]` that of its value.
+            lengths = array("I", frame[data_at - LENGTHS_BYTES * count : data_at])
+            previous_pick = 0
+            key_at = data_at
             for at in range(first, count, TRIAL_KEYS):
-                start += sum(lengths[passed:at]) + sum(lengths[count + passed : count + at])
-                middle, passed = start + lengths[at], at
-                key, value = frame[start:middle], frame[middle : middle + lengths[count + at]]
+                key_at += sum(lengths[previous_pick:at])
+                key_at += sum(lengths[count + previous_pick : count + at])
+                previous_pick = at
+                value_at = key_at + lengths[at]
+                key = frame[key_at:value_at]
+                value = frame[value_at : value_at + lengths[count + at]]
                 if key.startswith(retained):
                     yield layout.data_key(key)
-                yield from items_of_operation(frame[kinds + at], key, value, any_ttls)[::ITEM_STRIDE]
+                yield from items_of_operation(frame[kinds_at + at], key, value, any_ttls)[::ITEM_STRIDE]

@@ -27,19 +27,21 @@ class TableSizer:
     """The size of the next table for one group."""
 
     def __init__(self) -> None:
-        self.pages = 1
+        self.pages = 1  # The size that the next table should have.
         self._pages_in_flight = 0
 
     async def measure(self, pages: int, commit: Callable[[], Awaitable[T]]) -> T:
         """Commit a table of this many pages with `commit`, and size the next tables by its duration."""
         now = asyncio.get_running_loop().time
         self._pages_in_flight += pages
-        began, delivered = now(), self._pages_in_flight
+        delivered_pages = self._pages_in_flight  # The tables ahead of this one commit before it does.
+        began = now()
         try:
             result = await commit()
         finally:
             self._pages_in_flight -= pages
         seconds = now() - began
-        by_rate = int(delivered * COMMIT_SECONDS / seconds) if seconds else MAX_GROWTH * pages
-        self.pages = max(1, min(by_rate, MAX_GROWTH * pages))
+        max_pages = MAX_GROWTH * pages
+        pages_by_rate = int(delivered_pages * COMMIT_SECONDS / seconds) if seconds else max_pages
+        self.pages = max(1, min(pages_by_rate, max_pages))
         return result

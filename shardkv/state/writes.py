@@ -211,11 +211,13 @@ class FrameWriter:
             session_entry.add_empty(seqs)
             return frames.pack_results(bytes(len(seqs)), None)
         if are_new(section, WITH_TTL, seqs, session_entry, descriptor) and self.supports(WITH_TTL):
-            if (puts := unpack_puts(section.values, self._expiry.min_ttl_ms)) is None:
+            puts = unpack_puts(section.values, self._expiry.min_ttl_ms)
+            if puts is None:
                 return None
-            self._batch.write(section.keys, puts[1])
-            last = dict(zip(section.keys, puts[0], strict=True))
-            self._expiry.set(descriptor, list(last), last.values())
+            ttls_ms, values = puts
+            self._batch.write(section.keys, values)
+            last_ttl_ms = dict(zip(section.keys, ttls_ms, strict=True))  # A key may be put several times.
+            self._expiry.set(descriptor, list(last_ttl_ms), last_ttl_ms.values())
             session_entry.add_empty(seqs)
             return frames.pack_results(bytes(len(seqs)), None)
         if not self.supports(TRANSACT) or not are_new(section, TRANSACT, seqs, session_entry, descriptor):
