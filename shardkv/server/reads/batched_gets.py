@@ -44,13 +44,17 @@ class BatchedGets:
         get: Callable[[bytes, int, bytes], bytes],
     ) -> None:
         """`slots` limits all reads in progress. `get` returns the reply to a frame, given its shard and key."""
-        self._replica, self._limits, self._slots, self._get = replica, limits, slots, get
+        self._replica = replica
         self._machine = machine
-        self._waiting: list[_Get] = []
+        self._limits = limits
+        self._slots = slots
+        self._get = get
+        self._waiting: list[_Get] = []  # These wait for the next barrier.
         self._cold: deque[_Get] = deque()  # These have passed their barrier, and their prefetch has not begun.
+        # The groups of cold gets whose prefetch has begun, oldest first, each with the future of that.
         self._loading: deque[tuple[asyncio.Future[None] | None, deque[_Get]]] = deque()
-        self._cold_task: asyncio.Task[None] | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # This runs while `_waiting` has gets.
+        self._cold_task: asyncio.Task[None] | None = None  # This runs while `_loading` has groups.
         self.frames = self.barriers = 0  # The gets that were served, and their barriers, for metrics.
 
     def submit(self, frame: bytes, owner: str, on_result: OnResult) -> bool:  # Hot path: runs per frame.
@@ -75,7 +79,8 @@ class BatchedGets:
     async def _serve_waiting(self) -> None:
         try:
             while self._waiting:
-                batch, self._waiting = deque(self._waiting), []
+                batch = deque(self._waiting)
+                self._waiting = []
                 try:
                     await self._replica.read_barrier()
                     self.barriers += 1
@@ -101,20 +106,27 @@ class BatchedGets:
                     self._finish(batch, self._get(frame, shard, key))
 
     def _load_cold(self) -> None:
+        """Begin the prefetch of as many cold gets as may load at once."""
         while self._cold and len(self._loading) < MAX_LOADING_GROUPS:
-            group = deque(self._cold.popleft() for _ in range(min(len(self._cold), COLD_GROUP_GETS)))
-            loaded = self._machine.engine.prefetcher.load([b"d" + get[2] for get in group])
+            count = min(len(self._cold), COLD_GROUP_GETS)
+            group = deque(self._cold.popleft() for _ in range(count))
+            items = [b"d" + key for _, _, key, _, _ in group]
+            loaded = self._machine.engine.prefetcher.load(items)
             self._loading.append((loaded, group))
         if self._cold_task is None:
             self._cold_task = asyncio.get_running_loop().create_task(self._serve_cold())
 
     async def _serve_cold(self) -> None:
+        """Serve each group once it is loaded. If many are loaded already, yield after each time slice."""
         time = TimeSlice(self._replica.wall_ms)
         try:
             while self._loading:
                 loaded, group = self._loading[0]
-                if time.is_up() or (loaded is not None and not loaded.done()):
-                    await (asyncio.sleep(0) if loaded is None or loaded.done() else loaded)
+                if loaded is not None and not loaded.done():
+                    await loaded
+                    time = TimeSlice(self._replica.wall_ms)
+                elif time.is_up():
+                    await asyncio.sleep(0)
                     time = TimeSlice(self._replica.wall_ms)
                 self._loading.popleft()
                 self._load_cold()

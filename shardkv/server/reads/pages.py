@@ -82,7 +82,9 @@ def read_page(
         page, scanned = count_page(machine, descriptor, key, other_end, limit, time)
     else:
         page, scanned = scan_page(machine, descriptor, key, other_end, limit, max_bytes, flags, time)
-    return _page_of_entries(machine, descriptor, page) if flags == ENTRIES else page, scanned
+    if flags == ENTRIES:
+        page = _page_of_entries(machine, descriptor, page)
+    return page, scanned
 
 
 def wire_entries(
@@ -90,16 +92,18 @@ def wire_entries(
 ) -> list[WireEntry]:
     """The entry of each key, given its stored value."""
     expiry = machine.expiry
-    times = expiry.entries([key for key, _ in pairs])
-    return [
-        WireEntry(
-            value_in(stored, machine.has_versions),
-            ttl_ms=None if time is None else expiry.ttl_of(time),
-            is_lock=time is not None and bool(EXPIRY_ENTRY.unpack(time)[2]),
-            version=version_in(stored, key, descriptor) or None,
-        )
-        for (key, stored), time in zip(pairs, times, strict=True)
-    ]
+    expiry_entries = expiry.entries([key for key, _ in pairs])
+    found = []
+    for (key, stored), expiry_entry in zip(pairs, expiry_entries, strict=True):
+        ttl_ms = None
+        fencing_token = 0
+        if expiry_entry is not None:
+            ttl_ms = expiry.ttl_of(expiry_entry)
+            _, _, fencing_token = EXPIRY_ENTRY.unpack(expiry_entry)
+        value = value_in(stored, machine.has_versions)
+        version = version_in(stored, key, descriptor) or None
+        found.append(WireEntry(value, ttl_ms=ttl_ms, is_lock=fencing_token != 0, version=version))
+    return found
 
 
 def _page_of_entries(machine: PageSource, descriptor: ShardDescriptor, page: bytes) -> bytes:
@@ -126,14 +130,15 @@ def scan_page(
     """
     stop = min(filter(None, (end, descriptor.end)), default=b"")
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or TimeSlice()
+    max_bytes = min(max_bytes, SCAN_PAGE_BYTES)
+    time = time or TimeSlice()
     pairs: list[tuple[bytes, bytes]] = []
-    size, cursor = 0, stop
+    size = 0
     low, high = layout.data_range(start, stop)
     if flags & TTLS:
-        times = machine.engine.scan(*layout.expiry_range(start, stop), in_pieces=True)
+        expiry_entries = machine.engine.scan(*layout.expiry_range(start, stop), in_pieces=True)
         found: Iterable[tuple[bytes, bytes]] = (
-            (item, pack_ttl(machine.expiry.ttl_of(time))) for item, time in times
+            (item, pack_ttl(machine.expiry.ttl_of(entry))) for item, entry in expiry_entries
         )
     elif flags & KEYS_ONLY:
         found = ((key, b"") for key in machine.engine.keys(low, high, in_pieces=True))
@@ -142,15 +147,12 @@ def scan_page(
     strips_headers = machine.has_versions and flags != ENTRIES
     for key, stored in found:
         if len(pairs) >= limit or size >= max_bytes or time.is_up():
-            cursor = key[1:]
-            break
+            return frames.pack_page(False, key[1:], pairs), len(pairs)
         value = value_in(stored, strips_headers)
-        pairs.append((key[1:], value))
+        pairs.append((key[1:], value))  # The first byte is the engine's prefix.
         size += len(key) + len(value)
-    else:
-        if stop == end:
-            return frames.pack_page(True, b"", pairs), len(pairs)
-    return frames.pack_page(False, cursor, pairs), len(pairs)
+    is_last = stop == end  # Otherwise the range continues in the next shard.
+    return frames.pack_page(is_last, b"" if is_last else stop, pairs), len(pairs)
 
 
 def reverse_scan_page(
@@ -166,11 +168,14 @@ def reverse_scan_page(
     """Like `scan_page`, but in descending order from `end`. The cursor is the end of the remaining range."""
     first = max(start, descriptor.start)
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes, time = min(max_bytes, SCAN_PAGE_BYTES), time or TimeSlice()
+    max_bytes = min(max_bytes, SCAN_PAGE_BYTES)
+    time = time or TimeSlice()
     pairs: list[tuple[bytes, bytes]] = []
-    size, strips_headers = 0, machine.has_versions and flags != ENTRIES
+    size = 0
+    strips_headers = machine.has_versions and flags != ENTRIES
     low, high = layout.data_range(first, end)
-    for key, stored in machine.engine.scan_back(low, high, in_pieces=True) if low < high else ():
+    found = machine.engine.scan_back(low, high, in_pieces=True) if low < high else ()
+    for key, stored in found:
         if len(pairs) >= limit or size >= max_bytes or time.is_up():
             return frames.pack_page(False, pairs[-1][0], pairs), len(pairs)
         value = b"" if flags & KEYS_ONLY else value_in(stored, strips_headers)

@@ -10,7 +10,8 @@ others next, as if another group served them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from shardkv.raft.machine import STAMP, unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index
@@ -50,84 +51,127 @@ RETRY_RESULT = bytes([RETRY_COMPARISON])
 
 
 def validate_reads(machine: ShardMachine, request: bytes, log_after: LogAfter) -> tuple[int, bytes, int]:
-    """Validate a request's reads. Returns a status, the result and the bytes read. Raises MalformedFrame."""
+    """Validate a request's reads. Returns a status, the result and the bytes read. Raises MalformedFrame.
+
+    A first round compares the reads with the state. A second round names the log position of the first, and
+    asks whether one of the keys has been written since.
+    """
     since, packed = unpack_comparison(request)
+    is_second_round = since != NO_LOG_POSITION
     body = unpack(packed)
     if body.writes:
         raise MalformedFrame("a comparison must not have writes")
-    find, elsewhere, descriptors = machine.served_descriptor, list[int](), dict[int, ShardDescriptor]()
-    served = list[tuple[int, Body]]()  # Each read that this group serves, with its position in the request.
-    for at, each in enumerate(body.expected):
-        descriptor = find(each[0])
-        if descriptor is None:
-            elsewhere.append(at)
-        else:
-            served.append((at, Body((each,))))
-            descriptors[descriptor.shard] = descriptor
-    for at, found in enumerate(body.ranges, len(body.expected)):
-        descriptor = find(found[0] or FIRST_KEY)
-        if descriptor is None:
-            elsewhere.append(at)
-        elif descriptor.end and not (found[1] and found[1] <= descriptor.end):
-            return Status.OK, RETRY_RESULT, 0  # The range has been split since it was read.
-        else:
-            served.append((at, Body((), (found,))))
-            descriptors[descriptor.shard] = descriptor
+    reads = _sort_reads(machine, body)
+    if reads is None:
+        return Status.OK, RETRY_RESULT, 0
     local_reads = Body(
-        tuple(each for _, read in served for each in read.expected),
-        tuple(each for _, read in served for each in read.ranges),
+        tuple(each for _, read in reads.served for each in read.expected),
+        tuple(each for _, read in reads.served for each in read.ranges),
     )
-    if any(descriptor.restore_lock is not None for descriptor in descriptors.values()):
+    if any(descriptor.restore_lock is not None for descriptor in reads.shards.values()):
         return Status.RESTORING, b"", 0
-    for shard in descriptors:
-        lock_table = machine.participants.lock_table(shard)
-        if lock_table is not None and not (
-            lock_table.allows_read([key for key, _ in local_reads.expected])
-            and all(lock_table.allows_range_read(start, end) for start, end, _ in local_reads.ranges)
-        ):
-            return Status.LOCKED, b"", 0
+    if _is_locked(machine, reads.shards, local_reads):
+        return Status.LOCKED, b"", 0
+
     position = machine.incarnation, machine.applied.index
-    if since != NO_LOG_POSITION:
+    if is_second_round:
+        incarnation, index = since
         # A log position of another incarnation cannot be compared.
-        entries = log_after(since[1]) if since[0] == position[0] else None
+        entries = log_after(index) if incarnation == machine.incarnation else None
         if entries is None:
             return Status.OK, RETRY_RESULT, 0
-        is_written = writes_any(entries, local_reads)
+        log_bytes = sum(len(entry.data) for entry in entries)
+        if writes_any(entries, local_reads):
+            return Status.OK, RETRY_RESULT, log_bytes
         # A tick can only delete keys. The comparison below notices that, since no entry has written them again.
-        if is_written or not any(map(_is_tick, entries)):
-            result = RETRY_RESULT if is_written else pack_as_expected(position, elsewhere)
-            return Status.OK, result, sum(len(entry.data) for entry in entries)
-    engine, scanned = machine.engine, 0
+        if not any(map(_is_tick, entries)):
+            return Status.OK, pack_as_expected(position, reads.remaining), log_bytes
 
-    def get(key: bytes) -> bytes | None:
-        nonlocal scanned
-        value = value_in(engine.get(layout.data_key(key)), machine.has_versions)
-        scanned += len(value or b"")
-        return value
-
-    def walk(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        nonlocal scanned
-        for item, value in engine.scan(*layout.data_range(start, end), in_pieces=True):
-            scanned += len(item) + len(value)
-            yield item[1:], value_in(value, machine.has_versions)
-
+    state = _CountedReads(machine)
     time = TimeSlice(machine.now_ms, LONG_SLICE_MS)
     version_of = machine.version_of if machine.has_versions else None
-    for at, read in served:
-        # A second round cannot be continued, so a slow disk must not fail it. The first has cached its keys.
-        if scanned >= MAX_VALIDATION_BYTES or (since == NO_LOG_POSITION and time.is_up()):
-            if since != NO_LOG_POSITION:
-                return Status.OK, RETRY_RESULT, scanned
-            elsewhere.append(at)
-        elif (
-            verdict := evaluate(read, get, walk, 0, False, machine.expiry.deadline_version, version_of)
-        ).status:
-            return (
-                Status.OK,
-                bytes([NOT_AS_EXPECTED]) + verdict.key if since == NO_LOG_POSITION else RETRY_RESULT,
-                scanned,
-            )
-    return Status.OK, pack_as_expected(position, elsewhere), scanned
+    for at, read in reads.served:
+        is_too_large = state.read_bytes >= MAX_VALIDATION_BYTES
+        if is_second_round:
+            # It cannot be continued, so a slow disk must not fail it. The first round has cached its keys.
+            if is_too_large:
+                return Status.OK, RETRY_RESULT, state.read_bytes
+        elif is_too_large or time.is_up():
+            reads.remaining.append(at)
+            continue
+        outcome = evaluate(read, state.get, state.walk, 0, False, machine.expiry.deadline_version, version_of)
+        if outcome.status:  # Only `Status.OK` is 0.
+            result = RETRY_RESULT if is_second_round else bytes([NOT_AS_EXPECTED]) + outcome.key
+            return Status.OK, result, state.read_bytes
+    return Status.OK, pack_as_expected(position, reads.remaining), state.read_bytes
+
+
+class _SortedReads(NamedTuple):
+    """The reads of a request. Their positions count its keys first, and then its ranges."""
+
+    served: list[tuple[int, Body]]  # Each read that this group serves, with its position.
+    shards: dict[int, ShardDescriptor]  # The shards of those reads.
+    remaining: list[int]  # The positions of the reads that the reply does not cover.
+
+
+def _sort_reads(machine: ShardMachine, body: Body) -> _SortedReads | None:
+    """Find the reads that this group serves. None if a range has been split since it was read."""
+    served: list[tuple[int, Body]] = []
+    shards: dict[int, ShardDescriptor] = {}
+    remaining: list[int] = []
+    for at, expectation in enumerate(body.expected):
+        key, _ = expectation
+        descriptor = machine.served_descriptor(key)
+        if descriptor is None:
+            remaining.append(at)
+        else:
+            served.append((at, Body((expectation,))))
+            shards[descriptor.shard] = descriptor
+    for at, read_range in enumerate(body.ranges, len(body.expected)):
+        start, end, _ = read_range
+        descriptor = machine.served_descriptor(start or FIRST_KEY)
+        if descriptor is None:
+            remaining.append(at)
+        elif descriptor.end and (not end or end > descriptor.end):  # An empty end is open.
+            return None
+        else:
+            served.append((at, Body((), (read_range,))))
+            shards[descriptor.shard] = descriptor
+    return _SortedReads(served, shards, remaining)
+
+
+def _is_locked(machine: ShardMachine, shards: Iterable[int], reads: Body) -> bool:
+    """Whether a prepared transaction in one of these shards may be about to write what was read."""
+    for shard in shards:
+        lock_table = machine.participants.lock_table(shard)
+        if lock_table is None:
+            continue
+        if not lock_table.allows_read([key for key, _ in reads.expected]):
+            return True
+        if not all(lock_table.allows_range_read(start, end) for start, end, _ in reads.ranges):
+            return True
+    return False
+
+
+class _CountedReads:
+    """Reads the applied state for `evaluate`, and counts the bytes."""
+
+    __slots__ = ("_engine", "_has_versions", "read_bytes")
+
+    def __init__(self, machine: ShardMachine) -> None:
+        self._engine = machine.engine
+        self._has_versions = machine.has_versions
+        self.read_bytes = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        value = value_in(self._engine.get(layout.data_key(key)), self._has_versions)
+        self.read_bytes += len(value or b"")
+        return value
+
+    def walk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for item, stored in self._engine.scan(*layout.data_range(start, end), in_pieces=True):
+            self.read_bytes += len(item) + len(stored)
+            yield item[1:], value_in(stored, self._has_versions)
 
 
 def _is_tick(entry: Entry) -> bool:
@@ -156,9 +200,9 @@ def writes_any(entries: Sequence[Entry], body: Body) -> bool:
                 if kind in (SETTLE, ABANDON):
                     continue
                 written = _written(kind, value) if kind in KINDS_WITH_BODY else [key]
-                if not keys.isdisjoint(written) or any(
-                    inside(each, start, end) for start, end, _ in body.ranges for each in written
-                ):
+                if not keys.isdisjoint(written):
+                    return True
+                if any(inside(each, start, end) for start, end, _ in body.ranges for each in written):
                     return True
     return False
 

@@ -73,10 +73,15 @@ class Admission:
         self._accepts_all = not any(map(any, self._statuses))
         self.frame: bytes | None = None
         """The frame with the accepted operations, or None if all are rejected."""
-        judged = zip(sections, self._statuses, strict=True)
         if self._accepts_all and header.version <= version:
             self.frame = frame
-        elif accepted := [_without_rejected(*each) for each in judged if ACCEPTED in each[1]]:
+            return
+        accepted = [
+            _without_rejected(section, statuses)
+            for section, statuses in zip(sections, self._statuses, strict=True)
+            if ACCEPTED in statuses
+        ]
+        if accepted:
             version = min(header.version, version)
             self.frame = frames.pack_frame(
                 header.kind, header.config_num, header.issued_ms, accepted, header.max_seen_ms, version
@@ -84,7 +89,8 @@ class Admission:
 
     def reject_conditions(self) -> None:
         """Make the rejections of conditions on versions final. From level 1 on, only they are `NOT_YET`."""
-        postponed, final = bytes([Status.NOT_YET]), bytes([Status.NO_VERSIONS])
+        postponed = bytes([Status.NOT_YET])
+        final = bytes([Status.NO_VERSIONS])
         self._statuses = [statuses.replace(postponed, final) for statuses in self._statuses]
 
     def reply(
@@ -141,7 +147,7 @@ def _admission_statuses(
         elif MAX_KIND_BY_VERSION[version] < kind <= MAX_KIND_BY_VERSION[VERSION] or (
             version < KEY_VERSIONS_VERSION and needs_versions(kind, value)
         ):
-            statuses.append(Status.NOT_YET)
+            statuses.append(Status.NOT_YET)  # This release supports it, but the group's feature level does not.
         elif len(key) > limits.key_bytes or (frame_kind != READ and not key):
             statuses.append(Status.KEY_SIZE)
         elif len(value) > limits.value_bytes and _value_bytes(kind, value) > limits.value_bytes:
@@ -184,8 +190,10 @@ def _value_bytes(kind: int, value: bytes) -> int:
 
 
 def _has_long_key(kind: int, value: bytes, limits: Limits) -> bool:
+    if len(value) <= limits.key_bytes:  # A short body needs no parsing.
+        return False
     try:
-        return len(value) > limits.key_bytes and longest_key(packed_body_of(kind, value)) > limits.key_bytes
+        return longest_key(packed_body_of(kind, value)) > limits.key_bytes
     except MalformedFrame:
         return False  # `apply` rejects it as malformed.
 

@@ -29,7 +29,7 @@ class WriteBacklog:
     def __init__(self) -> None:
         # For each waiting write, oldest first: its start time, its bytes, and its bytes plus those ahead of it.
         self._waiting: dict[int, tuple[float, int, int]] = {}
-        self._next = 0
+        self._next = 0  # The number of the newest write.
         self._late_since = 0.0  # Since when the oldest write has been late, or 0 if it is not.
         self._bytes = 0  # The bytes of all waiting writes.
         # The bytes of further writes that wait in group commit, and have not entered yet.
@@ -37,7 +37,7 @@ class WriteBacklog:
         self._min_latency = 0.0  # The shortest recent latency of a write that found the queue empty.
         self._last_queue_bytes = 1  # The bytes of the last completed write plus those that were ahead of it.
         self._last_delay = 0.0  # That write's queueing delay: its latency above the minimum.
-        self._done_at = 0.0
+        self._done_at = 0.0  # When that write completed.
         # `BaseLatencyMonitor` sets these, in seconds.
         self.base_latency = 0.0
         self.apply_seconds_per_byte = 0.0
@@ -59,13 +59,12 @@ class WriteBacklog:
         self._bytes -= size
         if now:
             latency = now - began
-            if queue_bytes == size:
+            if queue_bytes == size:  # It found the queue empty.
                 self._min_latency = update_min_rtt(self._min_latency, latency)
-            self._last_queue_bytes, self._last_delay, self._done_at = (
-                queue_bytes,
-                max(0.0, latency - max(self._min_latency, self.base_latency)),
-                now,
-            )
+            unloaded_latency = max(self._min_latency, self.base_latency)
+            self._last_delay = max(0.0, latency - unloaded_latency)
+            self._last_queue_bytes = queue_bytes
+            self._done_at = now
 
     def predicted_latency(self, now: float, size: int) -> float:  # Hot path: runs per frame.
         """Predict a new write's latency from the last completed one. Returns 0 if it is unknown or short."""
@@ -76,14 +75,17 @@ class WriteBacklog:
             work_seconds = costly_bytes * self.apply_seconds_per_byte
             if work_seconds > LATE_SECONDS:
                 return self.base_latency + work_seconds
-        if not ahead or now - self._done_at > self._last_delay:
+        if not ahead or now - self._done_at > self._last_delay:  # There is no queue, or no recent sample.
             return 0.0
-        delay = DELAY_MARGIN * self._last_delay * min(MAX_DELAY_GROWTH, (ahead + size) / self._last_queue_bytes)
-        return max(self._min_latency, self.base_latency) + delay if delay > NEGLIGIBLE_DELAY_SECONDS else 0.0
+        queue_growth = min(MAX_DELAY_GROWTH, (ahead + size) / self._last_queue_bytes)
+        delay = DELAY_MARGIN * self._last_delay * queue_growth
+        if delay <= NEGLIGIBLE_DELAY_SECONDS:
+            return 0.0
+        return max(self._min_latency, self.base_latency) + delay
 
     def sustained_delay(self, now: float) -> float:  # Hot path: runs per frame.
         """How long the oldest write has waited, or 0 unless writes have been late long enough to shed load."""
-        for oldest, _, _ in self._waiting.values():
+        for oldest, _, _ in self._waiting.values():  # This loop looks only at the first write.
             if now - oldest > self.base_latency + LATE_SECONDS:
                 self._late_since = self._late_since or now
                 return now - oldest if now - self._late_since > LATE_SECONDS else 0.0

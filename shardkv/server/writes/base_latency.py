@@ -49,11 +49,12 @@ class _StageTimer:
     """Times how long entries take to pass one index of the log, such as the commit index."""
 
     def __init__(self, passed_index: Callable[[], Index], bytes_per_second: float) -> None:
-        self._passed_index, self._bytes_per_second = passed_index, bytes_per_second
+        self._passed_index = passed_index
+        self._bytes_per_second = bytes_per_second
         self.seconds = 0.0  # The estimate.
         self._index: Index = 0  # The entry that is being timed, or 0 if there is none.
-        self._waited = 0.0
-        self._max_waiting_bytes = 0
+        self._waited = 0.0  # The seconds that it has waited while the event loop was idle.
+        self._max_waiting_bytes = 0  # The most bytes that have waited meanwhile.
 
     def on_poll(self, idle_seconds: float, last_index: Index, waiting_bytes: int) -> None:
         """Continue the sample. If its entry has passed, begin the next sample with the log's last entry."""
@@ -66,9 +67,12 @@ class _StageTimer:
             self.seconds = max(self.seconds, self._unexplained_seconds())
             return
         self.seconds = max(OPTIONS.decay * self.seconds, self._unexplained_seconds())
-        self._index, self._waited, self._max_waiting_bytes = last_index, 0.0, waiting_bytes
+        self._index = last_index
+        self._waited = 0.0
+        self._max_waiting_bytes = waiting_bytes
 
     def _unexplained_seconds(self) -> float:
+        """The part of the sample's wait that the waiting bytes cannot have caused. It may be negative."""
         return self._waited - self._max_waiting_bytes / self._bytes_per_second
 
 
@@ -76,7 +80,8 @@ class BaseLatencyMonitor:
     """Keeps `WriteBacklog.base_latency` current. It is 0 in a group that is fast or idle."""
 
     def __init__(self, replica: Replica, backlog: WriteBacklog) -> None:
-        self._log, self._backlog = LogProgress(replica), backlog
+        self._log = LogProgress(replica)
+        self._backlog = backlog
         self._apply_cost = replica.applier.cost
         self._loop = asyncio.get_running_loop()
         self._sync = _StageTimer(self._log.durable_index, OPTIONS.slow_disk_bytes_per_second)

@@ -120,11 +120,11 @@ class Waiters:
         self._report = report
         self._now = asyncio.get_running_loop().time
         self._waiters = OrderedDict[WaiterId, Waiter]()  # The least recently rejected one is first.
-        self._reserved = LockTable()
-        self.guards: Collection[Guard] = ()
+        self._reserved = LockTable()  # The keys of all reservations.
+        self.guards: Collection[Guard] = ()  # `Turns` sets this and `on_release`.
         self.on_release: Callable[[], None] = lambda: None  # It is called when a reservation has ended.
         self._reserved_bytes = 0
-        self._next_expiry = inf
+        self._next_expiry = inf  # No reservation expires before this time.
 
     def __len__(self) -> int:
         return len(self._waiters)
@@ -137,7 +137,9 @@ class Waiters:
         statuses = list(frames.reply_statuses(reply))
         if not self._waiters and not any(Status.LOCKED in each for each in statuses):
             return
-        blocked, served = dict[WaiterId, bytes](), dict[WaiterId, bytes]()
+        # The values are the reads that a follower reports to the leader, each as a packed section, or b"".
+        blocked: dict[WaiterId, bytes] = {}
+        served: dict[WaiterId, bytes] = {}
         for section, results in zip(frames.unpack_sections(frame), statuses, strict=True):
             if section.kinds[0] in TWO_PHASE_KINDS or not results:
                 continue
@@ -153,11 +155,14 @@ class Waiters:
                         is_reported = is_retry and header.kind == READ
                         blocked[waiter_id] = _pack_read(section, kind, key, value) if is_reported else b""
                 elif status != Status.NOT_ANSWERED and waiter_id in self._waiters and waiter_id not in blocked:
-                    if self._forget(waiter_id) and header.kind == READ:
+                    had_reservation = self._forget(waiter_id)
+                    if had_reservation and header.kind == READ:
                         served[waiter_id] = _pack_read(section, kind, key, value)
         for is_blocked, reads in ((False, served), (True, blocked)):
-            if sections := list(filter(None, reads.values()))[: frames.MAX_SECTIONS]:
-                self._report(bytes([is_blocked]) + frames.pack_frame(READ, 0, 0, sections, 0, header.version))
+            sections = list(filter(None, reads.values()))
+            if sections:
+                report = frames.pack_frame(READ, 0, 0, sections[: frames.MAX_SECTIONS], 0, header.version)
+                self._report(bytes([is_blocked]) + report)
 
     def on_report(self, payload: bytes, limits: frames.Limits) -> None:
         """Handle a follower's report. Raises MalformedFrame.
@@ -177,22 +182,25 @@ class Waiters:
 
     def _block(self, waiter_id: WaiterId, is_retry: bool, frame_kind: int, key: bytes, value: bytes) -> None:
         """Record a rejection. From the second one on, reserve the keys or extend their reservation."""
-        now, waiter = self._now(), self._waiters.get(waiter_id)
+        now = self._now()
+        waiter = self._waiters.get(waiter_id)
         if waiter is None:
             if len(self._waiters) >= MAX_WAITERS:
                 return
             waiter = self._waiters[waiter_id] = Waiter(now)
-        interval, waiter.rejected_at = now - waiter.rejected_at, now
+        retry_interval = now - waiter.rejected_at
+        waiter.rejected_at = now
         self._waiters.move_to_end(waiter_id)
         if not is_retry:
             return
         if waiter.reserved is None and self._reserved_bytes < MAX_RESERVED_BYTES:
-            waiter.reserved = footprint(frame_kind, waiter_id[1], key, value)
+            _, kind, _ = waiter_id
+            waiter.reserved = footprint(frame_kind, kind, key, value)
             self._reserved.add(*waiter.reserved)
             self._reserved_bytes += waiter.reserved.size
         # The reservation outlasts the next retry, however far away the client is, but not by much: the client
         # may have given up.
-        waiter.reserved_until = now + MIN_RESERVATION_SECONDS + 2 * interval
+        waiter.reserved_until = now + MIN_RESERVATION_SECONDS + 2 * retry_interval
         self._next_expiry = min(self._next_expiry, waiter.reserved_until)
 
     def _forget(self, waiter_id: WaiterId) -> bool:
@@ -233,7 +241,8 @@ class Waiters:
         self.expire()
         if header.plain or not (self._reserved or self.guards):  # A plain frame has no prepares.
             return frame, []
-        sections, aborted = list(frames.unpack_sections(frame)), list[Position]()
+        sections = list(frames.unpack_sections(frame))
+        aborted: list[Position] = []
         for index, section in enumerate(sections):
             # A session that has acknowledged nothing is not looping yet. This exempts gRPC transactions with a
             # caller's number, each of which has its own session: an abort would be final for them.
@@ -241,8 +250,10 @@ class Waiters:
                 continue
             kinds = bytearray(section.kinds)
             for at, (kind, value) in enumerate(zip(section.kinds, section.values, strict=True)):
-                if kind in PREPARES and (abort := self._abort_for(kind, value)) is not None:
-                    kinds[at], section.values[at] = SETTLE, abort
+                abort = self._abort_for(kind, value) if kind in PREPARES else None
+                if abort is not None:
+                    kinds[at] = SETTLE
+                    section.values[at] = abort
                     aborted.append((index, at))
             section.kinds = bytes(kinds)
         if not aborted:
