@@ -74,10 +74,12 @@ def hash_file(path: Path, size: int | None = None, throttle: Throttle = no_throt
     The bytes come from the disk, not from the page cache, if the system allows that. Raises CorruptState if the
     disk cannot read them, and OSError.
     """
-    whole, tail = hashlib.blake2b(digest_size=HASH_BYTES), hashlib.blake2b(digest_size=HASH_BYTES)
+    whole = hashlib.blake2b(digest_size=HASH_BYTES)
+    tail = hashlib.blake2b(digest_size=HASH_BYTES)
     with unreadable_as_corruption(str(path)), path.open("rb", buffering=0) as file:
         end = os.fstat(file.fileno()).st_size if size is None else size
-        tail_from, offset = max(0, end - TAIL_BYTES), 0
+        tail_from = max(0, end - TAIL_BYTES)
+        offset = 0
         while offset < end:
             length = min(PIECE_BYTES, end - offset)
             throttle(length)
@@ -123,11 +125,10 @@ class Checksums:
                 packed = path.read_bytes()
         except FileNotFoundError:
             raise CorruptState(str(path), "the file is missing") from None
-        magic, digest, body = (
-            packed[: len(MAGIC)],
-            packed[len(MAGIC) : len(MAGIC) + HASH_BYTES],
-            packed[len(MAGIC) + HASH_BYTES :],
-        )
+        body_at = len(MAGIC) + HASH_BYTES
+        magic = packed[: len(MAGIC)]
+        digest = packed[len(MAGIC) : body_at]
+        body = packed[body_at:]
         if magic != MAGIC:
             raise CorruptState(str(path), f"the file does not begin with {MAGIC.decode()}")
         if hashlib.blake2b(body, digest_size=HASH_BYTES).digest() != digest:
@@ -192,7 +193,8 @@ class Checksums:
         """
         path = self.directory / name
         # The tail identifies a table, because it includes a unique id.
-        if self._expected and (known := self._expected.pop(hash_tail(path), None)) is not None:
+        known = self._expected.pop(hash_tail(path), None) if self._expected else None
+        if known is not None:
             return known
         found = hash_file(path, throttle=throttle)
         if not TABLE.fullmatch(name):
@@ -211,7 +213,8 @@ class Checksums:
 
     def check(self, name: str, throttle: Throttle = no_throttle) -> None:
         """Compare a whole file with its hash. Raises CorruptState, FileNotFoundError, OSError."""
-        known, path = self.files[name], self.directory / name
+        known = self.files[name]
+        path = self.directory / name
         found = hash_file(path, known.size if MANIFEST.fullmatch(name) else None, throttle)
         if name == "CURRENT" and found != known:
             self._check_current(self._newest_manifest() + 1)
@@ -254,7 +257,8 @@ class Checksums:
             raise CorruptState(str(path), "the file is missing")
 
     def _newest_manifest(self) -> int:
-        return max((int(match[1]) for name in self.files if (match := MANIFEST.fullmatch(name))), default=0)
+        manifests = filter(None, map(MANIFEST.fullmatch, self.files))
+        return max((int(match[1]) for match in manifests), default=0)
 
     def _check_current(self, min_manifest: int) -> None:
         """Check CURRENT. After a crash, it may name a newer MANIFEST than SUMS has."""
@@ -340,7 +344,8 @@ class Scrub:
     def _round(self) -> None:
         self._engine.refresh_checksums()
         files = self._engine.files()
-        self._checked, self._total = 0, sum(files.values())
+        self._checked = 0
+        self._total = sum(files.values())
         for name in sorted(files):
             self._engine.check_file(name, self._throttle)
         self._rounds += 1

@@ -66,7 +66,8 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_memtable_whole_key_filtering(True)
     rocks.set_memtable_prefix_bloom_ratio(0.05)
     # Do not compress young data, because it is merged again soon.
-    none, lz4 = DBCompressionType.none(), DBCompressionType.lz4()
+    none = DBCompressionType.none()
+    lz4 = DBCompressionType.lz4()
     rocks.set_compression_per_level([none, none, lz4, lz4, lz4, lz4, lz4])
     rocks.set_level_compaction_dynamic_level_bytes(True)
     rocks.set_max_background_jobs(2)

@@ -253,7 +253,8 @@ class WriteBatch:
 
     def first_keys(self, start: bytes, end: bytes, limit: int, in_pieces: bool = False) -> list[bytes]:
         """The keys of `first`. For `in_pieces`, see `Engine.scan`."""
-        if any(low < end and start < high for low, high in self._deleted) or self._changed_in(start, end):
+        has_range_deletion = any(low < end and start < high for low, high in self._deleted)
+        if has_range_deletion or self._changed_in(start, end):
             return [key for key, _ in self.first(start, end, limit)]
         return list(islice(self._engine.keys(start, end, in_pieces), limit))
 
@@ -267,13 +268,15 @@ class WriteBatch:
         following = next(changed, None)
         for key, value in self._engine.scan(start, end):
             while following is not None and following < key:
-                if (new := changes[following]) is not None:
+                new = changes[following]
+                if new is not None:
                     yield following, new
                 following = next(changed, None)
             if key not in changes and not any(low <= key < high for low, high in self._deleted):
                 yield key, value
         while following is not None:
-            if (new := changes[following]) is not None:
+            new = changes[following]
+            if new is not None:
                 yield following, new
             following = next(changed, None)
 
@@ -282,7 +285,9 @@ class WriteBatch:
         between few changes.
         """
         order = self._order
-        added = list(islice(reversed(self.changes), len(self.changes) - len(order)))
+        # A dictionary keeps its keys in the order of insertion, so those that the cache lacks are the last.
+        added_count = len(self.changes) - len(order)
+        added = list(islice(reversed(self.changes), added_count))
         if len(added) > MAX_INSORT_KEYS:
             order += added
             order.sort()

@@ -109,7 +109,8 @@ class Ingester:
         if not self._is_receiving:
             self._is_receiving = True
             self._submit(self._limit_compactions)
-        before, following = self._tables_in(LAST_LEVEL), table.last + b"\0"
+        before = self._tables_in(LAST_LEVEL)
+        following = table.last + b"\0"
         ingest_file(self._database, path)
         self._bytes_since_gap += len(table.data)
         if self._tables_in(LAST_LEVEL) <= before:

@@ -62,7 +62,9 @@ class MemoryEngine(InMemoryMachine):
         for key, value in changes.items():
             if value is not None:
                 self._pairs[key] = value
-            elif (old := self._pairs.pop(key, None)) is not None:
+                continue
+            old = self._pairs.pop(key, None)
+            if old is not None:
                 self.on_deleted(key, 1, len(key) + len(old))
         self._applied = applied
 
@@ -104,14 +106,17 @@ class MemoryEngine(InMemoryMachine):
         return ScrubProgress()
 
     def estimate_bytes(self, start: bytes, end: bytes) -> int:
-        count, sample = self.estimate_keys(start, end), list(islice(self.scan(start, end), 100))
-        return count * sum(len(key) + len(value) for key, value in sample) // max(1, len(sample))
+        count = self.estimate_keys(start, end)
+        sample = list(islice(self.scan(start, end), 100))
+        sample_bytes = sum(len(key) + len(value) for key, value in sample)
+        return count * sample_bytes // max(1, len(sample))
 
     def estimate_keys(self, start: bytes, end: bytes) -> int:
         return int(self._pairs.bisect_left(end) - self._pairs.bisect_left(start))
 
     def middle_key(self, start: bytes, end: bytes) -> bytes | None:
-        first, last = self._pairs.bisect_right(start), self._pairs.bisect_left(end)
+        first = self._pairs.bisect_right(start)
+        last = self._pairs.bisect_left(end)
         return self._pairs.keys()[(first + last) // 2] if first < last else None
 
     def view(self) -> MemoryView:

@@ -65,16 +65,17 @@ class Prefetcher:
 
     def __init__(self, cache: BlockCache | None = None, clock: Callable[[], float] = perf_counter) -> None:
         """Without `cache`, all data is in memory, and the prefetcher stays idle. `clock` counts seconds."""
-        self._cache, self.clock = cache, clock
+        self._cache = cache
+        self.clock = clock
         self.is_active = False  # While it is idle, callers need not even list their keys.
         self._trial_keys = 0  # The number of keys until the trial ends.
         self._trial_seconds = 0.0  # The time of the trial's first slow read, or 0.
-        self._offload_until = -inf
-        self._skipped_samples = 0
+        self._offload_until = -inf  # It is offloading until this time, and then on trial again.
+        self._skipped_samples = 0  # This many of the next samples are not taken.
 
     def observe(self, seconds: float, values: Sequence[bytes | None]) -> None:
         """Report how long the read of these values took. Reads below `SLOW_READ_SECONDS` need no report."""
-        if not self.is_active and _is_slow(seconds, len(values), sum(map(len, filter(None, values)))):
+        if not self.is_active and _is_slow(seconds, len(values), _size_of(values)):
             self._begin_trial()
 
     def sample(self, keys: Iterable[bytes]) -> None:
@@ -82,7 +83,9 @@ class Prefetcher:
         if self._skipped_samples:
             self._skipped_samples -= 1
             return
-        for key in keys if self._cache is not None else ():
+        if self._cache is None:
+            return
+        for key in keys:
             slow_seconds, size = self._time_read(key)
             if slow_seconds:
                 self._begin_trial()
@@ -95,14 +98,17 @@ class Prefetcher:
         """The keys to `load` before the first `max_bytes` of these are read. Empty if reads are fast."""
         if self.is_active and self.clock() >= self._offload_until:
             self._continue_trial(keys)
-        if self._cache is None or self.clock() >= self._offload_until:
+        if self._cache is None or self.clock() >= self._offload_until:  # The trial may have begun offloading.
             return []
-        cold, cached_bytes = [], self._cache.cached_bytes
+        cold = []
+        cached_bytes = self._cache.cached_bytes
         for key in dict.fromkeys(keys):
             size = cached_bytes(key)
             if size is None:
                 cold.append(key)
-            elif (max_bytes := max_bytes - size) < 0:
+                continue
+            max_bytes -= size
+            if max_bytes < 0:
                 break
         return cold
 
@@ -118,24 +124,28 @@ class Prefetcher:
 
     async def prefetch(self, keys: Sequence[bytes], max_bytes: float) -> None:
         """Wait until the first `max_bytes` of these keys can be read quickly. If they can now, do not yield."""
-        if (loading := self.load(self.cold_keys(keys, max_bytes), max_bytes)) is not None:
+        loading = self.load(self.cold_keys(keys, max_bytes), max_bytes)
+        if loading is not None:
             await loading
 
     def _begin_trial(self) -> None:
-        self.is_active, self._trial_keys, self._trial_seconds = self._cache is not None, TRIAL_KEYS, 0.0
+        self.is_active = self._cache is not None
+        self._trial_keys = TRIAL_KEYS
+        self._trial_seconds = 0.0
 
     def _continue_trial(self, keys: Sequence[bytes]) -> None:
+        """Time some of these keys. A second slow read begins offloading, and many fast ones end the trial."""
         for key in _spread_sample(keys):
             slow_seconds, size = self._time_read(key)
             if slow_seconds and self._trial_seconds:
                 self._offload_until = self.clock() + OFFLOAD_FACTOR * min(slow_seconds, self._trial_seconds)
-                self._begin_trial()
+                self._begin_trial()  # This trial runs when the offloading has ended.
                 return
             self._trial_seconds = self._trial_seconds or slow_seconds
-            self._trial_keys -= size // LARGE_VALUE_BYTES
+            self._trial_keys -= size // LARGE_VALUE_BYTES  # A large value counts as several keys.
             if self._trial_keys <= 0 and not slow_seconds:
                 break
-        self._trial_keys -= len(keys) or 1
+        self._trial_keys -= len(keys) or 1  # Calls without keys must end the trial too.
         self.is_active = self._trial_keys > 0
 
     def _time_read(self, key: bytes) -> tuple[float, int]:
@@ -144,14 +154,20 @@ class Prefetcher:
         began = self.clock()
         size = self._cache.load_now(key)
         seconds = self.clock() - began
-        return seconds if _is_slow(seconds, 1, size) else 0.0, size
+        slow_seconds = seconds if _is_slow(seconds, 1, size) else 0.0
+        return slow_seconds, size
 
 
 def _spread_sample(keys: Sequence[bytes]) -> Sequence[bytes]:
     """At most `TRIAL_KEYS` keys. A fixed stride could pick only one kind of key, since kinds alternate."""
     if len(keys) <= TRIAL_KEYS:
         return keys
-    return [keys[int(number * GOLDEN_RATIO % 1 * len(keys))] for number in range(TRIAL_KEYS)]
+    fractions = (number * GOLDEN_RATIO % 1 for number in range(TRIAL_KEYS))
+    return [keys[int(fraction * len(keys))] for fraction in fractions]
+
+
+def _size_of(values: Iterable[bytes | None]) -> int:
+    return sum(map(len, filter(None, values)))
 
 
 def _is_slow(seconds: float, keys: int, size: int) -> bool:
@@ -166,7 +182,7 @@ class _Request:
     """One call of `load`."""
 
     keys: Sequence[bytes]
-    bytes_left: float
+    bytes_left: float  # Once this is negative, the remaining keys are skipped.
     done: asyncio.Future[None]
     taken: int = 0  # Threads have taken this many of the keys.
     reading: int = 0  # This many threads are reading them.
@@ -184,13 +200,16 @@ class RocksBlockCache:
         # An executor would cost about as much for each wake-up as the read itself.
         self._threads: list[threading.Thread] = []
         self._wake_ups: SimpleQueue[bool] = SimpleQueue()  # False ends a thread.
-        self._unfinished: set[asyncio.Future[None]] = set()
+        self._unfinished: set[asyncio.Future[None]] = set()  # The requests that are released if the disk hangs.
         self._hang_timer: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()  # It guards the requests, and the attributes below.
         self._queue: list[tuple[float, int, _Request]] = []  # A heap, by the time until which each yields.
-        self._requests = self._reads = 0  # Both count from the start.
-        self._queued_keys = self._workers = self._reading = 0  # Not every worker is reading.
-        self._max_keys_per_read = 1
+        self._requests = 0  # The requests so far. Their numbers break ties in the heap.
+        self._reads = 0  # The finished reads so far. If this stands still, the disk hangs.
+        self._queued_keys = 0  # The keys in the queue that no thread has taken.
+        self._workers = 0  # The threads that were woken, and have not found the queue empty yet.
+        self._reading = 0  # The workers that are in a read.
+        self._max_keys_per_read = 1  # It depends on the size of the last values.
         self._is_closed = False
 
     def cached_bytes(self, key: bytes) -> int | None:  # Hot path: runs per key while the disk is slow.
@@ -198,7 +217,9 @@ class RocksBlockCache:
             may_exist, value = self._database.key_may_exist(key, True)
         except Exception:
             return 0
-        return len(value) if value is not None else None if may_exist else 0
+        if value is not None:
+            return len(value)
+        return None if may_exist else 0  # RocksDB says "may exist" if it would have to read the disk to know.
 
     def load_now(self, key: bytes) -> int:
         try:
@@ -250,6 +271,7 @@ class RocksBlockCache:
             self._work()
 
     def _watch_for_hang(self, reads_before: int | None) -> None:
+        """Release the waiting requests if no read has ended since the last check. The first check gets None."""
         self._hang_timer = None
         if self._reads == reads_before:
             for done in list(self._unfinished):
@@ -263,7 +285,7 @@ class RocksBlockCache:
         while (taken := self._take()) is not None:
             request, keys = taken
             try:
-                size = sum(map(len, filter(None, self._database.get(keys))))
+                size = _size_of(self._database.get(keys))
             except Exception:
                 size = 0
             with self._lock:
@@ -278,13 +300,18 @@ class RocksBlockCache:
         """The next keys to read. After None, the calling thread no longer counts as a worker."""
         with self._lock:
             while self._queue:
-                request = self._queue[0][2]
-                first, keys = request.taken, list[bytes]()
-                if not (self._is_closed or request.bytes_left < 0 or request.done.done()):
-                    count = min(self._max_keys_per_read, ceil(self._queued_keys / (THREADS - self._reading)))
+                _, _, request = self._queue[0]
+                first = request.taken
+                keys: list[bytes] = []
+                is_abandoned = self._is_closed or request.bytes_left < 0 or request.done.done()
+                if not is_abandoned:
+                    # Spread the keys over the idle threads, so that as many reads as possible wait at once.
+                    fair_share = ceil(self._queued_keys / (THREADS - self._reading))
+                    count = min(self._max_keys_per_read, fair_share)
                     keys += request.keys[first : first + count]
                     request.reading += 1
                     self._reading += 1
+                # All remaining keys of an abandoned request count as taken, which removes it from the queue.
                 request.taken = first + len(keys) if keys else len(request.keys)
                 self._queued_keys -= request.taken - first
                 if request.taken == len(request.keys):

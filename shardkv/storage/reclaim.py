@@ -81,19 +81,30 @@ class DeadBytes:
         """Add `news`, then remove and return a step that is worth compacting. Raises RocksDB's errors."""
         tables = database.live_files()
         last_level = max((table["level"] for table in tables), default=0)
-        last = sorted((t["start_key"], t["size"]) for t in tables if t["level"] == last_level > 0)
-        starts = [EVERYTHING[0], *(start for start, _ in last[1:]), EVERYTHING[1]]
-        sizes = [size for _, size in last] or [1]
+
+        # Each table of the last level is one step, and the steps are widened to cover all keys. Level 0 does
+        # not count, because its tables overlap. Without such tables, everything is one step.
+        in_last_level = [table for table in tables if table["level"] == last_level] if last_level else []
+        extents = sorted((table["start_key"], table["size"]) for table in in_last_level)
+        starts = [EVERYTHING[0], *(start for start, _ in extents[1:]), EVERYTHING[1]]
+        sizes = [size for _, size in extents] or [1]
         # Assume that the memtables and the upper levels are spread over the keys as the last level is.
         in_memory = database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
         scale = (in_memory + sum(table["size"] for table in tables)) / sum(sizes)
-        steps: dict[int, Sample] = {}
+
+        # Add up the samples of each step, under any one of their keys.
+        totals: dict[int, Sample] = {}
         for key, size in (*self._totals, *news):
             step = min(bisect_right(starts, key), len(sizes)) - 1
-            steps[step] = key, size + steps.get(step, (key, 0))[1]
-        due = (n for n in steps if steps[n][1] >= max(MIN_DEAD_BYTES, MIN_DEAD_FRACTION * scale * sizes[n]))
-        chosen = min(due, default=None)
-        self._totals = [sample for step, sample in steps.items() if step != chosen]
+            _, earlier_bytes = totals.get(step, (key, 0))
+            totals[step] = key, earlier_bytes + size
+        due_steps = [
+            step
+            for step, (_, dead_bytes) in totals.items()
+            if dead_bytes >= max(MIN_DEAD_BYTES, MIN_DEAD_FRACTION * scale * sizes[step])
+        ]
+        chosen = min(due_steps, default=None)
+        self._totals = [sample for step, sample in totals.items() if step != chosen]
         return None if chosen is None else (starts[chosen], starts[chosen + 1])
 
     def save(self, path: Path) -> None:
@@ -238,7 +249,9 @@ def _within(tables: Sequence[Table], level: int | None, span: Range) -> list[Tab
 
 
 def _span(tables: Sequence[Table]) -> Range:
-    return min(table["start_key"] for table in tables), max(table["end_key"] for table in tables) + b"\0"
+    first_key = min(table["start_key"] for table in tables)
+    last_key = max(table["end_key"] for table in tables)
+    return first_key, last_key + b"\0"
 
 
 def _fits(

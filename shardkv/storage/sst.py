@@ -36,13 +36,16 @@ class SstWriter:
 
     def __init__(self, options: Options) -> None:
         self._file, path = scratch_file()
-        self._writer, self._first, self._last = SstFileWriter(options), b"", b""
+        self._writer = SstFileWriter(options)
+        self._first = self._last = b""  # The first and the last key that were added.
         self._writer.open(path)
 
     def add(self, pairs: Mapping[bytes, bytes | None]) -> None:
         if pairs:
-            deque(map(self._writer.__setitem__, pairs, pairs.values()), maxlen=0)  # This needs no Python loop.
-            self._first, self._last = self._first or next(iter(pairs)), max(pairs)
+            # An empty deque consumes the iterator, which writes each pair without a Python loop.
+            deque(map(self._writer.__setitem__, pairs, pairs.values()), maxlen=0)
+            self._first = self._first or next(iter(pairs))
+            self._last = max(pairs)
 
     def finish(self) -> Table | None:
         if not self._first:

@@ -239,7 +239,8 @@ class RocksView:
         if self._iterators is None:
             raise ViewGone("a snapshot has replaced the replica's database")
         self._furthest = max(self._furthest, start)
-        return self._iterators[start < self._furthest]
+        ahead, behind = self._iterators
+        return behind if start < self._furthest else ahead
 
     def scan(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         iterator = self._iterator_for(start)
@@ -292,7 +293,8 @@ def classify_error(error: Exception, directory: Path) -> Exception:
     text = str(error)
     named = FILE_IN_ERROR.search(text)
     file = named[1] if named else str(directory)
-    if (version := UNSUPPORTED_FORMAT.search(text)) and int(version[1]) > TABLE_FORMAT_VERSION:
+    version = UNSUPPORTED_FORMAT.search(text)
+    if version and int(version[1]) > TABLE_FORMAT_VERSION:
         return NewerFormat(
             file,
             f"the table has format_version {version[1]}, which the installed RocksDB cannot read. "
@@ -410,7 +412,8 @@ class SizeEstimator:
 
     def keys(self, start: bytes, end: bytes) -> int:
         tables = self._overlapping(start, end)
-        return max(0, int(sum(t.keys * overlap_fraction(t.low, t.high, start, end) for t in tables)))
+        keys = sum(table.keys * overlap_fraction(table.low, table.high, start, end) for table in tables)
+        return max(0, int(keys))
 
     def middle(self, start: bytes, end: bytes) -> bytes | None:
         return middle_between(self._overlapping(start, end), start, end)
@@ -438,8 +441,8 @@ class SizeEstimator:
             self._retry_at[kind] = monotonic() + RETRY_BOUNDS_SECONDS
         tables = []
         for table in self._database.live_files():
-            low, high = max(table["start_key"], first), table["end_key"]
-            high = high if high < next_kind else last
+            low = max(table["start_key"], first)
+            high = table["end_key"] if table["end_key"] < next_kind else last
             if low <= high:
                 keys = table["num_entries"] - 2 * table["num_deletions"]
                 tables.append(TableExtent(low, high, table["size"], keys))
@@ -448,15 +451,15 @@ class SizeEstimator:
 
 def overlap_fraction(low: bytes, high: bytes, start: bytes, end: bytes) -> float:
     """The fraction of a table from `low` to `high` that lies in [start, end), assuming evenly spread keys."""
-    shared = next(
-        (n for n, (a, b) in enumerate(zip(low, high, strict=False)) if a != b), min(len(low), len(high))
-    )
-    common = low[:shared]
+    differences = (at for at, (a, b) in enumerate(zip(low, high, strict=False)) if a != b)
+    common = low[: next(differences, min(len(low), len(high)))]
 
     def place(key: bytes) -> int:
+        """The key as a number: its first 8 bytes after the prefix that all keys of the table share."""
         if not key.startswith(common):
             return 0 if key < low else 1 << 64
-        return int.from_bytes(key[len(common) : len(common) + 8].ljust(8, b"\0"), "big")
+        digits = key[len(common) : len(common) + 8]
+        return int.from_bytes(digits.ljust(8, b"\0"), "big")
 
     whole = place(high) - place(low)
     part = min(place(high), place(end)) - max(place(low), place(start))

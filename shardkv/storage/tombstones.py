@@ -82,9 +82,13 @@ class EmptyRanges:
         if start >= end:
             return
         boundaries = self.boundaries
-        first, last = bisect_left(boundaries, start), bisect_right(boundaries, end)
-        # Merge with the ranges that this one touches, by dropping the boundaries in between.
-        boundaries[first:last] = ([] if first & 1 else [start]) + ([] if last & 1 else [end])
+        first = bisect_left(boundaries, start)
+        last = bisect_right(boundaries, end)
+        # Merge with the ranges that this one touches, by dropping the boundaries in between. An odd position
+        # lies in a known range, whose own boundary then takes the place of the new one.
+        new_start = [] if first & 1 else [start]
+        new_end = [] if last & 1 else [end]
+        boundaries[first:last] = new_start + new_end
         if len(boundaries) > 2 * OPTIONS.max_empty_ranges:
             # Keys are being put between the deleted ones. Later reads will find the ranges that matter again.
             boundaries.clear()
@@ -221,13 +225,15 @@ def midpoint(near: bytes, far: bytes, by_bytes: bool) -> bytes:
     first, last, length = _numbers(near, far)
     if abs(last - first) < 2:
         return far
-    low, high = min(near, far), max(near, far)
+    low, high = sorted((near, far))
     pairs = enumerate(zip(low + b"\0", high, strict=False))
     shared = next((n for n, (a, b) in pairs if a != b), len(low) + 1)
-    if by_bytes and (kept := (shared + len(near)) // 2 + 1) > shared + 1:
+    kept = (shared + len(near)) // 2 + 1
+    if by_bytes and kept > shared + 1:
         between = near[:kept]
-        if near == low:
-            between = (int.from_bytes(between) + 1).to_bytes(kept + 1)[1:].rstrip(b"\0")
+        if near == low:  # A prefix sorts before its key, so take the next prefix. The extra byte holds a carry.
+            incremented = (int.from_bytes(between) + 1).to_bytes(kept + 1)
+            between = incremented[1:].rstrip(b"\0")
         if low < between < high:
             return between
     return ((first + last) // 2).to_bytes(length).rstrip(b"\0")
