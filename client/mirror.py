@@ -53,14 +53,17 @@ class ReadAhead(threading.local):
 
     def take(self, key: object) -> bytes | None:
         """Return the value of `key` if this lookup continues the sequence, and None otherwise."""
-        if (pair := next(self._pairs, None)) is None:
+        pair = next(self._pairs, None)
+        if pair is None:
             return None
+        next_key, value = pair
         now = platform.boot_time()
-        if pair[0] is not key or now - self._used_at > NORMAL_LAG_SECONDS:
+        # Only the very object that the iteration has yielded continues it. An equal key is another lookup.
+        if next_key is not key or now - self._used_at > NORMAL_LAG_SECONDS:
             self.clear()
             return None
         self._used_at = now
-        return pair[1]
+        return value
 
 
 class Mirror(Mapping[KeyT, ValueT]):
@@ -166,6 +169,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         """
         deadline = monotonic() + _seconds_to_wait(timeout)
         self._request.check_caller()
+        # The feed and its number of updates when the condition was last evaluated.
         evaluated: tuple[PairFeed, int] | None = None
         while True:
             feed = self._readable_feed()
@@ -198,7 +202,9 @@ class Mirror(Mapping[KeyT, ValueT]):
         if self._is_closed:
             raise ClerkClosed("the mirror is closed")
         feed, request = self._feed, self._request
-        if (feed.is_orphaned or feed.has_failed_to_start) and not (request.is_async and running_loop() is None):
+        needs_new_feed = feed.is_orphaned or feed.has_failed_to_start
+        # An async clerk can start a feed only on a running loop.
+        if needs_new_feed and (not request.is_async or running_loop() is not None):
             feed = self._feed = PairFeed(request, feed).start(feed, None)
             if self._is_closed:  # Another thread has closed the mirror meanwhile.
                 feed.close()
@@ -228,16 +234,24 @@ class Mirror(Mapping[KeyT, ValueT]):
                     "`await mirror.begin(timeout)` waits for that"
                 )
             request.run_blocking(partial(_wait_until_loaded, feed, request.timeout))
-        if request.max_age is not None and (age := feed.age) > request.max_age:
-            raise request.stale_error("mirror", age)
+        if request.max_age is not None:
+            age = feed.age
+            if age > request.max_age:
+                raise request.stale_error("mirror", age)
         return feed
 
     def _copy(self) -> dict[KeyT, bytes]:
         """Return the keys as the program sees them, in order, with their values as they are stored."""
         self._read_ahead.clear()
-        pairs, translator = self._readable_feed().pairs.copy(), self._translator
-        copy: dict[Any, bytes] = {key: found[0] for key in sorted(pairs) if (found := pairs[key]) is not None}
-        return copy if translator is None else {translator.key(key): value for key, value in copy.items()}
+        pairs = self._readable_feed().pairs.copy()  # This is one atomic step, so it has no partial update.
+        translator = self._translator
+        copy: dict[Any, bytes] = {}
+        for key in sorted(pairs):
+            versioned = pairs[key]
+            if versioned is not None:  # None is a tombstone.
+                value, _ = versioned
+                copy[key if translator is None else translator.key(key)] = value
+        return copy
 
     def _decode(self, key: Key, data: bytes) -> ValueT:
         translator = self._translator
@@ -286,7 +300,8 @@ class Mirror(Mapping[KeyT, ValueT]):
         with self._tracking(write):
             version: int | None = self._request.write_if(write.key, write.value, expected, ttl, timeout)
             if version is not None:
-                write.version, feed = version, self._feed
+                write.version = version
+                feed = self._feed
                 feed.show(write)
                 while not _is_settled(feed, write):
                     feed.block(partial(_is_settled, feed, write), CHECK_SECONDS)
@@ -295,7 +310,8 @@ class Mirror(Mapping[KeyT, ValueT]):
     # ---- The methods of a mapping
 
     def __getitem__(self, key: Key) -> ValueT:
-        pairs, name = self._readable_feed().pairs, self._stored_key(key)
+        pairs = self._readable_feed().pairs
+        name = self._stored_key(key)
         value = self._read_ahead.take(key)
         if value is None:
             versioned = pairs.get(name)
@@ -374,7 +390,8 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
         with self._tracking(write):
             version: int | None = await self._request.write_if(write.key, write.value, expected, ttl, timeout)
             if version is not None:
-                write.version, feed = version, self._feed
+                write.version = version
+                feed = self._feed
                 feed.show(write)
                 while not _is_settled(feed, write):  # The feed may belong to the loop of another thread.
                     await feed.wait(partial(_is_settled, feed, write), CHECK_SECONDS)
@@ -405,14 +422,19 @@ async def _wait_until_loaded(feed: PairFeed, timeout: float) -> None:
     def progress() -> tuple[object, ...]:
         return feed.buffer is None, feed.updates, feed.is_loaded, feed.error
 
+    def has_progressed(before: tuple[object, ...]) -> bool:
+        return progress() != before
+
     while True:
+        # The feed's thread may change it at any time. So this is read first, and no later change is missed.
         before = progress()
+        awaits_first_reply, *_ = before
         if feed.error is not None:
             raise feed.error.with_traceback(None)
         if feed.is_loaded:
             return
-        await feed.wait(partial(lambda old: progress() != old, before), inf if before[0] else timeout)
-        if progress() == before:
+        await feed.wait(partial(has_progressed, before), inf if awaits_first_reply else timeout)
+        if not has_progressed(before):
             raise DeadlineExceeded("the current pairs did not arrive before the timeout")
 
 

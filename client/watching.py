@@ -146,11 +146,13 @@ class WatchBase(Generic[E_co]):
         """Return how long a call that found no event may wait. Raises the error that ends the call, if any."""
         if self._is_closed:
             return 0.0
-        if (error := feed.error) is not None:
+        error = feed.error
+        if error is not None:
             if feed.events:  # They arrived just before the error.
                 return 0.0
             raise error.with_traceback(None)
-        now, max_age = platform.boot_time(), self._request.max_age or inf
+        now = platform.boot_time()
+        max_age = self._request.max_age or inf
         if feed.resume():
             self._grace_from = now
         until_stale = max(feed.confirmed_at, self._grace_from) + max_age - now
@@ -164,9 +166,16 @@ class WatchBase(Generic[E_co]):
     def _throw(self, kind: Any, value: Any, traceback: Any) -> NoReturn:
         """Close the watch and raise an exception, as a generator that does not catch it would."""
         self.close()
-        if isinstance(kind, type):
-            kind = value if isinstance(value, kind) else kind() if value is None else kind(value)
-        raise kind if traceback is None else kind.with_traceback(traceback)
+        # As in a generator's `throw`, the arguments are an exception, or its class and an optional value.
+        if not isinstance(kind, type):
+            error = kind
+        elif isinstance(value, kind):
+            error = value
+        elif value is None:
+            error = kind()
+        else:
+            error = kind(value)
+        raise error if traceback is None else error.with_traceback(traceback)
 
 
 def translate_watch(watch: WatchBase[Any], translator: Translator[Any, Any]) -> None:
@@ -191,9 +200,11 @@ class Watch(WatchBase[E_co], Generator[E_co, None, None]):
         Raises DeadlineExceeded after the timeout, and Stale if the watch is older than its `max_age`. The watch
         survives both, and Ctrl-C. Raises ClerkClosed if the watch or its clerk is closed.
         """
-        deadline, retry = time.monotonic() + _seconds(timeout), True
+        deadline = time.monotonic() + _seconds(timeout)
+        retry = True  # Each call replaces a feed that has failed to start only once.
         while not self._is_closed:
-            feed, retry = self._current_feed(retry), False
+            feed = self._current_feed(retry)
+            retry = False
             events: deque[Any] = feed.events
             if events:
                 head = events[0]
@@ -245,9 +256,11 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
         survives both, and a cancellation. Raises ClerkClosed if the watch or its clerk is closed.
         """
         loop = asyncio.get_running_loop()
-        deadline, retry = loop.time() + _seconds(timeout), True
+        deadline = loop.time() + _seconds(timeout)
+        retry = True  # Each call replaces a feed that has failed to start only once.
         while not self._is_closed:
-            feed, retry = self._current_feed(retry), False
+            feed = self._current_feed(retry)
+            retry = False
             if feed.events:
                 self._last = feed.events.popleft()
                 event, error = self._translate(self._last)

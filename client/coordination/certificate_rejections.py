@@ -59,8 +59,8 @@ class CertificateRejections:
         if now - streak.last_at >= OPTIONS.min_gap_seconds:
             self._streaks[result.address] = _Streak(streak.count + 1, now)
         counts = [self._streaks.get(replica, _Streak()).count for replica in replicas]
-        persistent = sum(count >= OPTIONS.min_count for count in counts)
-        if 2 * persistent <= len(replicas):
+        persistent = [count for count in counts if count >= OPTIONS.min_count]
+        if 2 * len(persistent) <= len(replicas):
             return ""
         return f"the servers reject this client's certificate ({result.error}): renew it, and try again"
 

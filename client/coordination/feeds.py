@@ -98,7 +98,8 @@ class Feed:
         If another thread has already replaced `previous`, return that thread's feed instead.
         """
         if previous is not None:
-            if (first := previous._successor.setdefault(None, self)) is not self:
+            first = previous._successor.setdefault(None, self)  # This is atomic, so only one thread wins.
+            if first is not self:
                 return first
             previous.close()
         self._call_on_loop(lambda: self._begin(resume_point))

@@ -100,8 +100,13 @@ def holder_of(key: bytes, value: bytes, token: int | None) -> Holder:
     `token` is the key's fencing token, which is 0 if nobody holds it, and None if an older server does not say.
     """
     number, space, text = value.partition(b" ")
-    fence = int(number) if space and number.isdigit() and len(number) <= len(str(1 << 64)) else 0
-    if not (fence >= legacy.MIN_FENCE if token is None else 0 < fence == token):
+    has_number = space and number.isdigit() and len(number) <= len(str(1 << 64))
+    fence = int(number) if has_number else 0
+    if token is None:
+        is_lock = fence >= legacy.MIN_FENCE
+    else:
+        is_lock = fence > 0 and fence == token
+    if not is_lock:
         raise _not_a_lock(key)
     return Holder(fence, text.decode(errors="replace"))
 
@@ -228,11 +233,11 @@ class Lease:
 
         `fence` is the new fencing token, and is empty for a renewal.
         """
-        self.fence, self.is_owned = int(fence or self.fence), True
-        self.valid_until, self.renew_at = (
-            sent_at + OPTIONS.lease_valid_fraction * self.ttl,
-            sent_at + self.ttl / OPTIONS.renewals_per_ttl,
-        )
+        if fence:
+            self.fence = int(fence)
+        self.is_owned = True
+        self.valid_until = sent_at + OPTIONS.lease_valid_fraction * self.ttl
+        self.renew_at = sent_at + self.ttl / OPTIONS.renewals_per_ttl
 
 
 # The argument is True if the clerk is closing. The caller's task is then not cancelled.
@@ -268,7 +273,9 @@ class LeaseKeepAlive:
         scheduler: RenewalScheduler,
     ) -> None:
         """`clerk` is the clerk's id."""
-        self._owner, self._rng, self._session = owner, rng, LeaseSession(clerk)
+        self._owner = owner
+        self._rng = rng
+        self._session = LeaseSession(clerk)  # It numbers the renewals and the releases.
         self.loop = asyncio.get_running_loop()
         self._queues = QueueClient(send_request, router, self._get, rng)
         self._leases: dict[Lease, None] = {}
@@ -295,9 +302,10 @@ class LeaseKeepAlive:
         """
         new_lease = partial(Lease, request, on_lost=on_lost, caller=caller)
         if request.is_registration:
-            while not await self._try_acquire(lease := new_lease(request.raw_name)):
-                pass
-            return lease
+            while True:
+                lease = new_lease(request.raw_name)
+                if await self._try_acquire(lease):
+                    return lease
         own = None if request.slots else self._locks.get(request.raw_name)
         if own is not None and own.is_valid and caller.would_deadlock(own.caller):
             # Check the key first: if another client has broken the lock, taking it again is not a reentry.
@@ -323,22 +331,30 @@ class LeaseKeepAlive:
         deadline = inf if request.wait is None else self.loop.time() + request.wait
         action = Action.TRY if request.wait == 0 else Action.WAIT
         streak_start = await self._streaks.before_acquiring(request.keys[0], may_yield=request.wait != 0)
+        # Only a waiter that has to look for a free key itself (`Outcome.FIRST`) uses these two.
         watch: WatchBuffer | None = None
-        taken = set[bytes]()
-        is_waiting, outcome, spare_turns = False, None, request.slots
+        taken: set[bytes] = set()
+        is_waiting = False  # Whether it is known that others hold the lock.
+        outcome: Outcome | None = None  # The queue's last reply.
+        spare_turns = (
+            request.slots
+        )  # A semaphore's caller may lose this many turns before it counts as waiting.
         try:
             while True:
                 last_error: ShardKVError | None = None
                 try:
+                    # The caller's `wait` applies only once it waits for others. Until then, `timeout` does.
                     async with asyncio.timeout_at(deadline if is_waiting and deadline < inf else None):
                         if outcome is Outcome.WAITING:
                             outcome, slot, _ = await place.wait(request.timeout)
                         else:
                             outcome, slot, _ = await place.request(action, request.timeout)
+                    # With WAITING, `slot` is a flag: other groups serve some slots, and one may be free.
                     if outcome is Outcome.WAITING and slot and not is_waiting and deadline < inf:
                         outcome, slot = await self._wait_while_a_slot_is_free(request, place)
                     for key in await self._keys_to_try(request, outcome, slot):
-                        if await self._try_acquire(lease := new_lease(key)):
+                        lease = new_lease(key)
+                        if await self._try_acquire(lease):
                             if not place.has_queue:
                                 lease.streak_start = self.loop.time() if is_waiting else streak_start
                             return lease
@@ -347,18 +363,20 @@ class LeaseKeepAlive:
                         raise
                     last_error = error
                 except TimeoutError:
-                    deadline = -inf
+                    deadline = -inf  # The wait is over, even if the timer has fired slightly early.
                 if outcome is Outcome.TURN and not is_waiting and spare_turns:
                     spare_turns -= 1
                     continue  # A client that ignores the queue was faster, but another slot may be free.
-                is_waiting, remaining = True, deadline - self.loop.time()
+                is_waiting = True
+                remaining = deadline - self.loop.time()
                 if remaining <= 0:
                     raise LockTimeout(f"{request.name}: others held it for {request.wait:g} s") from last_error
                 if last_error is not None:
                     await asyncio.sleep(min(remaining, OPTIONS.first_waiter_seconds))
                 elif outcome is Outcome.FIRST:
                     if watch is None:
-                        watch = await self._owner.queued_watch((min(request.keys), max(request.keys) + b"\0"))
+                        span = min(request.keys), max(request.keys) + b"\0"
+                        watch = await self._owner.queued_watch(span)
                     interval = OPTIONS.first_waiter_seconds if place.has_queue else legacy.OPTIONS.poll_seconds
                     await _wait_until_free(watch, request.keys, taken, min(remaining, interval))
         finally:
@@ -370,7 +388,8 @@ class LeaseKeepAlive:
 
         Its waiters look for slots one after the other. That time does not count as a wait for other holders.
         """
-        outcome, slot, deadline = Outcome.WAITING, 1, self.loop.time() + request.timeout
+        deadline = self.loop.time() + request.timeout
+        outcome, slot = Outcome.WAITING, 1
         while outcome is Outcome.WAITING and slot and self.loop.time() < deadline:
             if not await self._has_free_slot(request):
                 break
@@ -379,9 +398,11 @@ class LeaseKeepAlive:
 
     async def _has_free_slot(self, request: LockRequest) -> bool:
         """Read the slots in random order, in batches of growing size, until one is free."""
-        keys, count = self._rng.sample(request.keys, len(request.keys)), 0
+        keys = self._rng.sample(request.keys, len(request.keys))
+        count = 0  # The slots that have been read.
         while batch := keys[count : 4 * count + 1]:
-            if None in await asyncio.gather(*[self.holder(key, request.timeout) for key in batch]):
+            holders = await asyncio.gather(*[self.holder(key, request.timeout) for key in batch])
+            if None in holders:
                 return True
             count += len(batch)
         return False
@@ -404,7 +425,8 @@ class LeaseKeepAlive:
         """
         deadline = self.loop.time() + timeout
         try:
-            status, data = await self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)[1]
+            _, reply = self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)
+            status, data = await reply
         except BadRequest:
             status, data = legacy.NO_TTL_REPLY
         if status == Status.NOT_FOUND:
@@ -421,7 +443,8 @@ class LeaseKeepAlive:
         After an error, the key has the old value or the new one. If the clerk has to restore the key later, it
         uses the new one.
         """
-        lease.request, sent_at = request, boot_time()
+        lease.request = request
+        sent_at = boot_time()
         _, reply = self._submit_acquire(lease, request.flags)
         lease.pending_updates += 1
         reply.add_done_callback(partial(self._on_update_reply, lease, sent_at))
@@ -434,25 +457,25 @@ class LeaseKeepAlive:
         lease.pending_updates -= 1
         if lease not in self._leases:
             self._on_late_reply(lease, reply)
-        elif reply.exception() is None and reply.result()[0] == Status.OK:
-            lease.extend(sent_at, reply.result()[1])
+        elif reply.exception() is None:
+            status, fence = reply.result()
+            if status == Status.OK:
+                lease.extend(sent_at, fence)
 
     async def release(self, lease: Lease) -> bool:
         """Release the key, wait for the reply, and return whether the lock had been lost.
 
         After a cancellation or a timeout, the release continues in the background.
         """
-        was_lost, reply = lease.is_lost, self.release_in_background(lease)
+        was_lost = lease.is_lost  # This is read first, because a released lease always counts as lost.
+        reply = self.release_in_background(lease)
         if reply is not None:
             await asyncio.wait([reply], timeout=lease.request.timeout)
-            if (
-                reply.done()
-                and not reply.cancelled()
-                and reply.exception() is None
-                and boot_time() < lease.valid_until
-            ):
+            if _has_result(reply) and boot_time() < lease.valid_until:
+                status, _ = reply.result()
                 # The lease has not expired, so a failure means that another client broke the lock.
-                was_lost |= reply.result()[0] != Status.OK
+                if status != Status.OK:
+                    was_lost = True
         return was_lost and not lease.is_registration
 
     def release_in_background(self, lease: Lease) -> ReplyFuture | None:
@@ -491,12 +514,14 @@ class LeaseKeepAlive:
     # ---- Internals
 
     async def _get(self, key: bytes, deadline: float) -> bytes | None:
-        status, value = await self._submit(GET, key, b"", READ_TRAFFIC, deadline)[1]
+        _, reply = self._submit(GET, key, b"", READ_TRAFFIC, deadline)
+        status, value = await reply
         return None if status == Status.NOT_FOUND else value
 
     async def _try_acquire(self, lease: Lease) -> bool:
         """Try once to acquire the key, and return whether that succeeded."""
-        sent_at, request = boot_time(), lease.request
+        sent_at = boot_time()
+        request = lease.request
         operation, reply = self._submit_acquire(lease, request.flags)
         try:
             async with asyncio.timeout(request.timeout):
@@ -527,14 +552,15 @@ class LeaseKeepAlive:
 
     def _on_late_reply(self, lease: Lease, reply: ReplyFuture) -> None:
         """Release a key whose acquisition succeeded after its caller had stopped waiting."""
-        if not reply.cancelled() and reply.exception() is None:
+        if _has_result(reply):
             status, fence = reply.result()
             if status == Status.OK and fence:
                 lease.fence = int(fence)
                 self._release(lease)
 
     def _renew(self, lease: Lease) -> None:
-        sent_at, lease.is_renewing = boot_time(), True
+        sent_at = boot_time()
+        lease.is_renewing = True
         if lease.is_owned:
             remaining = (
                 OPTIONS.outcome_timeout_seconds if lease.is_registration else lease.valid_until - sent_at
@@ -547,7 +573,8 @@ class LeaseKeepAlive:
                 # Do not take over: another process may have replaced the registration.
                 _, reply = self._submit_acquire(lease, 0)
             except Busy:
-                lease.is_renewing, lease.renew_at = False, sent_at + OPTIONS.check_seconds
+                lease.is_renewing = False
+                lease.renew_at = sent_at + OPTIONS.check_seconds
                 return
         reply.add_done_callback(partial(self._on_renewal_reply, lease, lease.fence, sent_at))
 
@@ -555,18 +582,21 @@ class LeaseKeepAlive:
         """Process the reply to a renewal, or to an attempt to restore a registration."""
         lease.is_renewing = False
         if lease not in self._leases:
-            return self._on_late_reply(lease, reply)
+            self._on_late_reply(lease, reply)
+            return
         if lease.fence > fence and not _is_newer_hold(lease, reply):
-            return None  # The registration was updated meanwhile, and has another token.
-        lease.renew_at = boot_time() + lease.ttl / OPTIONS.renewals_per_ttl
-        if reply.cancelled() or reply.exception() is not None:
+            return  # The registration was updated meanwhile, and has another token.
+        if not _has_result(reply):
             lease.renew_at = boot_time() + OPTIONS.retry_seconds(lease.ttl)
-        elif reply.result()[0] == Status.OK:
+            return
+        lease.renew_at = boot_time() + lease.ttl / OPTIONS.renewals_per_ttl
+        status, new_fence = reply.result()
+        if status == Status.OK:
             # A lost lock stays lost, so a reply that arrives after its lease has ended is ignored.
             if lease.is_valid or lease.is_registration:
-                lease.extend(sent_at, reply.result()[1])
+                lease.extend(sent_at, new_fence)
         elif lease.is_owned:
-            self._on_renewal_rejected(lease, is_absent=reply.result()[0] == Status.NOT_FOUND)
+            self._on_renewal_rejected(lease, is_absent=status == Status.NOT_FOUND)
 
     def _on_renewal_rejected(self, lease: Lease, is_absent: bool) -> None:
         """Report that the key no longer has the lease's token. A registration returns once the key is free."""
@@ -624,9 +654,13 @@ def reentry_error(request: LockRequest, caller: CallSite) -> Exception:
     return RuntimeError(text) if request.wait is None else LockTimeout(text)
 
 
+def _has_result(reply: ReplyFuture) -> bool:
+    return reply.done() and not reply.cancelled() and reply.exception() is None
+
+
 def _is_newer_hold(lease: Lease, reply: ReplyFuture) -> bool:
     """Whether the reply brings a fencing token that is newer than the lease's."""
-    if reply.cancelled() or reply.exception() is not None:
+    if not _has_result(reply):
         return False
     status, fence = reply.result()
     return status == Status.OK and int(fence or 0) > lease.fence

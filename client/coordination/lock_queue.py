@@ -123,7 +123,8 @@ class Place:
 
         If the servers have no queues, every waiter is FIRST.
         """
-        client, deadline = self._client, self._loop.time() + wait + timeout
+        client = self._client
+        deadline = self._loop.time() + wait + timeout
         if client.router.config is None:
             await client.probe(self._first_key, deadline)
         retries = Retries(deadline, OPTIONS.backoff_seconds, client.rng)
@@ -189,14 +190,19 @@ class Place:
     async def _request_from_group(self, action: Action, wait: float, deadline: float) -> QueueReply | Rejection:
         """Try each replica at most once, beginning with the presumed leader."""
         client = self._client
-        gid = client.router.lookup(self._first_key)[1]
+        _, gid = client.router.lookup(self._first_key)
         self.has_queue = self._loop.time() >= client.unsupported_until.get(gid, 0.0)
         if not self.has_queue and not client.is_closed:
             return QueueReply(Outcome.FIRST)
-        addresses, leader = client.router.addresses(gid), client.router.leader(gid, client.rng)
-        untried, address = list(addresses), ""
-        rejection, outdated, named_leader = Rejection("no group serves the lock"), set[str](), ""
-        tried = set[str]()
+        addresses = client.router.addresses(gid)
+        leader = client.router.leader(gid, client.rng)
+        address = ""
+        untried = list(addresses)
+        tried: set[str] = set()
+        outdated: set[str] = set()  # The replicas that run a version without lock queues.
+        named_leader = ""  # The leader according to the last replica that was none itself.
+        rejection = Rejection("no group serves the lock")
+        # The clerk's certificate may be revoked if a replica has closed the connection, and none has replied.
         has_reply = was_closed = self._may_be_revoked = False
         while untried and self._loop.time() < deadline:
             # A leader that a replica has named may be missing from the cached shard map.
@@ -205,7 +211,8 @@ class Place:
             tried.add(address)
             untried = [other for other in untried if other != address]
             result = await self._call(address, action, wait, deadline)
-            if denial := client.certificate_rejections.record(result, addresses, self._loop.time()):
+            denial = client.certificate_rejections.record(result, addresses, self._loop.time())
+            if denial:
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
             has_reply |= result.error is None
             was_closed |= isinstance(result.error, ConnectionBroken | CertificateRejected)
@@ -233,6 +240,7 @@ class Place:
                 rejection = Rejection(f"group {gid} has no leader that replies: {result.reason}")
                 if address and address not in tried and not untried:
                     untried.append(address)
+        # Only the leader keeps the queue, so an outdated follower does not matter if it is known to be one.
         if outdated and (not named_leader or named_leader in outdated):
             client.unsupported_until[gid] = self._loop.time() + OPTIONS.recheck_seconds
             self.has_queue = False

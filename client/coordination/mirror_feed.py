@@ -51,12 +51,15 @@ class PairFeed(Feed):
 
     def _receive(self, buffer: WatchBuffer) -> bool:
         events = buffer.take(is_consumed=True)
-        pairs, keys, changes = self.pairs, self._keys, Changes()
+        pairs, keys = self.pairs, self._keys
+        changes: Changes = {}
         for event in events:
             if isinstance(event, Reset):
-                stale = slice(keys.bisect_left(event.start), keys.bisect_left(event.end) if event.end else None)
-                changes.update(dict.fromkeys(keys[stale]))
-                del keys[stale]
+                # All keys of the range count as deleted, unless the events that follow list them again.
+                first = keys.bisect_left(event.start)
+                after = keys.bisect_left(event.end) if event.end else None
+                changes.update(dict.fromkeys(keys[first:after]))
+                del keys[first:after]
                 continue
             existed = changes.get(event.key, pairs.get(event.key)) is not None
             changes[event.key] = None if event.value is None else (event.value, event.version)
@@ -134,6 +137,7 @@ class PairFeed(Feed):
             self.loop.call_later(max(OPTIONS.backoff_seconds), self._read_key, write)
         elif reply.result()[0] == Status.NOT_FOUND and self.own_writes.is_ahead(write):
             # The write becomes the deletion that has followed it, whose version is at least this high.
-            write.value, write.version = None, write.version + 1
+            write.value = None
+            write.version += 1
             self._publish_own(write)
             self._wake()

@@ -46,7 +46,7 @@ class OwnWrites:
         # An ordered set, which the writers change on their own threads, each time in one atomic step. A write
         # may outlast its feed, so the feeds of one mirror share this.
         self.under_way: dict[OwnWrite, None] = {} if previous is None else previous.under_way
-        self.ahead: dict[bytes, OwnWrite] = {}
+        self.ahead: dict[bytes, OwnWrite] = {}  # The writes that the mirror shows before its watch does.
 
     def on_success(self, write: OwnWrite) -> bool:
         """Record a write that has its version, and return whether it is ahead of all that the mirror shows."""
@@ -78,6 +78,7 @@ class OwnWrites:
                 # An event without a version cannot be ordered. Ignoring it could freeze the key for good.
                 write.seen_version = max(write.seen_version, event.version or ANY_VERSION)
                 write.is_unlisted = False
+        # These are steps 3 and 5 in the module's docstring.
         self.ahead = {
             key: write
             for key, write in self.ahead.items()
@@ -87,7 +88,8 @@ class OwnWrites:
     def _on_reset(self, writes: set[OwnWrite]) -> None:
         for write in writes:
             write.is_unlisted = True  # The key's event in the listing, if there is one, clears this.
-            write.listings += self.is_ahead(write)
+            if self.is_ahead(write):
+                write.listings += 1
 
     def is_ahead(self, write: OwnWrite) -> bool:
         return self.ahead.get(write.key) is write
