@@ -88,7 +88,8 @@ def _warn_if_future(since: datetime) -> None:
     """A datetime is read in some time zone, and a wrong one can make the listing empty."""
     now = time.time()
     if since.timestamp() > now + MAX_SKEW_SECONDS:
-        subject = f"the start of the history, {since}{'' if since.tzinfo else ' in local time'},"
+        zone = "" if since.tzinfo else " in local time"
+        subject = f"the start of the history, {since}{zone},"
         logger.warning("%s", describe_future(subject, since.timestamp(), now))
 
 
@@ -106,8 +107,10 @@ class HistoryPager:
     """The state of one listing. Its coroutines run on the clerk's event loop."""
 
     def __init__(self, span: Span, since: datetime | float, allows_gaps: bool) -> None:
-        self._span, self._since_ms, self._allows_gaps = span, to_wall_ms(since), allows_gaps
-        self._logs: list[_GroupLog] | None = None
+        self._span = span
+        self._since_ms = to_wall_ms(since)
+        self._allows_gaps = allows_gaps
+        self._logs: list[_GroupLog] | None = None  # The logs that are not exhausted. It is None until planned.
         if isinstance(since, datetime):
             _warn_if_future(since)
 
@@ -123,9 +126,10 @@ class HistoryPager:
         if self._logs is None:
             self._logs = await self._find_logs(controller, calls, deadline)
         await _gather(calls, [self._read(calls, log, deadline) for log in self._logs if not log.changes])
-        found = list[PastChange]()
+        found: list[PastChange] = []
         while True:
             self._logs = [log for log in self._logs if log.changes or log.request is not None]
+            # The merge pauses when a log needs its next page, which may begin with the lowest version.
             if not self._logs or not all(log.changes for log in self._logs):
                 return found
             first = min(self._logs, key=lambda log: log.changes[0].version)
@@ -151,7 +155,8 @@ class HistoryPager:
         return [_GroupLog(gid, request) for gid, request in plan.requests.items()]
 
     async def _plan(self, controller: ControllerClient, calls: GroupCalls, deadline: float) -> Plan:
-        retries, failure = calls.retries(deadline), None
+        retries = calls.retries(deadline)
+        failure: Retriable | None = None
         while True:
             try:
                 config = await _latest_map(controller, calls, deadline)

@@ -3,7 +3,8 @@
 A cross-group transaction is acknowledged once it is prepared everywhere, but each group logs its writes only
 when it resolves it. So the logs' present ends may omit it, or divide it.
 
-The ends are first tried by a double collect, which disturbs nobody. A transaction that is acknowledged, or
+The ends are first tried by a double collect, which disturbs nobody: the planner asks the groups twice for
+summaries of their logs (two *surveys*, see `history_survey.py`). A transaction that is acknowledged, or
 resolved anywhere, before the first survey ends was prepared everywhere by then. If the second survey finds
 nothing prepared and no new rows, all its writes lie before the ends. Otherwise a read snapshot, which waits for
 prepared transactions and cannot starve, provides the cut. It is closed at once.
@@ -34,7 +35,10 @@ class HistoryPlanner:
     """Plans one listing with one version of the shard map."""
 
     def __init__(self, calls: GroupCalls, config: Config, request: HistoryRequest, deadline: float) -> None:
-        self._calls, self._config, self._request, self._deadline = calls, config, request, deadline
+        self._calls = calls
+        self._config = config
+        self._request = request
+        self._deadline = deadline
 
     async def plan(self, allows_gaps: bool) -> Plan:
         """Raises ShardKVError, or Retriable if the caller should try again with the latest shard map."""
@@ -46,8 +50,8 @@ class HistoryPlanner:
                 trail, ends = await self._find_cut(trail)
             except NoSummary:
                 return await self._plan_without_summaries(survey)
-            requests = dict[Gid, HistoryRequest]()
-            if trail.is_broken:
+            requests: dict[Gid, HistoryRequest] = {}
+            if trail.is_broken:  # Any group may have held the keys, so each one that replies is read.
                 requests = dict.fromkeys(await survey.responsive_groups(), self._request)
         for gid, summary in trail.summaries.items():
             # Beyond a break in the trail, the group may have held the keys once before.
@@ -74,9 +78,10 @@ class HistoryPlanner:
         if _migrations(last) - _migrations(first):  # The cut may lack a group, or a key's last changes there.
             raise Retriable(MIGRATING)
         # Without a snapshot, the listing still has all of each transaction that was acknowledged before it.
-        if not ends and _preparing(last):
+        preparing = _preparing(last)
+        if not ends and preparing:
             raise Retriable(
-                f"group {_preparing(last)[0]} has an unresolved transaction on these keys, which may be "
+                f"group {preparing[0]} has an unresolved transaction on these keys, which may be "
                 "committed (`shardkv status` shows what it waits for)"
             )
         return last, ends
@@ -84,7 +89,8 @@ class HistoryPlanner:
     async def _snapshot_indexes(self) -> dict[Gid, int]:
         """The entries at which the groups open a snapshot of the keys. Empty if they cannot."""
         calls = self._calls
-        deadline = calls.now() + min(SNAPSHOT_SECONDS, (self._deadline - calls.now()) / 2)
+        remaining = self._deadline - calls.now()
+        deadline = calls.now() + min(SNAPSHOT_SECONDS, remaining / 2)
         try:
             snapshot = await SnapshotCoordinator(calls, deadline).take(KeyRanges.of([self._request.span]))
         except ShardKVError:
@@ -102,6 +108,7 @@ class HistoryPlanner:
 
 
 def _preparing(trail: Trail) -> list[Gid]:
+    """The groups in which an unresolved transaction writes one of the keys."""
     return [gid for gid, summary in trail.summaries.items() if summary.has_prepared]
 
 
@@ -112,6 +119,9 @@ def _tails(trail: Trail) -> dict[Gid, tuple[KeyRanges, tuple[int, int]]]:
 
 def _migrations(trail: Trail) -> set[tuple[Gid, int]]:
     """The group and the entry of each complete migration on the trail."""
-    return {
-        (gid, each.entry) for gid, summary in trail.summaries.items() for each in summary.arrivals if each.entry
-    }
+    migrations = set()
+    for gid, summary in trail.summaries.items():
+        for arrival in summary.arrivals:
+            if arrival.entry:
+                migrations.add((gid, arrival.entry))
+    return migrations

@@ -3,6 +3,13 @@
 Every group is asked for a summary of its log, but only those on the *trail* are awaited. The trail begins at
 the groups that serve the keys. Each one knows when its keys arrived, and from where. If that was within the
 period, the trail continues at the source. So no other group can cause a gap, or hold up the listing.
+
+For example, a shard has moved from group 1 to 2 before the period, and from 2 to 3 during it. The trail begins
+at group 3, whose *arrival* leads to group 2. The arrival at group 2 is older than the period, so the trail ends
+there, and group 1 may be down.
+
+A *gap* is a time for which a group's log lacks changes of the keys. The trail is *broken* if it is also unknown
+which groups held the keys then, for example because the source of a migration has left the cluster.
 """
 
 from __future__ import annotations
@@ -58,7 +65,7 @@ class _Tenure(NamedTuple):
 
     gid: Gid
     keys: KeyRanges
-    until_epoch: float = inf
+    until_epoch: float = inf  # The epoch of that migration. It is `inf` if the group still serves the keys.
 
 
 class Survey:
@@ -66,8 +73,11 @@ class Survey:
 
     def __init__(self, calls: GroupCalls, config: Config, request: HistoryRequest, deadline: float) -> None:
         calls.check_open()
-        self._calls, self._config, self._request = calls, config, request
-        self._started_at, self._deadline = calls.now(), deadline
+        self._calls = calls
+        self._config = config
+        self._request = request
+        self._started_at = calls.now()
+        self._deadline = deadline
         self._keys = KeyRanges.of([request.span])
         self._tasks: dict[Gid, asyncio.Task[_Reply]] = {
             gid: calls.spawn(self._ask(gid)) for gid in config.groups
@@ -102,22 +112,27 @@ class Survey:
         copied it.
         """
         shards = self._config.in_order
+        # The groups that may serve some of the keys: their owners, and the sources of running migrations.
         expected = {shard.gid for shard in shards if overlap(shard.start, shard.end, *self._request.span)}
         while True:
-            tenures, orphans = list[_Tenure](), list[tuple[Gid, Span]]()
+            tenures: list[_Tenure] = []
+            orphans: list[tuple[Gid, Span]] = []  # The keys that a group awaits from a source that has left.
             for gid, summary in self._summaries_so_far().items():
                 if summary.served:
                     tenures.append(_Tenure(gid, summary.served))
-                for incoming in (each for each in summary.arrivals if not each.entry):
-                    expected.add(incoming.source)
-                    if self._has_left(incoming):
-                        orphans += [(gid, span) for span in self._keys.clip(*incoming.span)]
+                incomplete = [arrival for arrival in summary.arrivals if not arrival.entry]
+                for arrival in incomplete:
+                    expected.add(arrival.source)
+                    if self._has_left(arrival):
+                        orphans += [(gid, span) for span in self._keys.clip(*arrival.span)]
             served = [span for tenure in tenures for span in tenure.keys]
-            if KeyRanges.of(served + [span for _, span in orphans]) == self._keys:
+            orphaned = [span for _, span in orphans]
+            if KeyRanges.of(served + orphaned) == self._keys:
                 for gid, _ in orphans:  # These keys are still at a group whose log cannot be read.
                     self._trail.summaries[gid] = await self._summary(gid)
                     self._add_holder(gid, 0)
-                    self._break_trail(gid, (await self._reply(gid)).page.now_ms)
+                    reply = await self._reply(gid)
+                    self._break_trail(gid, reply.page.now_ms)
                 return tenures
             await self._wait_for_more(sorted(expected & self._tasks.keys()))
 
@@ -131,9 +146,13 @@ class Survey:
 
     async def _visit(self, tenure: _Tenure) -> list[_Tenure]:
         """Add a tenure to the trail, and return those just before it that reach into the period."""
-        gid, keys, earlier = tenure.gid, tenure.keys, list[_Tenure]()
-        summary = self._trail.summaries[gid] = await self._summary(gid)
-        covered_from_ms = (await self._reply(gid)).page.covered_from_ms
+        gid = tenure.gid
+        summary = await self._summary(gid)
+        self._trail.summaries[gid] = summary
+        reply = await self._reply(gid)
+        covered_from_ms = reply.page.covered_from_ms
+        keys = tenure.keys  # The keys whose arrival has not been found yet, going backwards in the log.
+        earlier: list[_Tenure] = []
         for arrival in reversed(summary.arrivals):
             if not arrival.source:
                 # A recovery may have lost a whole tenure, so it counts even if the keys arrived later.
@@ -144,9 +163,8 @@ class Survey:
                 if covered_from_ms > arrival.wall_ms:
                     self._add_gap(gid, covered_from_ms)
                 if await self._leads_to_source(gid, arrival):
-                    earlier.append(
-                        _Tenure(arrival.source, KeyRanges.of(keys.clip(*arrival.span)), arrival.epoch)
-                    )
+                    arrived_keys = KeyRanges.of(keys.clip(*arrival.span))
+                    earlier.append(_Tenure(arrival.source, arrived_keys, arrival.epoch))
                 keys = _without(keys, arrival.span)
         if keys:  # The group had these before its log begins.
             self._add_holder(gid, 0)
@@ -166,7 +184,8 @@ class Survey:
             self._break_trail(gid, arrival.wall_ms)
             return False
         # The source has dated its changes by its own clock, which may be ahead of the target's.
-        skew_ms = source.min_offset_ms - (await self._reply(gid)).max_offset_ms
+        target = await self._reply(gid)
+        skew_ms = source.min_offset_ms - target.max_offset_ms
         return is_in_period or arrival.wall_ms + skew_ms >= self._request.since_ms
 
     def _has_left(self, arrival: Arrival) -> bool:
@@ -177,6 +196,7 @@ class Survey:
         return reply is not None and arrival.joined < reply.page.first_join
 
     def _add_holder(self, gid: Gid, after: int) -> None:
+        """Record that the group held some of the keys after this log entry."""
         self._trail.held_after[gid] = min(after, self._trail.held_after.get(gid, after))
 
     def _add_gap(self, gid: Gid, until_ms: int) -> None:
@@ -187,17 +207,20 @@ class Survey:
     def _break_trail(self, gid: Gid, until_ms: int) -> None:
         """Like `_add_gap`, but it is also unknown which groups held the keys before this time."""
         self._add_gap(gid, until_ms)
-        self._trail.is_broken |= until_ms > self._request.since_ms
+        if until_ms > self._request.since_ms:
+            self._trail.is_broken = True
 
     # ---- Replies
 
     async def _ask(self, gid: Gid) -> _Reply:
+        """Request a group's summary, with a page that has no changes."""
         request = self._request._replace(after=LAST_ENTRY, through=LAST_ENTRY)
         page = await read_page(self._calls, gid, request, self._deadline)
         summary = LogSummary.unpack(page.summary) if page.summary else None
-        return _Reply(
-            page, summary, page.now_ms - 1000 * self._calls.now(), page.now_ms - 1000 * self._started_at
-        )
+        # The group has read its clock at some time between the start of the survey and now.
+        min_offset_ms = page.now_ms - 1000 * self._calls.now()
+        max_offset_ms = page.now_ms - 1000 * self._started_at
+        return _Reply(page, summary, min_offset_ms, max_offset_ms)
 
     async def _summary(self, gid: Gid) -> LogSummary:
         summary = (await self._reply(gid)).summary
@@ -211,7 +234,8 @@ class Survey:
 
     async def _reply_within(self, gid: Gid, seconds: float) -> _Reply | None:
         """The reply, if it comes this soon after the request. Most of the timeout is kept for the listing."""
-        until = self._started_at + min(seconds, (self._deadline - self._started_at) / 3)
+        timeout = self._deadline - self._started_at
+        until = self._started_at + min(seconds, timeout / 3)
         await self._wait([self._tasks[gid]], until - self._calls.now())
         return self._reply_so_far(gid)
 

@@ -27,14 +27,19 @@ class ListPager:
         keys_per_result: int = KEYS_PER_RESULT,
     ) -> None:
         """`start` continues where another pager has stopped. Raises ValueError or TypeError."""
-        self._prefix, self._delimiter = to_bytes(prefix), to_bytes(delimiter)
+        self._prefix = to_bytes(prefix)
+        self._delimiter = to_bytes(delimiter)
         if not self._delimiter:
             raise ValueError("the delimiter must not be empty: `scan` lists all keys with a prefix")
-        self._last, self._remaining = to_bytes(after or b""), check_limit(limit)
+        self._last = to_bytes(after or b"")  # The last result. Only higher names are new.
+        self._remaining = check_limit(limit)
         # The range that is still to be read. An empty `end` is unbounded.
-        self.start, self.end = max(self._prefix, self._last, start), after_prefix(self._prefix)
+        self.start = max(self._prefix, self._last, start)
+        self.end = after_prefix(self._prefix)
         self.is_finished = b"" < self.end <= self.start
-        self._page_end, self._keys_per_result, self._last_results = self.end, keys_per_result, 1
+        self._page_end = self.end  # The end of the range in the last request.
+        self._keys_per_result = keys_per_result
+        self._last_results = 1  # The number of results on the last page, but at least 1.
 
     @property
     def wants_page(self) -> bool:
@@ -43,7 +48,8 @@ class ListPager:
     @property
     def page_keys(self) -> int:
         """The number of keys to read for the next page."""
-        return min(min(self._last_results, self._remaining) * self._keys_per_result, SCAN_PAGE_PAIRS)
+        expected_results = min(self._last_results, self._remaining)
+        return min(expected_results * self._keys_per_result, SCAN_PAGE_PAIRS)
 
     def next_request(self) -> Request | None:
         return self.request() if self.wants_page else None
@@ -60,15 +66,19 @@ class ListPager:
 
     def on_keys(self, keys: list[bytes], cursor: bytes | None) -> list[bytes]:
         """Like `on_page`, for a page's keys. The next page begins at `cursor`, which is None after the last."""
-        self.start, results = self._page_end if cursor is None else cursor, list[bytes]()
+        self.start = self._page_end if cursor is None else cursor
+        results: list[bytes] = []
         for key in keys:
-            if (name := self._subtree_of(key) or key) > self._last:
+            name = self._subtree_of(key) or key
+            if name > self._last:
                 if len(results) == self._remaining:
                     self.start = key
                     break
                 results.append(name)
                 self._last = name
-        if (subtree := self._subtree_of(self.start)) and subtree <= self._last:
+        # If the next page would begin inside a subtree that is already listed, skip the rest of that subtree.
+        subtree = self._subtree_of(self.start)
+        if subtree and subtree <= self._last:
             self.start = after_prefix(subtree)
         self.is_finished = not self.start or b"" < self.end <= self.start
         self._remaining -= len(results)

@@ -97,12 +97,13 @@ class AsyncSnapshots(AsyncDriver):
         async with await self._take_snapshot(ranges, self._remaining(deadline), is_optional=True) as snapshot:
             values = await snapshot.multi_get(body.keys, timeout=self._remaining(deadline))
             for key, expected in body.expected:
-                if (None if (value := values[key]) is None else fingerprint(value)) != expected:
+                value = values[key]
+                found = None if value is None else fingerprint(value)
+                if found != expected:
                     return Status.CAS_FAILED, key
             for start, end, expected in body.ranges:
-                pairs = snapshot.scan(
-                    start, end, pair_count_of(expected) + 1, timeout=self._remaining(deadline)
-                )
+                limit = pair_count_of(expected) + 1  # One pair more than expected shows a change.
+                pairs = snapshot.scan(start, end, limit, timeout=self._remaining(deadline))
                 if fingerprint_of_pairs([pair async for pair in pairs]) != expected:
                     return Status.CAS_FAILED, start
         return Status.OK, b""
@@ -245,8 +246,11 @@ class AsyncSnapshot:
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys, like the clerk's `count`. A missing bound is that of the snapshot."""
-        clerk, total, deadline = self._clerk, 0, self._clerk._deadline(timeout)
-        self._handle.check_range(*(bounds := key_range(start, end, prefix)))
+        clerk = self._clerk
+        deadline = clerk._deadline(timeout)
+        bounds = key_range(start, end, prefix)
+        self._handle.check_range(*bounds)
+        total = 0
         for span, part in self._handle.pieces(*bounds):
             pages = CountPager(*span)
             while (request := pages.next_request()) is not None:
@@ -258,7 +262,8 @@ class AsyncSnapshot:
     # ---- Internals
 
     def _new_pin(self) -> _Pin:
-        self._pins.add(pin := _Pin())
+        pin = _Pin()
+        self._pins.add(pin)
         return pin
 
     async def _scan_entries(self) -> AsyncIterator[tuple[bytes, Entry]]:

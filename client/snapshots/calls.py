@@ -130,7 +130,8 @@ class GroupCalls:
         `min_seconds` raises the stall timeout, for a call that may keep the replica busy for long.
         """
         self.check_open()
-        stall_seconds, replicas = max(self.options.call_seconds, min_seconds), self.router.addresses(gid)
+        stall_seconds = max(self.options.call_seconds, min_seconds)
+        replicas = self.router.addresses(gid)
         result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
         if result.code is Code.OK:
             return result.body

@@ -49,7 +49,8 @@ class SnapshotClient:
         self, dialer: Dialer, router: Router, rng: Random, load_map: Callable[[float], Awaitable[None]]
     ) -> None:
         """`load_map` waits until the router has a shard map, for at most a timeout."""
-        self._calls, self._load_map = GroupCalls(dialer, router, rng, SnapshotOptions()), load_map
+        self._calls = GroupCalls(dialer, router, rng, SnapshotOptions())
+        self._load_map = load_map
         self._refreshed_at: dict[bytes, float] = {}  # By snapshot id, the least recently refreshed first.
         self._owned: dict[bytes, SnapshotHandle] = {}  # The snapshots that are closed together with the clerk.
         self._kept_alive: dict[bytes, asyncio.Task[None]] = {}
@@ -78,7 +79,8 @@ class SnapshotClient:
         """Close a snapshot at the servers that reply. Raises PermissionDenied if it is another user's."""
         self._owned.pop(handle.id, None)
         self._refreshed_at.pop(handle.id, None)
-        if (task := self._kept_alive.pop(handle.id, None)) is not None:
+        task = self._kept_alive.pop(handle.id, None)
+        if task is not None:
             task.cancel()
         try:
             await self._begin(self._calls.options.close_seconds)
@@ -115,27 +117,34 @@ class SnapshotClient:
     async def _keep_alive(self, handle: SnapshotHandle, pins: ref[Sized]) -> None:
         """Keep a snapshot from becoming idle while it has pins, however rarely it is read."""
         try:
-            while self._calls.now() - self._refreshed_at.get(handle.id, -inf) < 2 * IDLE_SECONDS:
+            while self._seconds_since_refresh(handle) < 2 * IDLE_SECONDS:
                 await asyncio.sleep(REFRESH_SECONDS)
                 if pins():
                     self._refresh(handle)
         finally:
             self._kept_alive.pop(handle.id, None)
 
+    def _seconds_since_refresh(self, handle: SnapshotHandle) -> float:
+        return self._calls.now() - self._refreshed_at.get(handle.id, -inf)
+
     def _refresh(self, handle: SnapshotHandle) -> None:
         self._mark_refreshed(handle.id)
-        calls, payload = self._calls, SnapshotRequest(Action.REFRESH, handle.id).pack()
+        calls = self._calls
+        payload = SnapshotRequest(Action.REFRESH, handle.id).pack()
         for gid in sorted({part.gid for part in handle.parts}):
             for address in calls.router.addresses(gid):
                 calls.spawn(calls.call(gid, address, CONTROL_METHOD, payload, calls.now() + REFRESH_SECONDS))
 
     def _mark_refreshed(self, id: bytes) -> None:
         """Record a refresh, and forget the snapshots that were never closed and have expired."""
-        refreshed_at, now = self._refreshed_at, self._calls.now()
-        refreshed_at.pop(id, None)
-        refreshed_at[id] = now
-        while refreshed_at[oldest := next(iter(refreshed_at))] < now - 2 * IDLE_SECONDS:
-            del refreshed_at[oldest]
+        now = self._calls.now()
+        self._refreshed_at.pop(id, None)  # This moves the id to the end.
+        self._refreshed_at[id] = now
+        while True:
+            oldest, refreshed_at = next(iter(self._refreshed_at.items()))
+            if refreshed_at >= now - 2 * IDLE_SECONDS:
+                return
+            del self._refreshed_at[oldest]
             self._owned.pop(oldest, None)
 
     # ---- Reads
@@ -147,8 +156,10 @@ class SnapshotClient:
         by_group: dict[Gid, tuple[SnapshotPart, list[bytes]]] = {}
         for key in sorted(set(keys)):
             part = handle.part_of(key)
-            by_group.setdefault(part.gid, (part, []))[1].append(key)
-        deadline, values = await self._begin(timeout), dict[bytes, bytes | None]()
+            _, group_keys = by_group.setdefault(part.gid, (part, []))
+            group_keys.append(key)
+        deadline = await self._begin(timeout)
+        values: dict[bytes, bytes | None] = {}
 
         async def read_part(part: SnapshotPart, wanted: list[bytes]) -> None:
             done = 0
@@ -159,30 +170,37 @@ class SnapshotClient:
                     values[key] = value if status == Status.OK else None
                 done += len(results)
 
-        for result in await asyncio.gather(
-            *(read_part(*each) for each in by_group.values()), return_exceptions=True
-        ):
-            if result is not None:
-                raise result
+        # All reads end before the first error is raised.
+        reads = [read_part(part, wanted) for part, wanted in by_group.values()]
+        for error in await asyncio.gather(*reads, return_exceptions=True):
+            if error is not None:
+                raise error
         return [values[key] for key in keys]
 
     async def read_page(
         self, handle: SnapshotHandle, part: SnapshotPart, request: Request, timeout: float
     ) -> bytes:
         """One page of a range read within a part. Raises ShardKVError."""
-        return (await self._read(handle, part, [request], await self._begin(timeout)))[0][1]
+        deadline = await self._begin(timeout)
+        results = await self._read(handle, part, [request], deadline)
+        _, page = results[0]
+        return page
 
     async def _read(
         self, handle: SnapshotHandle, part: SnapshotPart, requests: Sequence[Request], deadline: float
     ) -> list[Result]:
         """Return the results of the first operations, at least one, from any replica that has the snapshot."""
-        calls, gone, failure = self._calls, set[str](), Retriable("the timeout was too short")
-        if calls.now() - self._refreshed_at.get(handle.id, -inf) >= REFRESH_SECONDS:
+        calls = self._calls
+        if self._seconds_since_refresh(handle) >= REFRESH_SECONDS:
             self._refresh(handle)
         kinds = bytes(kind for kind, _, _ in requests)
-        keys, values = [key for _, key, _ in requests], [value for _, _, value in requests]
+        keys = [key for _, key, _ in requests]
+        values = [value for _, _, value in requests]
+        # The section has the snapshot's id and log index in place of a session and its acknowledged number.
         section = frames.pack_section(0, handle.id, part.log_index, kinds, (), keys, values)
         frame = frames.pack_frame(READ, 0, 0, [section], version=frames.version_for(kinds))
+        gone: set[str] = set()  # The replicas that do not have the snapshot.
+        failure = Retriable("the timeout was too short")
         retries = calls.retries(deadline)
         while True:
             addresses = self._replicas(part.gid)
@@ -236,7 +254,7 @@ def _results(body: bytes, kind: int) -> list[Result]:
     Raises _Gone, Retriable or ShardKVError.
     """
     try:
-        (reply,) = frames.unpack_reply(body)[1]
+        _, (reply,) = frames.unpack_reply(body)
     except (MalformedFrame, ValueError) as error:
         raise Retriable(str(error)) from None
     if reply.status is SectionStatus.WRONG_GROUP:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing, suppress
+from itertools import pairwise
 from math import ceil
 
 from shardkv.client.errors import ShardKVError, error_for_status
@@ -59,8 +60,10 @@ class _Rejected(Retriable):
 def cover_exactly(reports: Iterable[KeyRanges], ranges: KeyRanges) -> bool:
     """Whether each key of `ranges` is in exactly one of the reports."""
     spans = sorted(span for report in reports for span in report)
-    are_disjoint = all(b"" < spans[at][1] <= spans[at + 1][0] for at in range(len(spans) - 1))
-    return are_disjoint and KeyRanges.of(spans) == ranges
+    for (_, end), (next_start, _) in pairwise(spans):
+        if not end or end > next_start:  # An empty end is unbounded.
+            return False
+    return KeyRanges.of(spans) == ranges
 
 
 class SnapshotCoordinator:
@@ -77,7 +80,8 @@ class SnapshotCoordinator:
 
     async def take(self, ranges: KeyRanges | None) -> SnapshotHandle:
         """Take a snapshot of `ranges`, or of all that the user may read. Raises ShardKVError."""
-        is_whole_scope, failure = ranges is None, None
+        is_whole_scope = ranges is None
+        failure: Retriable | None = None
         retries = self._calls.retries(self._deadline)
         while True:
             try:
@@ -88,7 +92,8 @@ class SnapshotCoordinator:
                 return SnapshotHandle(self._id, parts, is_whole_scope)
             except Retriable as error:
                 # An attempt that the deadline has cut short says less about the cause than the one before.
-                failure = failure if failure and self._calls.now() >= self._deadline else error
+                if failure is None or self._calls.now() < self._deadline:
+                    failure = error
             finally:
                 self._abort()
             if not await retries.pause(failure.retry_after):
@@ -98,7 +103,8 @@ class SnapshotCoordinator:
         """Release what a failed attempt has left in the groups, in the background."""
         if self._involved and not self._calls.is_closed:
             self._calls.spawn(close_snapshot(self._calls, self._id, self._involved))
-            self._id, self._involved = self._calls.rng.randbytes(ID_BYTES), []
+            self._id = self._calls.rng.randbytes(ID_BYTES)  # The close must not affect the next attempt.
+            self._involved = []
 
     async def _scope(self) -> KeyRanges:
         """The ranges that the user may read, according to the first group that replies."""
@@ -116,8 +122,11 @@ class SnapshotCoordinator:
             started_at = self._calls.now()
             probes = await self._probe(ranges)
             probe_seconds = self._calls.now() - started_at
-            if len(probes) == 1 and (parts := await self._open_alone(min(probes), ranges)):
-                return parts
+            if len(probes) == 1:
+                (gid,) = probes
+                parts = await self._open_alone(gid, ranges)
+                if parts:
+                    return parts
             wait = max(probe.wait_ms for probe in probes.values()) / 1000
             if not wait:
                 return await self._open_behind_barriers(list(probes), ranges, probe_seconds)
@@ -128,8 +137,10 @@ class SnapshotCoordinator:
 
     async def _probe(self, ranges: KeyRanges) -> dict[Gid, SnapshotReply]:
         """Return the replies of groups that together serve `ranges`. It does not wait for any other group."""
-        router, request = self._calls.router, SnapshotRequest(Action.PROBE, self._id, ranges)
-        serving, failure = dict[Gid, SnapshotReply](), Retriable(MIGRATING)
+        router = self._calls.router
+        request = SnapshotRequest(Action.PROBE, self._id, ranges)
+        serving: dict[Gid, SnapshotReply] = {}
+        failure = Retriable(MIGRATING)
         async with aclosing(self._replies(dict.fromkeys(self._candidates(ranges), request))) as replies:
             async for gid, reply in replies:
                 if isinstance(reply, Retriable):
@@ -142,7 +153,8 @@ class SnapshotCoordinator:
                     self._peers.add(peer)
                 if reply.ranges:
                     serving[gid] = reply
-                    if KeyRanges.of(span for each in serving.values() for span in each.ranges) == ranges:
+                    served = [span for each in serving.values() for span in each.ranges]
+                    if KeyRanges.of(served) == ranges:
                         return serving
                 else:
                     self._find_previous_owners(gid, ranges)
@@ -150,11 +162,14 @@ class SnapshotCoordinator:
         raise failure
 
     def _candidates(self, ranges: KeyRanges) -> list[Gid]:
-        router, gids = self._calls.router, set(self._peers)
+        """The groups that may serve the ranges: their owners, the targets of redirects, and the peers."""
+        router = self._calls.router
+        gids = set(self._peers)
         assert router.config is not None
         for shard in router.config.shards(ranges.spans[0][0]):
             if ranges.overlaps(shard.start, shard.end):
-                gids |= {shard.gid, router.lookup(shard.start)[1]}
+                _, routed_gid = router.lookup(shard.start)
+                gids |= {shard.gid, routed_gid}
         return sorted(gids - {NO_GROUP})
 
     def _find_previous_owners(self, gid: Gid, ranges: KeyRanges) -> None:
@@ -250,7 +265,8 @@ async def close_snapshot(calls: GroupCalls, id: bytes, gids: Iterable[Gid]) -> b
 
     In a group that does not reply, they time out by themselves.
     """
-    payload, deadline = SnapshotRequest(Action.CLOSE, id).pack(), calls.now() + calls.options.close_seconds
+    payload = SnapshotRequest(Action.CLOSE, id).pack()
+    deadline = calls.now() + calls.options.close_seconds
 
     async def close(gid: Gid) -> bool:
         with suppress(Retriable, ShardKVError, MalformedFrame):

@@ -77,7 +77,8 @@ class UndoPager(HistoryPager):
         if logged.previous_ttl >= PreviousTtl.DUE:
             wall_ms, arrived = self._clocks[gid]
             age_ms = max(0, wall_ms - logged.wall_ms)
-            deadline = arrived + (logged.previous_ttl - PreviousTtl.DUE - age_ms) / 1000
+            ttl_ms = logged.previous_ttl - PreviousTtl.DUE  # The value had this long to live at the change.
+            deadline = arrived + (ttl_ms - age_ms) / 1000
         plain = super()._to_change(gid, logged)
         return TimedChange(
             plain.key,

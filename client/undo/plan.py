@@ -86,12 +86,14 @@ class UndoPlan:
             self._execute(_BEGIN_LATEST, (change.key,))
         version = ABSENT if change.value is None else change.version
         is_later_write = not is_in_period and not _is_expiry(change)
-        latest = (version, hash(change.value), len(change.value or b""), _replaces_lock(change), is_later_write)
+        value_bytes = len(change.value or b"")
+        latest = (version, hash(change.value), value_bytes, _replaces_lock(change), is_later_write)
         self._execute(_UPDATE_LATEST, (*latest, change.key))
 
     def pages(self, only_incomplete: bool = False) -> Iterator[list[KeyRecord]]:
         """The records in key order, or only those whose earlier value or TTL is unknown."""
-        page, size = list[KeyRecord](), 0
+        page: list[KeyRecord] = []
+        size = 0
         for record in starmap(KeyRecord, self._execute(_SELECT, (not only_incomplete,))):
             page.append(record)
             size += len(record.key) + len(record.previous or b"") + record.value_bytes
@@ -131,5 +133,6 @@ def _replaces_lock(change: TimedChange) -> bool:
     """Whether the previous value was a lock. If the row does not say, a leading fencing token counts as one."""
     if change.previous_ttl != PreviousTtl.UNKNOWN:
         return change.previous_ttl == PreviousTtl.LOCK
-    number, space, _ = (change.previous or b"")[: MAX_TOKEN_DIGITS + 1].partition(b" ")
+    head = (change.previous or b"")[: MAX_TOKEN_DIGITS + 1]
+    number, space, _ = head.partition(b" ")
     return bool(space) and number.isdigit() and MIN_FENCE <= int(number) < change.version

@@ -109,5 +109,7 @@ def incomplete(cause: str) -> ChangesLost:
 
 
 def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> str:
-    count, names = found.counts[outcome], ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
-    return f"{plural(count, 'key')} ({names}{', …' if count > NAMED_KEYS else ''})"
+    count = found.counts[outcome]
+    names = ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
+    more = ", …" if count > NAMED_KEYS else ""
+    return f"{plural(count, 'key')} ({names}{more})"
