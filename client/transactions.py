@@ -183,7 +183,8 @@ class AsyncTransactions(AsyncSnapshots):
         attempts. It can raise TransactionConflict only if it gets no snapshot, for example because the servers
         are too old or too busy.
         """
-        wanted, deadline = check_keys(keys), self._deadline(timeout)
+        wanted = check_keys(keys)
+        deadline = self._deadline(timeout)
 
         async def read(tx: AsyncTransaction) -> dict[K, bytes | None]:
             tx._may_use_snapshot = False  # Reading from a snapshot is better than validating against one.
@@ -237,12 +238,17 @@ class AsyncTransactions(AsyncSnapshots):
 
         `timeout` applies to each call in the transaction, and `deadline` to all attempts together.
         """
+        # If the servers give no reservation, the next attempt takes turns at this key within the clerk.
         local_key: bytes | None = None
         tx = self.transaction(timeout=timeout)
         try:
             for attempt in count(1):
-                tx._final_deadline, tx._may_rerun, tx._may_queue = deadline, attempt < attempts, may_queue
-                assumed = self._limits.key_bytes, self._limits.value_bytes
+                tx._final_deadline = deadline
+                tx._may_rerun = attempt < attempts
+                tx._may_queue = may_queue
+                assumed_limits = self._limits.key_bytes, self._limits.value_bytes
+                # The key of this attempt's conflict. It is empty if the key is unknown, and None if the attempt
+                # has failed without a conflict.
                 lost_at: bytes | None = None
                 try:
                     if local_key is not None or self._contention_locks.are_used:
@@ -255,15 +261,17 @@ class AsyncTransactions(AsyncSnapshots):
                     if isinstance(error, TransactionConflict):
                         lost_at = error.key or b""
                     elif isinstance(error, SIZE_ERRORS) and await self._allows_more(
-                        *assumed, tx._call_timeout()
+                        *assumed_limits, tx._call_timeout()
                     ):
-                        pass
+                        pass  # The next attempt has the servers' higher limits.
                     elif isinstance(error, FINAL_ERRORS) or await tx.saw_one_moment():
                         raise
                     else:
-                        lost_at = b""
-                if lost_at is None or not await tx._wait_to_rerun(lost_at):
-                    local_key = lost_at if lost_at and tx._reservation and tx._reservation.is_rejected else None
+                        lost_at = b""  # The reads were inconsistent, which may have caused the exception.
+                has_turn = lost_at is not None and await tx._wait_to_rerun(lost_at)
+                if not has_turn:
+                    is_rejected = tx._reservation is not None and tx._reservation.is_rejected
+                    local_key = lost_at if lost_at and is_rejected else None
                     delay = conflict_backoff(attempt, self._rng)
                     await asyncio.sleep(max(0.0, min(delay, self._remaining(deadline))))
                 if self._remaining(deadline) <= 0:
@@ -288,11 +296,13 @@ class AsyncTransactions(AsyncSnapshots):
     async def _read_entries(
         self, keys: list[bytes], purpose: bytes, timeout: float | None
     ) -> dict[bytes, WireEntry | None]:
-        reads, deadline = EntryReader(keys, purpose), self._deadline(timeout)
-        while request := reads.next_requests():
-            reads.on_replies(
-                await self._submit_many(request, READ_TRAFFIC, self._remaining(deadline), return_errors=True)
+        reads = EntryReader(keys, purpose)
+        deadline = self._deadline(timeout)
+        while requests := reads.next_requests():
+            replies = await self._submit_many(
+                requests, READ_TRAFFIC, self._remaining(deadline), return_errors=True
             )
+            reads.on_replies(replies)
         return reads.found
 
     async def _transact(
@@ -305,7 +315,8 @@ class AsyncTransactions(AsyncSnapshots):
         InSeveralGroups unless one group serves all keys.
         """
         if not body.writes:
-            validation, deadline = ReadValidation(body, self._limits.value_bytes), self._deadline(timeout)
+            validation = ReadValidation(body, self._limits.value_bytes)
+            deadline = self._deadline(timeout)
             while (request := validation.next_request()) is not None:
                 _, reply = await self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
                 validation.on_reply(reply)
@@ -337,14 +348,17 @@ class AsyncTransactions(AsyncSnapshots):
                 if status != Status.OK:
                     return [], key
                 tx._buffer.conditions = conditions
-            values, results = await tx.get_many(body.keys), list[int]()
+            values = await tx.get_many(body.keys)
             for key, expected in body.expected:
                 value = values[key]
                 found = None if value is None else fingerprint(value)
-                if found != expected and expected_version(expected) is None:
+                is_on_value = expected_version(expected) is None  # The conditions above cover the versions.
+                if is_on_value and found != expected:
                     return [], key
+            results: list[int] = []
             for kind, key, argument in body.writes:
-                results.append(tx._buffer.effect(kind, argument, await tx.get(key))[2])
+                _, _, result = tx._buffer.effect(kind, argument, await tx.get(key))
+                results.append(result)
                 add_write(tx, kind, argument, key)
             return results, None
 
@@ -372,14 +386,16 @@ class AsyncAtomic(AtomicBuilder):
         The result of `add` is the new number, and that of `append` is the new length. `delete` and `expire`
         give 1 if the key existed and 0 otherwise. `put` gives 0.
         """
-        body, deadline = self._finish(), self._clerk._deadline(timeout)
+        body = self._finish()
+        deadline = self._clerk._deadline(timeout)
         try:
             outcome = await self._clerk._transact(body, timeout, wants_results=True)
         except InSeveralGroups:
             results, unexpected = await self._clerk._execute_across_groups(body, deadline)
             outcome = (Status.OK, b"") if unexpected is None else (Status.CAS_FAILED, unexpected)
             return results if self._record_outcome(outcome) else None
-        return unpack_write_results(outcome[1]) if self._record_outcome(outcome) else None
+        _, packed_results = outcome
+        return unpack_write_results(packed_results) if self._record_outcome(outcome) else None
 
 
 class AsyncTransaction(AsyncTransactionBase):
@@ -395,15 +411,16 @@ class AsyncTransaction(AsyncTransactionBase):
         super().__init__(clerk._limits)
         self._clerk, self._timeout = clerk, timeout
         self.turn: AsyncTurn | None = None  # Only a function that is retried on conflicts may have one.
-        self._may_use_snapshot = True
+        self._may_use_snapshot = True  # Whether a snapshot validates the reads if the user may not commit.
         self._final_deadline = inf  # No call of the transaction lasts beyond this.
         self._may_rerun = False  # Whether the clerk runs the function again after a conflict.
-        self._may_queue = True
+        self._may_queue = True  # Whether it may wait for a turn at contended keys.
         # The attempts of one function share these two.
         self._reservation: Reservation | None = None
         self._wait_guard = WaitGuard()
-        self._read_calls = 0
-        self._has_read_in_turn = self._has_yielded = False
+        self._read_calls = 0  # The calls that have read from the servers.
+        self._has_read_in_turn = False  # Whether it had its turn at the first of those calls.
+        self._has_yielded = False  # Whether it gave up its commit, because others had their turns first.
         self._read_ahead: dict[bytes, bytes | None] = {}  # Values that were fetched, but not yet used.
 
     async def __aenter__(self) -> Self:
@@ -439,7 +456,9 @@ class AsyncTransaction(AsyncTransactionBase):
         """Return the values of several keys, read in one round trip. Absent keys map to None."""
         self._check_open()
         encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
-        if wanted := [key for key in dict.fromkeys(encoded_keys.values()) if self._buffer.needs_value(key)]:
+        distinct_keys = dict.fromkeys(encoded_keys.values())
+        wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
+        if wanted:
             with self._wait_guard:
                 timeout = await self._wait_to_read(wanted)
                 if self._has_read_in_turn:
@@ -482,16 +501,20 @@ class AsyncTransaction(AsyncTransactionBase):
         """Like `get_entry` for many keys, in one round trip."""
         self._check_open()
         encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
-        if wanted := [key for key in dict.fromkeys(encoded_keys.values()) if self._buffer.needs_entry(key)]:
+        distinct_keys = dict.fromkeys(encoded_keys.values())
+        wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
+        if wanted:
             with self._wait_guard:
-                found = await self._read_stamped_entries(wanted, await self._wait_to_read(wanted))
+                timeout = await self._wait_to_read(wanted)
+                found = await self._read_stamped_entries(wanted, timeout)
             for key, entry in found.items():
                 self._buffer.record_entry(key, entry)
         return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
 
     async def _read_stamped_entries(self, keys: list[bytes], timeout: float) -> dict[bytes, WireEntry | None]:
         """Read entries with the stamps that the commit validates, and with versions from newer servers."""
-        clerk, deadline = self._clerk, self._clerk._deadline(timeout)
+        clerk = self._clerk
+        deadline = clerk._deadline(timeout)
         found = await clerk._read_entries(keys, FOR_BOTH, timeout)
         # Servers up to 0.8 send a stamp only to a request for nothing else.
         unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
@@ -544,7 +567,8 @@ class AsyncTransaction(AsyncTransactionBase):
         bounds = scan_range(start, end, prefix, after, reverse)
         range_read = self._buffer.read_range(*bounds, limit, reverse)
         with self._wait_guard:
-            deadline = self._clerk._deadline(max(0.0, await self._wait_to_read(list(bounds))))
+            timeout = await self._wait_to_read(list(bounds))
+            deadline = self._clerk._deadline(max(0.0, timeout))
             while (request := range_read.next_request()) is not None:
                 _, page = await self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
                 range_read.on_page(page)
@@ -560,11 +584,13 @@ class AsyncTransaction(AsyncTransactionBase):
         on the bytes that a transaction's scans may read.
         """
         self._check_open()
-        pages, names = ListPager(prefix, delimiter, after, limit, b"", LISTED_KEYS_PER_RESULT), list[bytes]()
+        pages = ListPager(prefix, delimiter, after, limit, keys_per_result=LISTED_KEYS_PER_RESULT)
+        names: list[bytes] = []
         while pages.wants_page:
             wanted = pages.page_keys
             keys = await self.scan(pages.start, pages.end, wanted, keys_only=True)
-            names += pages.on_keys(keys, keys[-1] + b"\0" if len(keys) == wanted else None)
+            cursor = keys[-1] + b"\0" if len(keys) == wanted else None  # A short page is the last one.
+            names += pages.on_keys(keys, cursor)
         return names
 
     async def count(
@@ -612,19 +638,30 @@ class AsyncTransaction(AsyncTransactionBase):
         """Wait for a turn if one of these keys or bounds is hot, and return the time left for reading."""
         deadline = self._call_deadline()
         self._read_calls += 1
-        if self._read_calls == 1 and ((reservations := self._clerk._reservations).hot or self._reservation):
-            is_new = self._reservation is None and self._may_queue
-            similar = reservations.similar_to(keys) if is_new else None
-            # Otherwise the function runs once without a turn, which shows the keys that it needs.
-            if similar is not None and (similar.is_one_read or not self._may_rerun):
-                if similar.is_one_read and not similar.ranges:
-                    first = tuple(filter(None, keys[:MAX_KEYS]))
-                    similar = similar._replace(writes=first if similar.writes else (), reads=first)
-                await self._reserve(similar, deadline)
+        if self._read_calls == 1 and (self._clerk._reservations.hot or self._reservation):
+            footprint = self._expected_footprint(keys)
+            if footprint is not None:
+                await self._reserve(footprint, deadline)
             self._has_read_in_turn = self._reservation is not None and self._reservation.has_turn
         if self.turn is not None and not self._has_read_in_turn:
             await self.turn.before_reading(keys, self._clerk._remaining(deadline))
         return self._clerk._remaining(deadline)
+
+    def _expected_footprint(self, keys: list[bytes]) -> Footprint | None:
+        """Guess what to reserve before the first read, from the last transaction on one of these keys."""
+        if self._reservation is not None or not self._may_queue:
+            return None
+        similar = self._clerk._reservations.similar_to(keys)
+        if similar is None:
+            return None
+        if not similar.is_one_read and self._may_rerun:
+            return None  # The function runs once without a turn, which shows the keys that it needs.
+        if similar.is_one_read and not similar.ranges:
+            # This read is probably the only one too, so its keys are a better guess than the earlier ones.
+            reads = tuple(filter(None, keys[:MAX_KEYS]))
+            writes = reads if similar.writes else ()
+            return similar._replace(writes=writes, reads=reads)
+        return similar
 
     async def _read_in_turn(self, keys: list[bytes], timeout: float) -> dict[bytes, bytes | None]:
         """Others wait for this turn, so the first read fetches all keys that the function is likely to need."""
@@ -638,11 +675,11 @@ class AsyncTransaction(AsyncTransactionBase):
     async def _wait_to_commit(self, body: Body, deadline: float) -> None:
         """Wait for a turn if the body has hot keys. Raises TransactionConflict if others have gone first."""
         reservations = self._clerk._reservations
-        is_new = self._reservation is None and self._may_queue and self._may_rerun and self._read_calls
-        if is_new and reservations.is_hot(body):
-            self._has_yielded = (
-                await self._reserve(self._footprint(), deadline) and self._own_reservation().has_waited
-            )
+        may_reserve = self._reservation is None and self._may_queue and self._may_rerun
+        if may_reserve and self._read_calls and reservations.is_hot(body):
+            has_turn = await self._reserve(self._footprint(), deadline)
+            # Those who went first have probably changed what it has read, so it runs again in its turn.
+            self._has_yielded = has_turn and self._own_reservation().has_waited
             if self._has_yielded:
                 raise TransactionConflict("other transactions were ahead of it: nothing was done")
         if self._reservation is not None and self._reservation.has_turn:
@@ -688,7 +725,8 @@ class AsyncTransaction(AsyncTransactionBase):
             self._committed = True
             return
         with self._wait_guard:
-            body, deadline = self._checked_body(), self._call_deadline()
+            body = self._checked_body()
+            deadline = self._call_deadline()
             if self._reservation is not None or self._clerk._reservations.hot:
                 await self._wait_to_commit(body, deadline)
         timeout = self._clerk._remaining(deadline)
@@ -736,14 +774,18 @@ class AsyncTurn:
     async def take(self, key: bytes, timeout: float) -> None:
         """Wait for the turn at `key` for at most half of `timeout`, which leaves time to try without it."""
         self._lock = self._turns.lock_for(key)
-        self._is_held = await try_acquire(self._lock, max(0.0, min(MAX_TURN_WAIT_SECONDS, timeout / 2)))
+        seconds = max(0.0, min(MAX_TURN_WAIT_SECONDS, timeout / 2))
+        self._is_held = await try_acquire(self._lock, seconds)
         if not self._is_held:
             # An interrupted holder may never release the lock, and overlapping waiters would keep it alive.
             self._turns.discard(key, self._lock)
 
     async def before_reading(self, keys: Iterable[bytes], timeout: float) -> None:
         """Wait for a turn if one of these keys is contended."""
-        if self._lock is None and (contended := self._turns.first_contended(keys)) is not None:
+        if self._lock is not None:
+            return
+        contended = self._turns.first_contended(keys)
+        if contended is not None:
             await self.take(contended, timeout)
 
     def leave(self) -> None:

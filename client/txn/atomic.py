@@ -144,14 +144,18 @@ def add_write(builder: AtomicBuilder, kind: int, argument: bytes, key: bytes) ->
 
 def check_body(limits: Limits, body: Body) -> Body:
     """Return the body if it is within the limits. Raises TransactionTooLarge, or ValueError if it is empty."""
-    count, size, max_bytes = body.count, body.size, MAX_SIZE_IN_VALUES * limits.value_bytes
+    count = body.count
+    size = body.size
     if not count:
         raise ValueError("the transaction expects and writes nothing")
     if count > MAX_KEYS:
         raise TransactionTooLarge(
             f"the transaction has {count} expectations and writes: it may have at most {MAX_KEYS}"
         )
-    if size > max_bytes and size > (max_bytes := MAX_SIZE_IN_VALUES * rechecked_limits(limits).value_bytes):
+    max_bytes = MAX_SIZE_IN_VALUES * limits.value_bytes
+    if size > max_bytes:  # The servers may allow more than the clerk has learned so far.
+        max_bytes = MAX_SIZE_IN_VALUES * rechecked_limits(limits).value_bytes
+    if size > max_bytes:
         raise TransactionTooLarge(f"the transaction has {size} bytes: it may have at most {max_bytes}")
     return body
 

@@ -42,7 +42,8 @@ class Block:
 
     def _try_open_block(self, owner: object) -> bool:
         """Record the block as open, and return True, unless `owner` is inside another one."""
-        if (other := _open_blocks.get(owner)) is not None and other() is not None:
+        other = _open_blocks.get(owner)
+        if other is not None and other() is not None:
             if isinstance(other(), Block):  # It may have been interrupted, so it rejects only one other block.
                 self._close_block(owner)
             return False

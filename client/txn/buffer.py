@@ -284,8 +284,10 @@ class TransactionBuffer:
 
     def record_entry(self, key: bytes, entry: WireEntry | None) -> None:
         """Record that `key` has `entry` on the servers. A value that was read earlier stays expected."""
-        self._second_reads += key in self._read
-        self._read.setdefault(key, self._scanned.get(key, entry.value if entry else None))
+        if key in self._read:
+            self._second_reads += 1
+        value = entry.value if entry else None
+        self._read.setdefault(key, self._scanned.get(key, value))
         self._entries[key] = entry
 
     def record_rejection(self) -> None:
@@ -301,7 +303,8 @@ class TransactionBuffer:
         version = read.version if read.value == value else None
         for kind, argument in self._writes.get(key, ()):
             value, new_ttl_ms, _ = self.effect(kind, argument, value)
-            ttl_ms = ttl_ms if new_ttl_ms is None else new_ttl_ms or None
+            if new_ttl_ms is not None:  # With None, the write keeps the deadline.
+                ttl_ms = new_ttl_ms or None  # With 0, it makes the key permanent.
             is_lock = is_lock and kind == EXPIRE and ttl_ms is not None
             if kind != EXPIRE:
                 version = None  # Only the commit assigns the new value's version.
@@ -310,7 +313,8 @@ class TransactionBuffer:
     def keeping_ttl(self, key: bytes, value: bytes) -> tuple[int, bytes]:
         """Return the kind and argument of a put that leaves the key's deadline unchanged."""
         assert not self.needs_entry(key), "the caller must read the entry first"
-        entry, read = self.entry(key), self._entries.get(key)
+        entry = self.entry(key)
+        read = self._entries.get(key)
         if entry is None or entry.ttl_ms is None:
             return PUT, value
         if read is not None and read.stamp is not None:
@@ -333,8 +337,10 @@ class TransactionBuffer:
     def effect(self, kind: int, argument: bytes, before: bytes | None) -> Effect:
         """Return what the servers would do with a write. If they would reject it, this raises their error."""
         limits = self._limits
-        if kind == APPEND and (size := len(before or b"") + len(argument)) > limits.value_bytes:
-            limits = rechecked_limits(limits, value_bytes=size)
+        if kind == APPEND:
+            size = len(before or b"") + len(argument)
+            if size > limits.value_bytes:
+                limits = rechecked_limits(limits, value_bytes=size)
         effect = apply_write(kind, argument, before, limits.value_bytes)
         if isinstance(effect, Status):
             raise error_for_status(effect)
@@ -379,20 +385,21 @@ class TransactionBuffer:
         for key, entry in self._entries.items():
             # A key that vanished after its value was read appears to have no TTL, so that is what is expected.
             stamp = NO_TTL_STAMP if entry is None else entry.stamp
-            if stamp is not None and key not in self.required and (value := self._read[key]) is not None:
+            value = self._read[key]
+            if stamp is not None and value is not None and key not in self.required:
                 expected[key] = fingerprint_of_entry(value, stamp)
         writes = [(kind, key, value) for key, of_key in self._writes.items() for kind, value in of_key]
-        return Body((*expected.items(), *self.conditions.expected), tuple(self._ranges()), tuple(writes))
+        expectations = (*expected.items(), *self.conditions.expected)
+        return Body(expectations, tuple(self._ranges()), tuple(writes))
 
     def _ranges(self) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Yield the expectations of the ranges. A range with many used keys is split to fit into a part."""
-        used = (
-            sorted({*self._writes, *self._read})
-            if len(self._writes) + len(self._read) > RANGE_SPLIT_KEYS
-            else []
-        )
+        used: list[bytes] = []  # With few used keys no range is split, so they need not be sorted.
+        if len(self._writes) + len(self._read) > RANGE_SPLIT_KEYS:
+            used = sorted({*self._writes, *self._read})
         for start, end, pairs in self._pages:
-            first, last = bisect_left(used, start), bisect_left(used, end) if end else len(used)
+            first = bisect_left(used, start)
+            last = bisect_left(used, end) if end else len(used)
             split_keys = used[first + RANGE_SPLIT_KEYS : last : RANGE_SPLIT_KEYS]
             offset = 0
             for split_key in split_keys:
@@ -438,9 +445,14 @@ class RangeRead:
         key_bytes: int,
         reverse: bool,
     ) -> None:
+        self._buffer = buffer
+        self._wanted = start, end
+        self._limit = limit
+        self._key_bytes = key_bytes
         self._reverse = reverse
-        self._buffer, self._wanted, self._limit, self._key_bytes = buffer, (start, end), limit, key_bytes
-        self._start, self._end = start[:key_bytes], self._round_up(end)
+        # The bounds of what is still to be read.
+        self._start = start[:key_bytes]
+        self._end = self._round_up(end)
         self._is_widened = (self._start, self._end) != self._wanted
         self._finished = bool(end) and start >= end
         self.pairs: list[Pair] = []
@@ -465,9 +477,13 @@ class RangeRead:
         start, end = self._start, self._end  # They become the bounds of this page.
         if self._reverse:
             pairs.reverse()
-            start, self._end = start if self._finished else cursor, cursor
+            self._end = cursor
+            if not self._finished:
+                start = cursor
         else:
-            end, self._start = end if self._finished else cursor, cursor
+            self._start = cursor
+            if not self._finished:
+                end = cursor
         visible = self._buffer.visible(pairs, self._buffer.written_keys(start, end))
         if self._is_widened:
             visible = [pair for pair in visible if inside(pair[0], *self._wanted)]
@@ -476,11 +492,14 @@ class RangeRead:
         if self._limit is not None and len(self.pairs) + len(visible) >= self._limit:
             # The pairs after the last returned one were not requested, so they may change without a conflict.
             visible = visible[: self._limit - len(self.pairs)]
+            last_key, _ = visible[-1]
             if self._reverse:
-                start = visible[-1][0]
+                start = last_key
             else:
-                end = min(filter(None, (end, self._round_up(visible[-1][0] + b"\0"))), default=b"")
-            pairs, self._finished = [pair for pair in pairs if inside(pair[0], start, end)], True
+                after_last = self._round_up(last_key + b"\0")
+                end = min(filter(None, (end, after_last)), default=b"")  # An empty bound is unbounded.
+            pairs = [pair for pair in pairs if inside(pair[0], start, end)]
+            self._finished = True
         self._buffer.record_page(start, end, pairs)
         self.pairs += visible
 
@@ -521,7 +540,10 @@ class ReadValidation:
     def next_request(self) -> Request | None:
         if self.outcome is not None or self._attempt > MAX_VALIDATION_ATTEMPTS:
             return None
-        body, since = (self._pending[-1], NO_LOG_POSITION) if self._pending else self._compared[self._confirmed]
+        if self._pending:  # This is the first round.
+            body, since = self._pending[-1], NO_LOG_POSITION
+        else:
+            body, since = self._compared[self._confirmed]
         return COMPARE, body.primary_key, pack_comparison(since, pack(body))
 
     def on_reply(self, reply: bytes) -> None:
@@ -540,7 +562,8 @@ class ReadValidation:
                 self.outcome = Status.OK, b""
         else:
             self._confirmed += 1
-            if unpack_as_expected(reply)[1]:
+            _, not_served = unpack_as_expected(reply)
+            if not_served:
                 self._begin()  # A shard has migrated away from the group.
             elif self._confirmed == len(self._compared):
                 self.outcome = Status.OK, b""
@@ -550,17 +573,18 @@ def _split_served(body: Body, not_served: set[int]) -> tuple[Body, Body | None]:
     """Split a body into what a group has compared and what it does not serve."""
     if not not_served:
         return body, None
-    count = len(body.expected)
-    parts = []
-    for is_remainder in (False, True):
-        expected = tuple(
-            item for index, item in enumerate(body.expected) if (index in not_served) is is_remainder
-        )
-        ranges = tuple(
-            item for index, item in enumerate(body.ranges, count) if (index in not_served) is is_remainder
-        )
-        parts.append(Body(expected, ranges))
-    return parts[0], parts[1]
+    # The group numbers the expectations first, and then the ranges.
+    expected = list(enumerate(body.expected))
+    ranges = list(enumerate(body.ranges, len(expected)))
+    compared = Body(
+        tuple(item for index, item in expected if index not in not_served),
+        tuple(item for index, item in ranges if index not in not_served),
+    )
+    remainder = Body(
+        tuple(item for index, item in expected if index in not_served),
+        tuple(item for index, item in ranges if index in not_served),
+    )
+    return compared, remainder
 
 
 # ---- Retrying after conflicts
@@ -599,7 +623,9 @@ class ContentionLocks(Generic[L]):
 
     def first_contended(self, keys: Iterable[bytes]) -> bytes | None:
         """Return the first of these keys that is contended, if any."""
-        return next((key for key in keys if key in self._locks), None) if self._locks else None
+        if not self._locks:
+            return None
+        return next((key for key in keys if key in self._locks), None)
 
 
 def conflict_backoff(attempt: int, rng: Random) -> float:
@@ -608,11 +634,10 @@ def conflict_backoff(attempt: int, rng: Random) -> float:
     The first conflicts get none, because callers of one clerk take turns. The backoff is for conflicts with
     other clerks.
     """
-    return (
-        backoff.with_jitter(backoff.delay_after(attempt - 3, CONFLICT_BACKOFF_SECONDS), rng)
-        if attempt > 2
-        else 0.0
-    )
+    if attempt <= 2:
+        return 0.0
+    delay = backoff.delay_after(attempt - 3, CONFLICT_BACKOFF_SECONDS)
+    return backoff.with_jitter(delay, rng)
 
 
 def check_function(function: Callable[..., Any], attempts: int, is_async: bool) -> None:

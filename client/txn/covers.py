@@ -30,40 +30,83 @@ def pack_footprint(
     If the whole transaction `is_wide`, the footprint has at least one cover, so that its turn is equally long
     in all groups.
     """
-    lengths = list(map(len, chain(writes, reads, *ranges)))
-    if len(writes) + len(reads) + len(ranges) <= MAX_EXACT and sum(lengths) <= MAX_BYTES:
-        tagged = [(start, end, b"") for start, end in ranges]
-        if is_wide:
-            first = next(chain(ranges, ((key, key + b"\0") for key in chain(writes, reads))))
-            tagged.append((*first, READ_COVER))
-    else:
-        # Each cover has two bounds, and there are as many single writes as covers of one kind.
-        count = max(2, min(MAX_COVERS, MAX_BYTES // (5 * max(lengths))))
-        written = set(writes)
-        only_read = [(key, key + b"\0") for key in reads if key not in written]
-        tagged = [(*each, READ_COVER) for each in cover([*only_read, *ranges], count)]
-        if len(writes) > count:
-            tagged += [(*each, WRITE_COVER) for each in cover([(key, key + b"\0") for key in writes], count)]
-        # Servers before 0.8 see only these as writes. They count as reads too, which wait for locks.
-        writes, reads = writes[:count], writes[:count]
+    lengths = [len(key) for key in chain(writes, reads, *ranges)]  # A range counts with both its bounds.
+    item_count = len(writes) + len(reads) + len(ranges)
+    if item_count <= MAX_EXACT and sum(lengths) <= MAX_BYTES:
+        return _pack_exact(writes, reads, ranges, is_wide)
+    # A footprint has five keys per `count`: two bounds for each kind of cover, and one single write.
+    count = max(2, min(MAX_COVERS, MAX_BYTES // (5 * max(lengths))))
+    return _pack_covers(writes, reads, ranges, count)
+
+
+def _pack_exact(
+    writes: Sequence[bytes], reads: Sequence[bytes], ranges: Sequence[Range], is_wide: bool
+) -> bytes:
+    tagged = [(start, end, b"") for start, end in ranges]
+    if is_wide:
+        # Any cover makes the turn a long one. This one adds no key, because it repeats the first item.
+        start, end = ranges[0] if ranges else _range_of((writes or reads)[0])
+        tagged.append((start, end, READ_COVER))
+    return _pack(writes, reads, tagged)
+
+
+def _pack_covers(writes: Sequence[bytes], reads: Sequence[bytes], ranges: Sequence[Range], count: int) -> bytes:
+    """Pack a footprint with at most `count` covers of reads, covers of writes, and single writes."""
+    written = set(writes)
+    only_read = [_range_of(key) for key in reads if key not in written]
+    tagged = [(start, end, READ_COVER) for start, end in cover([*only_read, *ranges], count)]
+    if len(writes) > count:
+        write_ranges = [_range_of(key) for key in writes]
+        tagged += [(start, end, WRITE_COVER) for start, end in cover(write_ranges, count)]
+    # Servers before 0.8 see only these as writes. They count as reads too, which wait for locks.
+    single_writes = writes[:count]
+    return _pack(single_writes, single_writes, tagged)
+
+
+def _pack(writes: Sequence[bytes], reads: Sequence[bytes], tagged: list[tuple[bytes, bytes, bytes]]) -> bytes:
+    """Pack a footprint in the format of a transaction's body. A range has its tag in place of a fingerprint."""
     return pack_fields([(key, None) for key in reads], tagged, [(PUT, key, b"") for key in writes])
+
+
+def _range_of(key: bytes) -> Range:
+    return key, key + b"\0"
 
 
 def cover(ranges: list[Range], count: int) -> list[Range]:
     """Return at most `count` disjoint ranges that contain the given ones, and leave out the widest gaps."""
-    merged: list[Range] = []
-    for start, end in sorted(ranges):
-        if not merged or b"" < merged[-1][1] < start:
-            merged.append((start, end))
-        elif merged[-1][1] and not b"" < end <= merged[-1][1]:
-            merged[-1] = merged[-1][0], end
+    merged = _union(ranges)
     if len(merged) <= count:
         return merged
-    width = max(map(len, chain(*merged)))
+    width = max(len(bound) for bound in chain(*merged))
+
+    def as_number(bound: bytes) -> int:
+        return int.from_bytes(bound.ljust(width, b"\0"))  # Padding to one width keeps the order of keys.
 
     def gap_before(index: int) -> int:
-        low, high = merged[index - 1][1], merged[index][0]
-        return int.from_bytes(high.ljust(width, b"\0")) - int.from_bytes(low.ljust(width, b"\0"))
+        _, previous_end = merged[index - 1]
+        start, _ = merged[index]
+        return as_number(start) - as_number(previous_end)
 
+    # A new cover begins after each of the widest gaps.
     cuts = sorted(nlargest(count - 1, range(1, len(merged)), key=gap_before))
-    return [(merged[first][0], merged[after - 1][1]) for first, after in pairwise([0, *cuts, len(merged)])]
+    covers = []
+    for first, after in pairwise([0, *cuts, len(merged)]):
+        start, _ = merged[first]
+        _, end = merged[after - 1]
+        covers.append((start, end))
+    return covers
+
+
+def _union(ranges: list[Range]) -> list[Range]:
+    """Sort the ranges, and merge those that overlap or touch."""
+    in_order = sorted(ranges)
+    merged = in_order[:1]
+    for start, end in in_order[1:]:
+        last_start, last_end = merged[-1]
+        if not last_end:
+            break  # An unbounded range contains all later ones.
+        if last_end < start:
+            merged.append((start, end))
+        elif not end or last_end < end:
+            merged[-1] = last_start, end
+    return merged

@@ -4,8 +4,10 @@ A transaction that has lost a conflict reserves its keys at the leaders of their
 turn. The clerk then remembers these keys as *hot*, so that its next transactions on them join the queue instead
 of overtaking it. A key is no longer hot once a transaction has found nobody waiting for it.
 
-A wide transaction reserves ranges that cover its keys (`covers.py`). Its rivals rarely lose to it, so they do
-not queue, and it always requests a guard.
+A turn orders only those who queue. With a *guard*, the leader also holds back all other writes to the keys.
+
+A *wide* transaction, which has more than `MAX_KEYS` keys or ranges, reserves ranges that cover its keys
+(`covers.py`). Its rivals rarely lose to it, so they do not queue, and it always requests a guard.
 
 Reservations only affect liveness. If a server is too old or denies one, the transaction backs off instead.
 """
@@ -75,21 +77,25 @@ class Footprint(NamedTuple):
 
 
 def footprint_of(body: Body, lost_at: bytes = b"", is_one_read: bool = False) -> Footprint:
-    writes, reads = dict.fromkeys(key for _, key, _ in body.writes), dict(body.expected)
-    # The key of the conflict is kept in any case, and keys that are also read come next.
-    first = [lost_at] if lost_at in writes or lost_at in reads else []
-    keys = list(
-        islice(dict.fromkeys(chain(first, filter(reads.__contains__, writes), writes, reads)), MAX_KEYS)
-    )
+    """Return what a transaction with this body reserves. The other arguments are fields of `Footprint`."""
+    # These dicts serve as ordered sets.
+    writes = dict.fromkeys(key for _, key, _ in body.writes)
+    reads = dict(body.expected)
     ranges = tuple((start, end) for start, end, _ in body.ranges)
-    is_wide = max(len(writes.keys() | reads.keys()), len(ranges)) > MAX_KEYS
+    # Only `MAX_KEYS` keys are kept. The key of the conflict comes first, and then the keys that are both read
+    # and written.
+    conflict = [lost_at] if lost_at in writes or lost_at in reads else []
+    updates = (key for key in writes if key in reads)
+    by_priority = dict.fromkeys(chain(conflict, updates, writes, reads))
+    kept = list(islice(by_priority, MAX_KEYS))
+    is_wide = len(by_priority) > MAX_KEYS or len(ranges) > MAX_KEYS
     return Footprint(
-        tuple(key for key in keys if key in writes),
-        tuple(key for key in keys if key in reads),
-        ranges[:MAX_KEYS],
-        is_one_read,
-        lost_at,
-        Footprint(tuple(writes), tuple(reads), ranges) if is_wide else None,
+        writes=tuple(key for key in kept if key in writes),
+        reads=tuple(key for key in kept if key in reads),
+        ranges=ranges[:MAX_KEYS],
+        is_one_read=is_one_read,
+        lost_at=lost_at,
+        whole=Footprint(tuple(writes), tuple(reads), ranges) if is_wide else None,
     )
 
 
@@ -105,10 +111,15 @@ class ReservationClient:
         unfinished_writes: Container[bytes],
     ) -> None:
         """`unfinished_writes` has the keys that the clerk is writing."""
-        self.send_request, self.router, self.rng, self.load_map = send_request, router, rng, load_map
-        self.unfinished_writes, self.loop = unfinished_writes, asyncio.get_running_loop()
+        self.send_request = send_request
+        self.router = router
+        self.rng = rng
+        self.load_map = load_map
+        self.unfinished_writes = unfinished_writes
+        self.loop = asyncio.get_running_loop()
         self.hot: dict[bytes, Footprint] = {}  # Each hot key has the footprint of its last transaction.
-        self.rejects_until: dict[Gid, float] = {}
+        self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
+        # A reservation needs one slot of its first hot key, and one of the clerk.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
         self.slots_by_key = WeakValueDictionary[bytes, asyncio.Semaphore]()
         self.active: dict[Reservation, None] = {}  # The reservations that have a slot.
@@ -136,7 +147,7 @@ class ReservationClient:
     def remember(self, footprint: Footprint) -> None:
         footprint = footprint._replace(whole=None)  # The next transaction on one of the keys may be narrow.
         for key in footprint.hot_keys:
-            self.hot.pop(key, None)
+            self.hot.pop(key, None)  # This moves the key to the end, so that the oldest one stays first.
             self.hot[key] = footprint
         while len(self.hot) > MAX_HOT_KEYS:
             del self.hot[next(iter(self.hot))]
@@ -157,13 +168,20 @@ class Reservation:
     def __init__(self, client: ReservationClient, is_for_commit: bool = False) -> None:
         """`is_for_commit` means that the clerk's later writes to the keys wait for the transaction already."""
         self._is_for_commit = is_for_commit
-        self._client, self._loop, self._forks = client, client.loop, forks.generation
-        self._id, self._ticket = client.rng.randbytes(16), NO_TICKET
+        self._client = client
+        self._loop = client.loop
+        self._forks = forks.generation
+        self._id = client.rng.randbytes(16)
+        self._ticket = NO_TICKET  # The highest ticket that a leader has given it, which orders the waiters.
         self._addresses: dict[Gid, str] = {}  # The replicas that may have it in their queues.
-        self._replies: list[asyncio.Future[bytes | Unreachable]] = []
-        self._is_guarded = self._is_contended = self.has_left = False
+        self._replies: list[asyncio.Future[bytes | Unreachable]] = []  # Those of the last `_request`.
+        self._is_guarded = False
+        self._is_contended = False  # Whether it has had a conflict or a wait, so that its keys stay hot.
+        self.has_left = False
         self._slots: list[asyncio.Semaphore] = []  # It has acquired each of these.
-        self._attempt_began = self._commit_began = inf
+        # These times show how long the last attempt ran before its commit. They are `inf` until then.
+        self._attempt_began = inf
+        self._commit_began = inf
         self._may_cover = True  # Servers before 0.8 deny a cover that spans several of a user's prefixes.
         self.footprint = Footprint((), ())
         self.has_turn = False  # It stays True after a turn has run out.
@@ -182,17 +200,21 @@ class Reservation:
         longer than a turn, it returns False at once, because the next would only delay the others.
         """
         self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
-        self._is_guarded, self.body = guard or self.footprint.whole is not None, None
+        is_wide = self.footprint.whole is not None
+        self._is_guarded = guard or is_wide
+        self.body = None
         self.has_turn = self.has_waited = False
-        seconds = min(self._loop.time(), self._commit_began) - self._attempt_began
-        is_slow = seconds > (WIDE_TURN_SECONDS if self.footprint.whole else TURN_SECONDS)
+        attempt_seconds = min(self._loop.time(), self._commit_began) - self._attempt_began
+        turn_seconds = WIDE_TURN_SECONDS if is_wide else TURN_SECONDS
+        is_slow = attempt_seconds > turn_seconds
         try:
             if not is_slow and timeout > 0:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
                     async with asyncio.timeout(timeout / 2):
                         self.has_turn = await self._wait(timeout)
         finally:
-            self._attempt_began, self._commit_began = self._loop.time(), inf
+            self._attempt_began = self._loop.time()
+            self._commit_began = inf
             if self.has_waited:
                 self.on_conflict(footprint)
             if not self.has_turn:
@@ -201,14 +223,15 @@ class Reservation:
 
     async def begin_commit(self, body: Body) -> None:
         """Call this just before the body is committed in the turn."""
-        self.body, self._commit_began = body, self._loop.time()
+        self.body = body
+        self._commit_began = self._loop.time()
         await self.open_guard(body)
         if any(key in self._client.unfinished_writes for _, key, _ in body.writes):
             # The commit will wait for an earlier write of this clerk, which therefore must not wait for it.
             for other in list(self._client.active):
                 if other._is_for_commit and not other.has_turn and other._writes_any(self._writes):
                     other.leave()
-            if self._is_guarded:
+            if self._is_guarded:  # A JOIN ends the guard, which would hold back that write.
                 await self._request(Action.JOIN, self._parts())
 
     def covers(self, body: Body) -> bool:
@@ -250,85 +273,111 @@ class Reservation:
         for reply in self._replies:
             resolve(reply, Unreachable("the transaction has left the queue"))
         self._client.active.pop(self, None)
-        if self in (wide := self._client.wide_writes):
+        wide = self._client.wide_writes
+        if self in wide:
             self._client.wide_writes = {each: keys for each, keys in wide.items() if each is not self}
         while self._slots:
             self._slots.pop().release()
 
     def _leave_groups(self, gids: Iterable[Gid]) -> None:
         for gid in gids:
-            address, payload = self._addresses.pop(gid), pack_request(Request(Action.LEAVE, self._id))
+            address = self._addresses.pop(gid)
+            payload = pack_request(Request(Action.LEAVE, self._id))
             self._client.send_request(address, METHOD, payload, TURN_SECONDS, lambda reply: None)
 
     async def _wait(self, timeout: float) -> bool:
+        """Poll the leaders of the footprint's groups until all give it the turn at once, or one drops it."""
         client = self._client
         await client.load_map(timeout)
         if self not in client.active:
-            key = next(self.footprint.hot_keys, b"")
-            of_key = client.slots_by_key.setdefault(key, asyncio.Semaphore(MAX_RESERVATIONS_PER_KEY))
-            for slots in (of_key, client.slots):
-                self.has_waited |= slots.locked()
-                await slots.acquire()
-                self._slots.append(slots)
-            client.active[self] = None
+            await self._acquire_slots()
         if self.footprint.whole is not None:
             client.wide_writes = client.wide_writes | {self: frozenset(self._writes)}
-        unreachable: list[Gid] = []
+        unreachable: list[Gid] = []  # The groups in which no leader has replied to the last request.
         retries = Retries(inf, BACKOFF_SECONDS, client.rng)  # The caller cancels the wait.
         parts = self._parts()
         while parts and not (self.has_left or client.is_closed):
             if any(self._loop.time() < client.rejects_until.get(gid, 0.0) for gid in parts):
                 self.is_rejected = True
                 break
-            action = Action.GUARD if self._is_guarded else Action.WAIT
             # While one group has no leader, the transaction must not hold up others in the remaining groups.
-            requested = {gid: parts[gid] for gid in unreachable if gid in parts} or parts
-            if len(parts) > 1 and (self._ticket == NO_TICKET or requested is not parts):
-                action = Action.JOIN
+            leaderless = {gid: parts[gid] for gid in unreachable if gid in parts}
+            requested = leaderless or parts
             self._leave_groups([gid for gid in self._addresses if gid not in requested])
+            if len(parts) > 1 and (self._ticket == NO_TICKET or leaderless):
+                action = Action.JOIN  # It waits only once it has one ticket for all groups, and all reply.
+            elif self._is_guarded:
+                action = Action.GUARD
+            else:
+                action = Action.WAIT
             outcomes = await self._request(action, requested)
+
             found = set(outcomes.values())
             if Outcome.DROPPED in found:
                 break
-            self.has_waited |= not found <= {Outcome.FREE, None}
-            is_complete = len(requested) == len(parts) and not (action is Action.JOIN and self._is_guarded)
-            if found <= {Outcome.FREE, Outcome.TURN} and is_complete:
+            if Outcome.WAITING in found or Outcome.TURN in found:
+                self.has_waited = True
+            lacks_guard = self._is_guarded and action is Action.JOIN
+            is_first_everywhere = len(requested) == len(parts) and found <= {Outcome.FREE, Outcome.TURN}
+            if is_first_everywhere and not lacks_guard:
                 return True
-            was_unreachable, unreachable = unreachable, [gid for gid in requested if outcomes[gid] is None]
-            if unreachable and was_unreachable:
+
+            was_unreachable = bool(unreachable)
+            unreachable = [gid for gid in requested if outcomes[gid] is None]
+            if unreachable and was_unreachable:  # The first retry needs no backoff: it may follow a redirect.
                 client.router.refresh()
                 await retries.pause()
             if unreachable or self.footprint.whole is None:  # Splitting a wide footprint is costly.
                 parts = self._parts()
         return False
 
+    async def _acquire_slots(self) -> None:
+        """Wait inside the clerk until it may have one more reservation at the servers."""
+        client = self._client
+        key = next(self.footprint.hot_keys, b"")
+        of_key = client.slots_by_key.setdefault(key, asyncio.Semaphore(MAX_RESERVATIONS_PER_KEY))
+        for slots in (of_key, client.slots):
+            if slots.locked():
+                self.has_waited = True
+            await slots.acquire()
+            self._slots.append(slots)
+        client.active[self] = None
+
     def _parts(self) -> dict[Gid, bytes]:
         """Split the footprint by group. A stale map does no harm, except that the turn may be of no use."""
-        lookup, footprint = self._client.router.lookup, self.footprint
-        whole = footprint.whole or footprint
-        shares = defaultdict[Gid, tuple[list[bytes], list[bytes], list[tuple[bytes, bytes]]]](
-            lambda: ([], [], [])
-        )
+        lookup = self._client.router.lookup
+        whole = self.footprint.whole or self.footprint
+        writes = defaultdict[Gid, list[bytes]](list)
+        reads = defaultdict[Gid, list[bytes]](list)
+        ranges = defaultdict[Gid, list[tuple[bytes, bytes]]](list)
         for key in whole.writes:
-            shares[lookup(key)[1]][0].append(key)
+            _, gid = lookup(key)
+            writes[gid].append(key)
         for key in whole.reads:
-            shares[lookup(key)[1]][1].append(key)
+            _, gid = lookup(key)
+            reads[gid].append(key)
         for start, end in whole.ranges:
-            shares[lookup(start or FIRST_KEY)[1]][2].append((start, end))
-        is_wide = footprint.whole is not None
-        return {gid: pack_footprint(*shares[gid], is_wide) for gid in sorted(shares.keys() - {NO_GROUP})}
+            _, gid = lookup(start or FIRST_KEY)
+            ranges[gid].append((start, end))
+        gids = sorted({*writes, *reads, *ranges} - {NO_GROUP})
+        is_wide = self.footprint.whole is not None
+        return {gid: pack_footprint(writes[gid], reads[gid], ranges[gid], is_wide) for gid in gids}
 
     async def _request(self, action: Action, parts: dict[Gid, bytes]) -> dict[Gid, Outcome | None]:
         """Send a request to each group at once. The outcome is None if no leader has replied.
 
         The timeout is fixed: a later reply would announce a turn that has run out already.
         """
-        client, self._replies = self._client, []
+        client = self._client
+        self._replies = []
         for gid, packed in parts.items():
-            if not (addresses := client.router.addresses(gid)):
+            addresses = client.router.addresses(gid)
+            if not addresses:
                 return {gid: Outcome.DROPPED}
-            address = self._addresses[gid] = client.router.leader(gid, client.rng).choose_among(addresses)
-            self._replies.append(reply := self._loop.create_future())
+            address = client.router.leader(gid, client.rng).choose_among(addresses)
+            self._addresses[gid] = address
+            reply = self._loop.create_future()
+            self._replies.append(reply)
             payload = pack_request(Request(action, self._id, self._ticket, packed))
             client.send_request(address, METHOD, payload, POLL_SECONDS + TURN_SECONDS, partial(resolve, reply))
         return {gid: self._on_reply(gid, await reply) for gid, reply in zip(parts, self._replies, strict=True)}
