@@ -139,12 +139,10 @@ class ClerkCore:
         """
         self.loop = asyncio.get_running_loop()
         self.after_callers = after_callers or self.loop.call_soon
-        self._dialer, self._send_request, self._rtt_to, self._rng = (
-            dialer,
-            start_call_of(dialer),
-            rtt_lookup_of(dialer),
-            rng,
-        )
+        self._rng = rng
+        self._dialer = dialer
+        self._send_request = start_call_of(dialer)
+        self._rtt_to = rtt_lookup_of(dialer)
         self._withdraw_at = withdraw_unsent_of(dialer)
         self._controller = ControllerClient(controllers, dialer, rng)
         self._router = Router(self._controller)
@@ -768,7 +766,8 @@ class ClerkCore:
         if not operation.reason:  # A write may be parked behind one whose caller has given up.
             operation = operation.unfinished_predecessor() or operation
         shard, gid = self.locate(operation.key)
-        cause, batcher = operation.cause, self.batcher_of(gid, self._outstanding[operation])
+        cause = operation.cause
+        batcher = self.batcher_of(gid, self._outstanding[operation])
         # The last reason is outdated if the leader has served other operations since.
         is_outdated = cause is WaitCause.NO_LEADER and batcher is not None and bool(batcher.steady_leader())
         reason = "" if is_outdated else str(operation.reason).strip()
@@ -800,7 +799,8 @@ class ClerkCore:
         route = self._router.peek(operation.key)
         if route is None or not operation.sent:
             return "no reply in time"
-        leader = self._router.leader(route[1], self._rng).address
+        _, gid = route
+        leader = self._router.leader(gid, self._rng).address
         return f"no reply in time (the presumed leader is {leader})" if leader else "no reply in time"
 
     def _withdraw(self, operation: Operation) -> None:

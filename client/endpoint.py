@@ -143,7 +143,8 @@ def from_url(url: str) -> Endpoint:
     if pairs is None:
         raise ValueError(f"the URL's options are name=value&…, with the names {', '.join(OPTIONS)}")
     options = dict(pairs)
-    if unknown := sorted(options.keys() - set(OPTIONS)):
+    unknown = sorted(options.keys() - set(OPTIONS))
+    if unknown:
         raise ValueError(f"the URL has no option {unknown[0]!r}: the options are {', '.join(OPTIONS)}")
     if len(options) < len(pairs):
         raise ValueError("the URL has the same option twice")
@@ -186,7 +187,8 @@ def _tls(options: Mapping[str, str]) -> Tls | None:
     files = {name: options[f"tls_{name}"] for name in TLS_FILES if options.get(f"tls_{name}")}
     if not files:
         return None
-    if missing := [f"tls_{name}" for name in ("cert", "key", "ca") if name not in files]:
+    missing = [f"tls_{name}" for name in ("cert", "key", "ca") if name not in files]
+    if missing:
         raise ValueError(f"TLS needs the files tls_cert, tls_key and tls_ca: {', '.join(missing)} is missing")
     return Tls(**files)
 

@@ -83,9 +83,12 @@ class EntryReader:
                 self._split_reads.values[key] = data
             elif is_entry(data):
                 self.found[key] = unpack_entry(data)
-            elif entry := self._split_reads.on_ttl(key, unpack_remaining_ttl(data)):
-                self.found[key] = entry
+            else:  # An old server has sent only the TTL.
+                entry = self._split_reads.on_ttl(key, unpack_remaining_ttl(data))
+                if entry is not None:
+                    self.found[key] = entry
         self._pending = [key for key in self._pending if key not in self.found]
+        # For the keys that remain, reads of values alternate with reads of TTLs. Then the next window begins.
         self._reads_values = bool(self._pending) and not self._reads_values
         self._pending = self._pending or next(self._windows, ())
 

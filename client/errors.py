@@ -299,8 +299,11 @@ class BatchDenied(BatchError, PermissionDenied):
 def batch_error(outcomes: Sequence[bool | int | ShardKVError | None]) -> BatchError:
     """Build the error for a batch: BatchTooLarge or BatchDenied if all its failures are of that kind."""
     kinds = {type(outcome) for outcome in outcomes if isinstance(outcome, ShardKVError)}
-    subclasses = {ValueTooLarge: BatchTooLarge, PermissionDenied: BatchDenied}
-    return (subclasses.get(kinds.pop(), BatchError) if len(kinds) == 1 else BatchError)(outcomes)
+    if kinds == {ValueTooLarge}:
+        return BatchTooLarge(outcomes)
+    if kinds == {PermissionDenied}:
+        return BatchDenied(outcomes)
+    return BatchError(outcomes)
 
 
 class Stale(ShardKVError):

@@ -189,7 +189,8 @@ class AsyncKeys(AsyncUndo):
     async def _delete(
         self, start: bytes, end: bytes, timeout: float | None, on_progress: OnProgress | None
     ) -> int:
-        pages, deadline = DeletePager(start, end, on_progress), self._deadline(timeout)
+        pages = DeletePager(start, end, on_progress)
+        deadline = self._deadline(timeout)
         while (request := pages.next_request()) is not None:
             remaining = None if timeout is None else self._remaining(deadline)
             try:
@@ -349,7 +350,8 @@ class AsyncKeys(AsyncUndo):
         given_keys = check_keys(keys)
         wanted = [check_key(key, self._limits, timeout) for key in given_keys]
         traffic_class = read_traffic(consistency)
-        found, deadline = list[tuple[int, bytes]](), self._deadline(timeout)
+        deadline = self._deadline(timeout)
+        found: list[tuple[int, bytes]] = []
         for window in in_windows(wanted):
             remaining = None if timeout is None else self._remaining(deadline)
             found += await self._submit_many([(GET, key, b"") for key in window], traffic_class, remaining)
@@ -506,7 +508,8 @@ class AsyncKeys(AsyncUndo):
         The keys are counted in pages of up to 4,096 keys of one shard, so the count is not a snapshot.
         `timeout` and `on_progress` work as in `delete_range`.
         """
-        pages, deadline = CountPager(*key_range(start, end, prefix), on_progress), self._deadline(timeout)
+        pages = CountPager(*key_range(start, end, prefix), on_progress)
+        deadline = self._deadline(timeout)
         while (request := pages.next_request()) is not None:
             remaining = None if timeout is None else self._remaining(deadline)
             _, tally = await self._submit(*request, read_traffic(consistency), remaining)

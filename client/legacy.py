@@ -55,8 +55,10 @@ class SplitEntryReads:
 
     def on_ttl(self, key: bytes, ttl_ms: int | None) -> WireEntry | None:
         """Return the entry, or None if the value has to be read next."""
-        had_ttl, self._had_ttl[key] = self._had_ttl.get(key), ttl_ms is not None
-        return WireEntry(self.values.pop(key), ttl_ms) if had_ttl is self._had_ttl[key] else None
+        has_ttl = ttl_ms is not None
+        had_ttl = self._had_ttl.get(key)  # It is None at the key's first read.
+        self._had_ttl[key] = has_ttl
+        return WireEntry(self.values.pop(key), ttl_ms) if had_ttl is has_ttl else None
 
 
 class TtlRounding:

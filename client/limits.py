@@ -170,8 +170,11 @@ class LimitLearner:
                 unavailable = Unavailable(f"cannot learn the size limits: {error}")
                 raise with_certificate_reason(unavailable, error) from None
             addresses = [address for group in config.groups.values() for address in group.addresses]
-            if reported := await self._fetch_all(addresses, deadline):
-                self._adopt(Limits(*map(max, zip(*map(astuple, reported), strict=True))))
+            reported = await self._fetch_all(addresses, deadline)
+            if reported:
+                values_by_field = zip(*map(astuple, reported), strict=True)
+                highest = [max(values) for values in values_by_field]
+                self._adopt(Limits(*highest))
                 self._learned_at = self._loop.time()
             elif self._loop.time() + RETRY_SECONDS >= deadline:
                 reason = "no replica of any group replied in time" if addresses else "no group has joined"
@@ -188,7 +191,8 @@ class LimitLearner:
                 if await reply is not None:
                     await asyncio.wait(tasks, timeout=RETRY_SECONDS)
                     break
-            return [limits for task in tasks if task.done() and (limits := task.result()) is not None]
+            results = [task.result() for task in tasks if task.done()]
+            return [limits for limits in results if limits is not None]
         finally:
             cancel(*tasks)
 

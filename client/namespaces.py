@@ -146,18 +146,21 @@ class Translator(Generic[KeyT, ValueT]):
     def entries(
         self, keys: Mapping[K, bytes], found: Mapping[bytes, Entry | None]
     ) -> dict[K, Entry[ValueT] | None]:
-        return {
-            key: None if (entry := found[full_key]) is None else self.entry(full_key, entry)
-            for key, full_key in keys.items()
-        }
+        entries: dict[K, Entry[ValueT] | None] = {}
+        for key, full_key in keys.items():
+            entry = found[full_key]
+            entries[key] = None if entry is None else self.entry(full_key, entry)
+        return entries
 
     def change(self, change: C) -> C:
         """Translate a change. Raises DecodeError, but not for the previous value, which is then unknown."""
         try:
-            previous, is_known = self.value(change.key, change.previous, None), change.is_previous_known
+            previous = self.value(change.key, change.previous, None)
+            is_known = change.is_previous_known
         except DecodeError:
             previous, is_known = None, False
-        key, value = self.key(change.key), self.value(change.key, change.value, None)
+        key = self.key(change.key)
+        value = self.value(change.key, change.value, None)
         return replace(change, key=key, value=value, previous=previous, is_previous_known=is_known)
 
     def event(self, event: Any) -> Any:
@@ -183,6 +186,7 @@ class Translator(Generic[KeyT, ValueT]):
             return data.decode()
         except UnicodeDecodeError as error:
             head, tail = data[: error.start], data[error.start :]
+        # UTF-8 sorts as code points do, so bisection finds the first character that is not below the tail.
         point = bisect_left(
             range(maxunicode), tail, key=lambda point: chr(point).encode(errors="surrogatepass")
         )

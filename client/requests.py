@@ -300,7 +300,8 @@ class ScanPager:
     def next_request(self) -> Request | None:
         if self._finished or self._remaining <= 0 or _is_empty(self._start, self._end):
             return None
-        limit, flags = min(self._remaining, SCAN_PAGE_PAIRS), KEYS_ONLY if self._keys_only else 0
+        limit = min(self._remaining, SCAN_PAGE_PAIRS)
+        flags = KEYS_ONLY if self._keys_only else 0
         if self._reverse:
             return RANGE_BACK, self._end, frames.pack_range(self._start, limit, flags)
         if flags:

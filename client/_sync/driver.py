@@ -77,12 +77,14 @@ class Driver(ClerkBase):
         """Initialize the state that belongs to one process. This also runs in a child, right after the fork."""
         self._is_connected = False  # Whether `_last_core` belongs to this process.
         self._direct: DirectPath[BlockingStream] | None = None
+        self._rng = Random()
         # The lambda looks `Lock` up late, because a gevent worker patches it after the fork.
-        self._rng, self._contention_locks = Random(), ContentionLocks(lambda: threading.Lock())
+        self._contention_locks = ContentionLocks(lambda: threading.Lock())
+        # The operations, with their traffic classes, that the background thread has yet to pass to the core.
         self._submitted: deque[tuple[Operation, int]] = deque()
         # The flushes that wait until the woken callers have submitted their next operations.
         self._deferred_flushes: list[Callable[[], None]] = []
-        self._woken = False
+        self._woken = False  # Whether a call of `_drain_submitted` is scheduled.
         # The threads that are inside `_wake`. A thread appears again for each signal handler that calls the
         # clerk from there.
         self._waking: list[int] = []
@@ -200,15 +202,20 @@ class Driver(ClerkBase):
         """Submit an operation, and wait for its status and value."""
         # Hot path: runs per operation.
         self._check_caller()
-        seconds, direct = self.timeout if timeout is None else check_seconds(timeout), self._direct
-        if direct is None or (attempt := direct.prepare(kind, key, value, traffic_class, seconds)) is None:
+        seconds = self.timeout if timeout is None else check_seconds(timeout)
+        direct = self._direct
+        attempt = None if direct is None else direct.prepare(kind, key, value, traffic_class, seconds)
+        if direct is None or attempt is None:
             return self._begin(kind, key, value, traffic_class, seconds).wait()
+        # This caller is alone, so it tries the direct path. Without a result there, the core takes over.
         waiter = None
         try:
             reply: Reply = NOT_SENT
-            if (route := direct.start(attempt)) is not None:
+            route = direct.start(attempt)
+            if route is not None:
                 reply = route.stream.call(route.method, attempt.frame, attempt.deadline)
-                if (result := direct.finish(attempt, route, reply)) is not None:
+                result = direct.finish(attempt, route, reply)
+                if result is not None:
                     return result
             if direct is not self._direct:
                 raise ForkedClerk("this call began before a fork, and the parent process completes it")
@@ -383,7 +390,8 @@ def _weak_limits(clerk: ref[Driver], timeout: float | None) -> Limits:
 
 def _weak_after_callers(clerk: ref[Driver], send: Callable[[], None]) -> None:
     """Call `_after_callers` through a weak reference, so the background thread keeps no clerk alive."""
-    if (driver := clerk()) is not None:
+    driver = clerk()
+    if driver is not None:
         driver._after_callers(send)
     else:  # The clerk is closing, and has no callers.
         asyncio.get_running_loop().call_soon(send)
@@ -395,7 +403,8 @@ def _weak_wake_if_pending(clerk: ref[Driver]) -> None:
     The clerk refers to its `Relay`, so a strong one would form a cycle that lasts until the next full garbage
     collection.
     """
-    if (driver := clerk()) is not None:
+    driver = clerk()
+    if driver is not None:
         driver._wake_if_pending()
 
 
@@ -416,7 +425,7 @@ except ModuleNotFoundError:
 STOP_SECONDS = 5.0  # An exiting program waits at most this long for the thread to finish its current callback.
 
 _background: asyncio.AbstractEventLoop | None = None
-_threads: set[int] = set()
+_threads: set[int] = set()  # The id of the background thread, once that runs.
 # Whether `_StopAtExit` has stopped the thread. That happens before `is_finalizing()` is true.
 _is_stopped = False
 # It is reentrant, because a signal handler may create a clerk while its thread is creating one.
@@ -504,12 +513,14 @@ class _StopAtExit:
         if os.getpid() != self._pid or (frame is not None and frame.f_back is not None):
             return
         global _is_stopped
-        _is_stopped, stopped, forever = True, self._stopped, self._forever
+        _is_stopped = True
+        stopped, forever = self._stopped, self._forever
 
         def block() -> None:
             stopped.release()
             forever.acquire()
 
+        # Both locks serve as events: `block` sets the first, and then waits for the second, which nobody sets.
         stopped.acquire()
         forever.acquire()
         self._loop.call_soon_threadsafe(block)
@@ -614,9 +625,8 @@ class Relay:
     def __init__(self, loop: asyncio.AbstractEventLoop, at_end: Callable[[], None]) -> None:
         self._loop, self._at_end = loop, at_end
         self.chain: deque[ThreadWaiter] = deque()  # The first caller is awake, and wakes the next.
-        self.alone: ThreadWaiter | None = (
-            None  # The fast path: a caller that is awake, and has no other to wake.
-        )
+        # The fast path: a caller that is awake, and has no other to wake.
+        self.alone: ThreadWaiter | None = None
         self._last_head: ThreadWaiter | None = None  # The head of the chain at the last check.
         self._is_check_scheduled = False
 

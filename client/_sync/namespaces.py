@@ -230,7 +230,8 @@ class Namespace(Generic[KeyT, ValueT]):
         If `expected` is None, the key must be absent.
         """
         translator, full_key = self._translator, self.full_key(key)
-        before, after = translator.encode_expected(expected), translator.encode(new)
+        before = translator.encode_expected(expected)
+        after = translator.encode(new)
         deadline = self._deadline(timeout)
         while not self._clerk.cas(full_key, before, after, ttl=ttl, timeout=self._remaining(deadline)):
             if before is None or translator.codec in (BYTES, TEXT):

@@ -232,11 +232,14 @@ class DirectPath(Generic[S]):
             or traffic_class > READ_TRAFFIC
             or timeout < options.min_timeout_seconds
             or len(key) + len(value) > options.max_request_bytes
-            or (place := self._peek(key)) is None
         ):
             return None
+        place = self._peek(key)
+        if place is None:
+            return None
         shard, gid = place
-        now, route = self._clock(), self._routes.get((gid, traffic_class))
+        now = self._clock()
+        route = self._routes.get((gid, traffic_class))
         if route is not None and (now >= route.expires_at or route.address != route.batcher.steady_leader()):
             route = None
         number = next(self._numbers)
@@ -284,7 +287,10 @@ class DirectPath(Generic[S]):
     def finish(self, attempt: Attempt[S], route: Route[S], reply: Reply) -> Result | None:
         """Return the result in the reply, or None if the core has to continue."""
         # Hot path: runs per operation.
-        if type(reply) is not bytes or (parsed := unpack_single_result(reply)) is None:
+        if type(reply) is not bytes:
+            return None
+        parsed = unpack_single_result(reply)
+        if parsed is None:
             return None
         clock_ms, result = parsed
         if clock_ms > route.issued_ms:
@@ -410,7 +416,10 @@ class DirectPath(Generic[S]):
         """Give callers a route to the leader that has just served one of them, once a stream to it is open."""
         core, options = self._core, self.options
         batcher = core.batcher_of(gid, traffic_class)
-        if self._is_closed or batcher is None or not (address := batcher.steady_leader()):
+        if self._is_closed or batcher is None:
+            return
+        address = batcher.steady_leader()
+        if not address:
             return
         issued_ms = core.clocks.issue_ms(gid)
         if not self._may_open(address) or (traffic_class == WRITE_TRAFFIC and not issued_ms):
@@ -444,14 +453,16 @@ class DirectPath(Generic[S]):
             self._loop.call_later(self.options.redial_seconds, self._dials.pop, address)
 
     def _restart_idle_timer(self, address: str) -> None:
-        if (timer := self._idle_timers.get(address)) is not None:
+        timer = self._idle_timers.get(address)
+        if timer is not None:
             timer.cancel()
         delay = 2 * self.options.route_seconds
         self._idle_timers[address] = self._loop.call_later(delay, self._close_if_idle, address)
 
     def _close_if_idle(self, address: str) -> None:
         """Close a stream whose routes have expired. Nothing would reply to the server's pings on it."""
-        if any(each.route is not None and each.route.address == address for each in list(self.attempts)):
+        routes = [attempt.route for attempt in list(self.attempts)]  # Callers change the original meanwhile.
+        if any(route is not None and route.address == address for route in routes):
             self._restart_idle_timer(address)
         else:
             self._close_stream(address)

@@ -73,7 +73,8 @@ class FlowControl:
         options, rtt = self._options, now - sent_at
         self.last_reply_at = now
         if self._was_busy:
-            self._was_busy, self._shrunk_at = False, now
+            self._was_busy = False
+            self._shrunk_at = now
         if now >= self._rtt_period_end:
             self._previous_lowest_rtt, self._lowest_rtt = self._lowest_rtt, rtt
             self._rtt_period_end = now + options.rtt_period_seconds
@@ -81,7 +82,7 @@ class FlowControl:
             self._lowest_rtt = rtt
         lowest = min(self._previous_lowest_rtt, self._lowest_rtt)
         self.long_path_frames = min(int(lowest / options.rtt_per_frame_seconds), options.max_long_path_frames)
-        delay = rtt - max(self.min_rtt, self.base_latency)
+        delay = rtt - max(self.min_rtt, self.base_latency)  # The frame has spent this time in queues.
         self.min_rtt = update_min_rtt(self.min_rtt, rtt)
         self.expected_latency = rtt if rtt > 0.9 * self.expected_latency else 0.9 * self.expected_latency
         if self.base_latency >= options.slow_group_seconds:
@@ -89,7 +90,8 @@ class FlowControl:
             if delay <= options.target_delay_seconds:
                 self._grow_for_slow_group(delay, operations, now)
             elif sent_at > self._shrunk_at:  # Earlier frames cannot show the effect of the last reduction.
-                self._shrink_for_slow_group((rtt - delay) / rtt, now)
+                unqueued_share = (rtt - delay) / rtt
+                self._shrink_for_slow_group(unqueued_share, now)
         elif delay >= options.negligible_delay_seconds or self._window < 1.0:
             self._resize_window(delay, operations, size)
 
@@ -135,9 +137,11 @@ class FlowControl:
         # All frames get about the same size. Otherwise a short and a long one might alternate forever, which
         # costs a third of the throughput. But the last few operations of a queue do not wait for the next
         # frame.
-        share = -(-(queued + self.operations_in_flight) // max(self.max_frames, self.long_path_frames))
+        frame_count = max(self.max_frames, self.long_path_frames)
+        share = (queued + self.operations_in_flight + frame_count - 1) // frame_count  # This rounds up.
         fair = queued if queued <= share * 9 // 8 else share
-        active_batchers += not self.frames_in_flight
+        if self.frames_in_flight == 0:
+            active_batchers += 1  # This batcher is about to become active too.
         limit = min(options.max_frame_operations, max(options.split_operations * active_batchers, fair))
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
@@ -180,14 +184,16 @@ class FlowControl:
         """Shrink to a fraction of what is in flight."""
         used = min(self._window, self._window_used_by(self.operations_in_flight))
         self._window = max(used * factor, 1 / self._options.max_frame_operations)
-        self._growth, self._shrunk_at = self._options.steady_growth, now
+        self._growth = self._options.steady_growth
+        self._shrunk_at = now
 
     # ---- Load shedding
 
     def on_backlog(self, now: float) -> None:
         """Measure the throughput, because operations are still queued after a frame was taken."""
         # Hot path: runs per frame.
-        options, elapsed = self._options, now - self.measuring_since
+        options = self._options
+        elapsed = now - self.measuring_since
         if not self.measuring_since:
             self._backlog_since = self.measuring_since = now
             self._completed_before = self.completed
@@ -216,8 +222,8 @@ class FlowControl:
         `remaining` is the time until the call's deadline, in seconds.
         """
         wait = queued / self.throughput + self.needed_seconds()
-        return (
-            wait
-            if remaining < wait and remaining <= self._options.forecast_horizon * (now - self._backlog_since)
-            else 0.0
-        )
+        if remaining >= wait:
+            return 0.0
+        # A backlog that has only just begun says little about a distant deadline.
+        horizon = self._options.forecast_horizon * (now - self._backlog_since)
+        return wait if remaining <= horizon else 0.0

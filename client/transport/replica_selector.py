@@ -178,7 +178,8 @@ class ReplicaSelector:
         If only the leader does, `fallback_method` may name the equivalent read that any replica serves.
         """
         self._method, self._is_spread = method, is_spread
-        self._near, self._excluded = NearReplicas(rtt_to), ExcludedReplicas()
+        self._near = NearReplicas(rtt_to)
+        self._excluded = ExcludedReplicas()
         self._fallback = FollowerReadFallback(fallback_method) if fallback_method else None
         # If every frame goes to the leader, there is no need to call `plan`.
         self.is_fixed = not is_spread and not fallback_method
@@ -204,7 +205,8 @@ class ReplicaSelector:
             leader = self._leader.choose_among(addresses)
         if self._fallback is not None:
             self._presumed_leader = ""
-            if fallback_route := self._fallback.select(addresses, leader, self._method, self._now):
+            fallback_route = self._fallback.select(addresses, leader, self._method, self._now)
+            if fallback_route:
                 return fallback_route
             near = self._near.among(addresses, self._now, leader)
             if near and leader not in near:

@@ -47,7 +47,8 @@ class SlowCallMonitor:
         self._outstanding, self._explain, self._sweep_seconds = outstanding, explain, sweep_seconds
         self._sample: list[Operation] = []
         # Waits are counted in sweeps, so that a pause of this process is not blamed on the cluster.
-        self._sample_sweeps = self._rejected_sweeps = 0
+        self._sample_sweeps = 0  # The age of the sample.
+        self._rejected_sweeps = 0  # The waits for a quota or an overloaded group in the current period.
         self._period_end = -inf
         self._next_warning_at = -inf
 
@@ -55,14 +56,16 @@ class SlowCallMonitor:
         """Log the warning if it is due. Call this every `sweep_seconds` while operations are outstanding."""
         self._sample = list(filter(self._outstanding.__contains__, self._sample))
         if not any(map(self._has_caller, self._sample)):
-            self._sample, self._sample_sweeps = list(self._outstanding), 0
+            self._sample = list(self._outstanding)
+            self._sample_sweeps = 0
         oldest = next(filter(self._has_caller, self._sample), None)
         if oldest is None:
             return
         self._sample_sweeps += 1
         if oldest.cause in (WaitCause.QUOTA, WaitCause.OVERLOAD):
             if now >= self._period_end:
-                self._rejected_sweeps, self._period_end = 0, now + OPTIONS.period_seconds
+                self._rejected_sweeps = 0
+                self._period_end = now + OPTIONS.period_seconds
             self._rejected_sweeps += 1
             waited = max(self._sample_sweeps, self._rejected_sweeps) * self._sweep_seconds
         else:

@@ -86,7 +86,8 @@ class Channel(virtual.Channel):
         return self._store.folder("broadcasts", exchange, recipient)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
-        role, kind = self._role(exchange), self.typeof(exchange).type
+        role = self._role(exchange)
+        kind = self.typeof(exchange).type
         try:
             if role is ExchangeRole.QUEUES:
                 outlast_outage_in_task(partial(self._routes.bind, exchange, (routing_key, pattern, queue)))
@@ -190,7 +191,8 @@ class Channel(virtual.Channel):
             if role is not ExchangeRole.QUEUES:
                 stops.append(self._subscribe(queue, exchange, routing_keys[exchange], deliver))
         # A task can also be sent to a queue by its name. Only Celery's own broadcasts never are.
-        if not roles or not {ExchangeRole.QUEUES, ExchangeRole.FANOUT}.isdisjoint(roles.values()):
+        carries_tasks = any(role in (ExchangeRole.QUEUES, ExchangeRole.FANOUT) for role in roles.values())
+        if carries_tasks or not roles:
             stops.append(self._tasks.consume(queue, deliver, no_ack))
 
     def _subscribe(

@@ -45,23 +45,30 @@ class Chord:
 
     def add_member(self, task_id: str) -> None:
         key = self._key("added", task_id)
-        atomic = self._clerk.atomic().expect_absent(key).put(key, b"", ttl=self._ttl)
-        atomic.add(self._key("count"), -1, ttl=self._ttl).commit()
+        atomic = self._clerk.atomic().expect_absent(key)
+        atomic.put(key, b"", ttl=self._ttl)
+        atomic.add(self._key("count"), -1, ttl=self._ttl)
+        atomic.commit()
 
     def record(self, task_id: str, index: int | None, outcome: bytes | str) -> bool:
         """Record a member's outcome unless it has one, and return whether the chord is complete."""
-        key = self._key("members", "last" if index is None else f"{index:012}", task_id)
-        count_key, size_key = self._key("count"), self._key("size")
+        position = "last" if index is None else f"{index:012}"  # The members' keys sort in the header's order.
+        key = self._key("members", position, task_id)
+        count_key = self._key("count")
+        size_key = self._key("size")
         atomic = self._clerk.atomic().expect_absent(key).expect_absent(self._key("done"))
-        atomic.put(key, outcome, ttl=self._ttl).add(count_key, 1, ttl=self._ttl)
+        atomic.put(key, outcome, ttl=self._ttl)
+        atomic.add(count_key, 1, ttl=self._ttl)
         # Adding 0 reads the size in the same transaction. It gives 0 while the size is unknown.
-        results = atomic.add(size_key, 0, ttl=self._ttl).execute()
+        atomic.add(size_key, 0, ttl=self._ttl)
+        results = atomic.execute()
         if results is not None:
             _, count, size = results
         else:
             # A repeated member checks again, because its first run may have died before it sent the callback.
             values = self._clerk.read_atomic([count_key, size_key])
-            count, size = int(values[count_key] or 0), int(values[size_key] or 0)
+            count = int(values[count_key] or 0)
+            size = int(values[size_key] or 0)
         return size > 0 and count == size
 
     def read(self) -> CompleteChord | None:

@@ -69,6 +69,7 @@ class Inbox:
         return bool(self._broadcasts or self._tasks)
 
     def _announce(self) -> None:
+        """Wake the waiting threads, and make the socket readable exactly if a delivery waits."""
         self._changed.notify_all()
         if self._sockets is None or self._is_signalled == self._has_deliveries():
             return

@@ -16,6 +16,7 @@ class Prefetch:
         self._changed = threading.Condition()
         self._limit = TUNING.max_buffered
         self._used = 0  # The slots of unacknowledged tasks, and of claims in progress.
+        # The waiting threads in the order of their arrival. Each is identified by the event that stops it.
         self._waiters: deque[threading.Event] = deque()
 
     def set_limit(self, count: int) -> None:
@@ -28,7 +29,8 @@ class Prefetch:
         """Wait for free slots, take up to one batch of them, and return their number, or 0 after `stop`."""
 
         def may_proceed() -> bool:
-            return stopped.is_set() or (self._waiters[0] is stopped and self._used < self._limit)
+            is_first = self._waiters[0] is stopped
+            return stopped.is_set() or (is_first and self._used < self._limit)
 
         with self._changed:
             self._waiters.append(stopped)

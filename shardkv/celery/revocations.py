@@ -36,7 +36,8 @@ class Revocations:
         """If the remote control command revokes tasks, add their revocations to the batch."""
         if command.get("method") not in REVOKING_COMMANDS:
             return
-        task_ids = [str(each) for each in maybe_list(command["arguments"].get("task_id")) or ()]
+        named = maybe_list(command["arguments"].get("task_id"))  # A command names one task, several or none.
+        task_ids = [str(each) for each in named or ()]
         delay_keys = {task_id: self._store.key("delayed", task_id) for task_id in task_ids}
         delays = self._store.clerk.get_entries(delay_keys.values())
         for task_id, key in delay_keys.items():

@@ -128,7 +128,8 @@ class RedisProxy:
 
     async def allows_anonymous(self) -> bool:
         """Whether the cluster admits clients without a login. If it does not reply, assume that it does."""
-        check, now = self._anonymous_check, self._loop.time()
+        now = self._loop.time()
+        check = self._anonymous_check  # Concurrent callers share one check, and its result is cached.
         if check is None or (check.done() and now - self._anonymous_checked_at > CACHE_SECONDS):
             self._anonymous_checked_at = now
             self._anonymous_check = check = self._loop.create_task(self._is_login_valid(None))
@@ -154,9 +155,10 @@ class RedisProxy:
                 deadline = self._loop.time() + self._timeout
                 if not await self._check_login(clerk, login, deadline):
                     return False
-                if (left := deadline - self._loop.time()) > 0:
+                remaining = deadline - self._loop.time()
+                if remaining > 0:
                     with suppress(ShardKVError):  # Transactions use the default limits until a group replies.
-                        await clerk.limits(timeout=min(CHECK_SECONDS, left))
+                        await clerk.limits(timeout=min(CHECK_SECONDS, remaining))
                 clerk.verified_at = self._loop.time()
             return True
         finally:

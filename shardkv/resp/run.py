@@ -27,8 +27,10 @@ def run(
     on_open: Callable[[int], object],
 ) -> None:
     """Serve until a signal arrives. `on_open` is called with the port. Raises CannotOpen, BadCertificate."""
-    if tls is not None and (problem := describe_user_certificate(tls)):
-        raise CannotOpen(problem)
+    if tls is not None:
+        problem = describe_user_certificate(tls)
+        if problem:
+            raise CannotOpen(problem)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(controllers, host, port, timeout, prefix, tls, on_open))
 
@@ -42,10 +44,13 @@ async def _serve(
     tls: Tls | None,
     on_open: Callable[[int], object],
 ) -> None:
-    loop, stopped = asyncio.get_running_loop(), asyncio.Event()
-    certificates = ProxyTlsFiles(tls) if tls is not None else None
-    watching = loop.create_task(certificates.watch()) if certificates is not None else None
-    if certificates is not None:
+    loop = asyncio.get_running_loop()
+    stopped = asyncio.Event()
+    certificates: ProxyTlsFiles | None = None
+    watching: asyncio.Task[None] | None = None  # It reloads the TLS files when they change, and at SIGHUP.
+    if tls is not None:
+        certificates = ProxyTlsFiles(tls)
+        watching = loop.create_task(certificates.watch())
         loop.add_signal_handler(signal.SIGHUP, certificates.wake)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
