@@ -69,7 +69,8 @@ async def check_addresses(options: SupervisorOptions) -> tuple[list[str], bool]:
             f"other machines can reach {host if are_loopback(listening) else options.listen_host}, so the node "
             "needs TLS (`shardkv certs --node`) or a --secret-file"
         )
-    if foreign := [ip for ip in listening if not _is_own(ip)]:
+    foreign = [ip for ip in listening if not _is_own(ip)]
+    if foreign:
         what = "is" if foreign == [options.listen_host] else f"resolves to {foreign[0]}, which is"
         advice = "" if options.listen else ". Behind NAT or in a container, add --listen 0.0.0.0"
         raise CannotStart(f"{given} {what} not an address of this machine{advice}")
@@ -78,20 +79,23 @@ async def check_addresses(options: SupervisorOptions) -> tuple[list[str], bool]:
 
 async def _check_loopback(options: SupervisorOptions, advertised: list[str], listening: list[str]) -> None:
     """Reject an --address that resolves to loopback here, if it cannot serve the nodes of --join."""
-    host, joined = options.host, sorted({split_address(address)[0] for address in options.join})
-    if is_loopback(host):
-        if not all(map(are_loopback, await asyncio.gather(*map(look_up, joined)))):
+    host = options.host
+    joined = sorted({split_address(address)[0] for address in options.join})
+    if is_loopback(host):  # It is loopback on every machine, so the whole cluster must be on this one.
+        ips_by_host = await asyncio.gather(*map(look_up, joined))
+        if not all(map(are_loopback, ips_by_host)):
             raise CannotStart(
                 f"the nodes of --join cannot reach {host}: give this machine's address in --address"
             )
         return
     if any(map(_is_wildcard, listening)):
-        return
+        return  # Other machines may resolve the name to a network address, on which the node listens too.
     cause = f"--address {host} resolves to the loopback address {advertised[0]} on this machine"
     advice = f"Give {host} the machine's network address in /etc/hosts, or use --listen 0.0.0.0"
     if not are_loopback(listening):
         raise CannotStart(f"{cause}, where the node's own processes would not reach each other. {advice}")
-    for name, ips in zip(joined, await asyncio.gather(*map(look_up, joined)), strict=True):
+    ips_by_host = await asyncio.gather(*map(look_up, joined))
+    for name, ips in zip(joined, ips_by_host, strict=True):
         if not all(map(_is_own, ips)):
             raise CannotStart(f"{cause}, so {name} could not reach the node. {advice}")
 
@@ -101,6 +105,7 @@ async def wait_for_new_ips(host: str, listening: list[str]) -> list[str]:
     while True:
         await asyncio.sleep(LOOKUP_SECONDS)
         ips = await look_up(host)
-        is_usable = ips and all(map(_is_own, ips)) and (are_loopback(listening) or not are_loopback(ips))
-        if is_usable and ips != listening:
+        are_own = bool(ips) and all(map(_is_own, ips))
+        would_hide_node = are_loopback(ips) and not are_loopback(listening)
+        if are_own and not would_hide_node and ips != listening:
             return ips

@@ -103,22 +103,29 @@ class NodeAgent:
         rng: Random,
         options: NodeOptions,
     ) -> None:
-        self.node, self._stored, self._join = node, stored, tuple(join)
-        self._directory, self._machine, self._rng, self._options = directory, machine, rng, options
+        self.node = node
+        self._stored = stored  # The node's own state. `_store` writes it to the disk.
+        self._join = tuple(join)
+        self._directory = directory
+        self._machine = machine
+        self._rng = rng
+        self._options = options
         self.controllers = ControllerAddresses(join)  # Other controller clients of this process may share it.
         if stored.controllers:
             self.controllers.update(stored.controllers, have_moved=True)
-        self._dialer, self._client = dialer, ControllerClient(self.controllers, dialer, rng)
+        self._dialer = dialer
+        self._client = ControllerClient(self.controllers, dialer, rng)
         self.problem = ""  # Why the last heartbeat or its orders have failed.
         self.is_exposed = False  # Whether other machines can reach the node's ports, for `init`.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
-        self._has_controllers, self._disk_failure = False, ""
+        self._has_controllers = False  # The node's own controllers have replied to its last heartbeat.
+        self._disk_failure = ""  # Why the last orders could not be carried out. Heartbeats report it.
         self.tls_problems: Callable[[], list[str]] = list  # It returns the problems of the node's TLS files.
         self._nodes_checksum = checksum_of(stored.nodes)
         self._is_recovering = False  # The controllers' last reply had no orders, as before `rebuild-map`.
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
-        self._processes: dict[int, asyncio.Task[None]] = {}
-        self._failures: dict[int, str] = {}
+        self._processes: dict[int, asyncio.Task[None]] = {}  # The task that supervises each replica.
+        self._failures: dict[int, str] = {}  # For each replica that keeps exiting, the last reason.
 
     @classmethod
     async def open(
@@ -254,6 +261,7 @@ class NodeAgent:
             self._start_processes(only_controllers=True)
             while True:
                 problem = await self._exchange()
+                # The text of an outage changes with each attempt, so only its beginning is logged.
                 if problem != self.problem and (problem == IS_REMOVED or not self.problem):
                     log.warning("%s", problem)
                 self.problem = problem
@@ -345,46 +353,31 @@ class NodeAgent:
 
     async def _obey(self, orders: pb.Orders) -> None:
         """Carry out orders, except for starting processes. Repeating them after a crash does no harm."""
+        # These are the replicas as they will be afterwards. `_stored` gets the new ones only with the file.
         replicas = {each.replica: each for each in self._stored.replicas}
-        failure: Exception | None = None
-        for order in orders.replicas:
-            own = replicas.get(order.replica)
-            if own is not None and own.gid == order.gid and order.incarnation in (0, own.incarnation):
-                is_vague = order.state == pb.Assignment.DELETING and not order.incarnation
-                replicas[order.replica] = own if is_vague else changed(own, state=order.state)
-            elif own is None and self._may_create(order):
-                try:
-                    replicas[order.replica] = await self._create(order)
-                except (OSError, StorageError) as error:
-                    failure = error  # The other orders still apply, since a deletion may free the space.
+        # After a failure, the other orders still apply, since a deletion may free the space.
+        creation_failure = await self._merge_orders(orders, replicas)
+
         # Stops, deletions and addresses take effect before the file is written, which fails on a full disk.
+        # Each time, `_stored` is copied first, because `_written` may be the same object.
         self._stored = changed(self._stored)
-        self._stored.controllers[:] = orders.controllers
-        self.controllers.update(orders.controllers, have_moved=True)
-        if orders.nodes:
-            self._stored.nodes[:], self._nodes_checksum = orders.nodes, checksum_of(orders.nodes)
+        self._adopt_addresses(orders)
         for own in self._stored.replicas:
             own.state = replicas[own.replica].state
         await self._stop([number for number, each in replicas.items() if each.state not in RUNNING])
-        for number, replica in list(replicas.items()):
-            found = self._machine.incarnation(replica) if replica.state not in RUNNING else None
-            if replica.state == pb.Assignment.DELETING and found in (0, replica.incarnation):
-                log.info("deleting %s", describe_replica(replica))
-                try:
-                    await self._machine.delete(replica)
-                    del replicas[number]
-                except OSError as error:
-                    failure = error
-            elif found == 0:
-                del replicas[number]  # An operator has deleted the directory.
+        deletion_failure = await self._drop_deleted(replicas)
         remaining = [changed(each) for each in self._stored.replicas if each.replica in replicas]
         self._stored = changed(self._stored)
         self._stored.ClearField("replicas")
         self._stored.replicas.extend(remaining)
+
+        failure = deletion_failure or creation_failure
         # Recovering controllers send no orders, so a repeated `init --recover` must still start this node's.
         stored = changed(self._stored, is_started=self._stored.is_started or orders.HasField("settings"))
         stored.ClearField("replicas")
         stored.replicas.extend(replicas.values())
+        # With the settings, the node promises never to create a replica below their `next_replica`. So it
+        # adopts them only if they are present and not older than its own, and all orders have succeeded.
         if orders.settings.next_replica >= max(1, stored.settings.next_replica) and failure is None:
             stored.settings.CopyFrom(orders.settings)
             stored.state = orders.state
@@ -392,13 +385,59 @@ class NodeAgent:
         if failure is not None:
             raise failure
 
+    async def _merge_orders(self, orders: pb.Orders, replicas: dict[int, pb.Assignment]) -> Exception | None:
+        """Give `replicas` their ordered states, and create the new ones. Returns the last failure, if any."""
+        failure = None
+        for order in orders.replicas:
+            own = replicas.get(order.replica)
+            if own is not None and own.gid == order.gid and order.incarnation in (0, own.incarnation):
+                is_vague_deletion = order.state == pb.Assignment.DELETING and not order.incarnation
+                if not is_vague_deletion:
+                    replicas[order.replica] = changed(own, state=order.state)
+            elif own is None and self._may_create(order):
+                try:
+                    replicas[order.replica] = await self._create(order)
+                except (OSError, StorageError) as error:
+                    failure = error
+        return failure
+
+    def _adopt_addresses(self, orders: pb.Orders) -> None:
+        self._stored.controllers[:] = orders.controllers
+        self.controllers.update(orders.controllers, have_moved=True)
+        if orders.nodes:
+            self._stored.nodes[:] = orders.nodes
+            self._nodes_checksum = checksum_of(orders.nodes)
+
+    async def _drop_deleted(self, replicas: dict[int, pb.Assignment]) -> Exception | None:
+        """Delete directories as ordered, and drop the stopped `replicas` that have none any more.
+
+        Returns the last failure, if any.
+        """
+        failure = None
+        for number, replica in list(replicas.items()):
+            if replica.state in RUNNING:
+                continue
+            # This is 0 if the directory is gone, or if an interrupted deletion has removed its identity.
+            incarnation = self._machine.incarnation(replica)
+            if replica.state == pb.Assignment.DELETING and incarnation in (0, replica.incarnation):
+                log.info("deleting %s", describe_replica(replica))
+                try:
+                    await self._machine.delete(replica)
+                    del replicas[number]
+                except OSError as error:
+                    failure = error
+            elif incarnation == 0:
+                del replicas[number]  # An operator has deleted the directory.
+        return failure
+
     def _may_create(self, order: pb.Assignment) -> bool:
         is_new = not order.incarnation and order.replica >= self._stored.settings.next_replica
         return is_new and order.state in RUNNING and order.node == self.node.id
 
     async def _create(self, order: pb.Assignment) -> pb.Assignment:
         """Create a replica's directory, or reuse that of an interrupted attempt, which has never run."""
-        founding, incarnation = self._stored.founding, self._rng.getrandbits(64) or 1
+        founding = self._stored.founding
+        incarnation = self._rng.getrandbits(64) or 1
         first = dict(sorted(order.first_members.items()))
         wanted = Identity(founding.cluster, order.gid, order.replica, self._machine.engine, incarnation, first)
         with self._machine.create_directory(order) as directory:
@@ -428,7 +467,7 @@ class NodeAgent:
                 )
 
     async def _stop(self, numbers: Sequence[int]) -> None:
-        tasks = [task for number in numbers if (task := self._processes.get(number)) is not None]
+        tasks = [self._processes[number] for number in numbers if number in self._processes]
         for task in tasks:
             if not task.cancelling():  # A second cancellation would interrupt the graceful stop.
                 task.cancel()
@@ -440,7 +479,8 @@ class NodeAgent:
 
     async def _supervise(self, replica: pb.Assignment) -> None:
         """Restart a replica's process with backoff, for as long as its directory exists."""
-        loop, options, exits = asyncio.get_running_loop(), self._options, 0
+        loop, options = asyncio.get_running_loop(), self._options
+        exits = 0  # The exits since the process was last stable.
 
         def become_stable() -> None:
             nonlocal exits
@@ -477,7 +517,9 @@ def check_address(stored: pb.NodeFile | None, address: str) -> None:
 
 def read_node_file(directory: Directory) -> pb.NodeFile | None:
     """The stored identity and assignments, or None if the directory has none. Raises CannotStart."""
-    return decode_node_file(lambda: directory.read(NODE_FILE)) if NODE_FILE in directory.names() else None
+    if NODE_FILE not in directory.names():
+        return None
+    return decode_node_file(lambda: directory.read(NODE_FILE))
 
 
 def decode_node_file(read: Callable[[], bytes]) -> pb.NodeFile:

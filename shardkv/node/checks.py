@@ -33,7 +33,8 @@ class LoginRejected(CannotStart):
     def __init__(self, reasons: Sequence[str]) -> None:
         # OpenSSL's verification error and the TLS alert both have this word.
         expired = [reason for reason in reasons if "expired" in reason]
-        self.reason, self.is_expiry = (expired or reasons)[0], bool(expired)
+        self.is_expiry = bool(expired)
+        self.reason = expired[0] if expired else reasons[0]
         advice = "All nodes need the same secret, or certificates of the same CA and cluster"
         if expired:
             advice = "Renew the expired certificates with `shardkv certs`, and check the clocks"
@@ -47,15 +48,17 @@ def cluster_of(tls: Tls) -> str:
 
 def check_options(options: SupervisorOptions) -> None:
     """Check what depends neither on the disk nor on the network. Also raises BadCertificate."""
-    host, tls, node = options.host, options.tls, options.describe(None)
-    if ports_of(node)[-1] + max(0, options.listen_offset) >= 1 << 16:
+    host, tls = options.host, options.tls
+    node = options.describe(None)
+    highest_port = ports_of(node)[-1] + max(0, options.listen_offset)
+    if highest_port >= 1 << 16:
         raise CannotStart(f"the node needs {len(ports_of(node))} ports: choose a lower port, or fewer --slots")
     try:
-        check_node(changed(node, id=1))
+        check_node(changed(node, id=1))  # The real id comes from the disk.
     except ValueError as error:
         raise CannotStart(str(error)) from None
     if tls is not None:
-        tls.server()
+        tls.server()  # This only checks that the files can be loaded.
         if not cluster_of(tls):
             raise CannotStart(
                 f"certificate {tls.cert} is not a node's: create one with `shardkv certs DIR --node {host}`"
@@ -69,7 +72,8 @@ def check_directory(options: SupervisorOptions, may_be_running: bool = False) ->
     if not (data / NODE_FILE).is_file():
         if (data / IDENTITY).exists() or (data / MANIFEST).exists():
             raise CannotStart(f"{data} has the data of another cluster: {BY_HAND}")
-        if (identity := next(data.glob(f"*/{IDENTITY}"), None)) is not None:
+        identity = next(data.glob(f"*/{IDENTITY}"), None)
+        if identity is not None:
             raise CannotStart(
                 f"{data} has the replica {identity.parent.name}, but no file {NODE_FILE!r}, so it belongs to "
                 "processes that were started by hand, or has lost that file. Keep this directory, and give the "
@@ -77,7 +81,7 @@ def check_directory(options: SupervisorOptions, may_be_running: bool = False) ->
             )
         return None
     if not may_be_running:
-        open_data(data).close()
+        open_data(data).close()  # This fails if another process has locked the directory.
     stored = decode_node_file((data / NODE_FILE).read_bytes)
     if stored.founding.id and options.tls and cluster_of(options.tls) != stored.founding.cluster:
         raise CannotStart(
@@ -96,14 +100,17 @@ def claim_ports(
 
     A node that has data starts even if a replica's port is in use, so that its other replicas serve.
     """
-    host, ports = options.listen_host, [port + options.listen_offset for port in ports_of(node)]
+    host = options.listen_host
+    ports = [port + options.listen_offset for port in ports_of(node)]
     advice = f"The node needs the ports {ports[0]} to {ports[-1]}"
     option = "port in --listen" if options.listen_offset else "--port"
     advice += f": choose another {option}" if is_new else ": stop what uses them"
     for port in ports:
-        if not locks.enter_context(MachineLock(f"shardkv node {host[-80:]} {port}")).try_acquire():
+        lock = locks.enter_context(MachineLock(f"shardkv node {host[-80:]} {port}"))
+        if not lock.try_acquire():
             raise CannotStart(f"another node at {host} uses port {port}. {advice}")
-    for ip, port in product(ips, ports if is_new else ports[:1]):
+    required_ports = ports if is_new else ports[:1]
+    for ip, port in product(ips, required_ports):
         try:
             bind(ip, port)
         except OSError as error:
@@ -118,24 +125,31 @@ async def check_join(dialer: Dialer, join: Sequence[str]) -> None:
     A minority decides nothing, because the mistake may be theirs.
     """
     replies = await asyncio.gather(*(_rejection_by_name(dialer, address) for address in join))
-    if len(rejections := list(filter(None, replies))) >= majority(len(join)):
+    rejections = [reason for reason in replies if reason]
+    if len(rejections) >= majority(len(join)):
         raise LoginRejected(rejections)
 
 
 async def _rejection_by_name(dialer: Dialer, address: str) -> str:
     """A name for several machines rejects the login only if most of them do."""
     rejection = await _login_rejection(dialer, address)
-    if not rejection or not (candidates := candidates_of(dialer, address)):
+    if not rejection:
+        return ""
+    candidates = candidates_of(dialer, address)
+    if not candidates:
         return rejection
     for family in by_family(candidates):
         replies = await asyncio.gather(*(_login_rejection(dialer, each) for each in family))
-        if sum(map(bool, replies)) >= majority(len(family)):
+        rejections = [reason for reason in replies if reason]
+        if len(rejections) >= majority(len(family)):
             return rejection
     return ""
 
 
 async def _login_rejection(dialer: Dialer, address: str) -> str:
+    """Why the process at this address rejects our login, or an empty string. Raises CannotStart."""
     try:
+        # Without a founding, this call changes nothing.
         code, body = parse_reply(await dialer.call(address, "node.found", b"", OPTIONS.call_seconds))
     except HandshakeFailed as error:
         return str(error)

@@ -56,15 +56,21 @@ async def found_cluster(
     infos, missing = await _query(dialer, addresses)
     joined = {address for info in infos.values() for address in info.join} - set(addresses)
     joined_infos, joined_missing = await _query(dialer, sorted(joined))
-    infos, missing = _distinct(infos | joined_infos), missing or joined_missing
-    founding = _common_founding(infos)
-    if founding is not None:
-        if not _is_complete(founding, infos):
-            if missing and {node.id for node in founding.nodes} - {i.heartbeat.node.id for i in infos.values()}:
+    infos = _distinct(infos | joined_infos)
+    missing = missing or joined_missing
+
+    earlier = _common_founding(infos)
+    if earlier is not None:
+        _check_founded_here(earlier, infos)
+        if _has_waiting_founder(earlier, infos):
+            replied = {info.heartbeat.node.id for info in infos.values()}
+            if missing and any(node.id not in replied for node in earlier.nodes):
                 raise missing  # No founder may start before all of them have stored the founding.
-            await _commit(dialer, infos, founding)
-        return founding, False
-    if len(infos) < (needed := max(REPLICAS, controllers)):
+            await _commit(dialer, infos, earlier)
+        return earlier, False
+
+    needed = max(REPLICAS, controllers)
+    if len(infos) < needed:
         if missing:
             raise missing
         raise CannotFound(
@@ -76,7 +82,7 @@ async def found_cluster(
     )
     founding = pb.Founding(id=rng.getrandbits(64) or 1, cluster=cluster, settings=settings, admin=admin)
     try:
-        founding_accounts(founding)
+        founding_accounts(founding)  # This only checks the admin's name.
     except AdminRejection as rejected:
         raise CannotFound(str(rejected)) from None
     if is_reserved_name(admin):
@@ -96,25 +102,30 @@ def _is_exposed(info: pb.NodeInfo) -> bool:
     return not is_loopback(split_address(info.heartbeat.node.address)[0])
 
 
-def _is_complete(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> bool:
-    """Whether an earlier founding needs no more steps. Raises CannotFound if it is not for these nodes."""
+def _check_founded_here(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> None:
+    """Raise CannotFound if an earlier founding is not for these nodes."""
     members = [address for address, info in infos.items() if info.founding.id]
     is_running = any(info.has_controllers for info in infos.values())
     for address, info in infos.items():
         node = info.heartbeat.node
+        is_founder = any(each.id == node.id for each in founding.nodes)
         # A founder whose disk was replaced joins the running cluster by itself, as a new node.
-        if not info.founding.id and not any(
-            each.id == node.id or (is_running and each.address == node.address) for each in founding.nodes
-        ):
+        replaces_founder = is_running and any(each.address == node.address for each in founding.nodes)
+        if not info.founding.id and not is_founder and not replaces_founder:
             raise CannotFound(
                 f"{members[0]} already belongs to a cluster, and {address} does not. A new node joins a "
                 "running cluster by itself. If the controllers' disks are lost, run `shardkv init --recover`. "
                 f"If the disk of {address} is not mounted, mount it. A separate cluster needs other nodes, or "
                 "another --data on these"
             )
-    founders = {node.id for node in founding.nodes} if not founding.generation else set()
-    waiting = [info for info in infos.values() if not info.is_started and info.heartbeat.node.id in founders]
-    return not waiting
+
+
+def _has_waiting_founder(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> bool:
+    """Whether `shardkv init` was interrupted before it had started all nodes of this founding."""
+    if founding.generation:
+        return False  # It is the record of a recovery, which only `recover_cluster` may finish.
+    founders = {node.id for node in founding.nodes}
+    return any(not info.is_started and info.heartbeat.node.id in founders for info in infos.values())
 
 
 async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.Founding, bool]:
@@ -122,13 +133,15 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
 
     Returns the founding, and whether it is this call's. `rebuild-map` must follow. Raises CannotFound.
     """
-    infos = _distinct((await _query(dialer, addresses))[0])
+    replies, _ = await _query(dialer, addresses)
+    infos = _distinct(replies)
     last = _common_founding(infos)
     if last is None:
         raise CannotFound(
             "none of these nodes belongs to a cluster, so there is nothing to recover: check that their disks "
             "are mounted"
         )
+    # A generation above 0 shows that a recovery has begun before. It may be unfinished, or still in force.
     current = {address: info for address, info in infos.items() if info.founding.generation == last.generation}
     survivors = [address for address, info in current.items() if info.has_controllers or _has_controller(info)]
     planned = {each.node for each in last.controllers}
@@ -143,6 +156,7 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
             f"{survivors[0]} still has or reaches a controller, so not all of their disks are lost. If the "
             "controllers have lost their majority, `shardkv status` prints the `shardkv recover` command"
         )
+    # The newest settings have the highest counter. Unreachable nodes may have seen still higher numbers.
     known = [info.heartbeat.settings for info in infos.values()] + [last.settings]
     settings = max(known, key=lambda each: each.next_replica)
     settings = changed(settings, next_replica=settings.next_replica + SKIPPED_NUMBERS)
@@ -179,10 +193,12 @@ def _place_controllers(founding: pb.Founding, infos: dict[str, pb.NodeInfo], cou
     heartbeats = {info.heartbeat.node.id: info.heartbeat for info in infos.values()}
     founding.nodes.extend(heartbeat.node for heartbeat in heartbeats.values())
     used = [local.assignment.address for heartbeat in heartbeats.values() for local in heartbeat.replicas]
-    targets, voters = Targets(make_sites(founding.nodes, heartbeats, used).values()), max(count, REPLICAS)
+    targets = Targets(make_sites(founding.nodes, heartbeats, used).values())
+    voters = max(count, REPLICAS)  # A recovery may begin with fewer, and the planner adds the others.
     chosen: list[Site] = []
     for _ in range(count):
-        if (site := targets.best(chosen, voters, 0)) is None:
+        site = targets.best(chosen, voters, size=0)
+        if site is None:
             raise CannotFound(
                 f"cannot place {plural(count, 'controller')}: {targets.explain(chosen, voters, 0)}"
             )
@@ -216,9 +232,11 @@ async def _query(dialer: Dialer, addresses: Sequence[str]) -> tuple[dict[str, pb
     the failure of a machine that was left out.
     """
     replies = await asyncio.gather(*(_call(dialer, address, pb.FoundRequest()) for address in addresses))
-    infos, missing = dict[str, pb.NodeInfo](), None
+    infos: dict[str, pb.NodeInfo] = {}
+    missing = None
     for address, info in zip(addresses, replies, strict=True):
-        if not (candidates := candidates_of(dialer, address)):
+        candidates = candidates_of(dialer, address)
+        if not candidates:
             infos[address] = info
             continue
         found, failures = await _query_candidates(dialer, candidates)
@@ -234,7 +252,8 @@ async def _query(dialer: Dialer, addresses: Sequence[str]) -> tuple[dict[str, pb
 async def _query_candidates(
     dialer: Dialer, candidates: Sequence[Candidate]
 ) -> tuple[dict[Candidate, pb.NodeInfo], dict[Candidate, CannotFound]]:
-    found, failures = dict[Candidate, pb.NodeInfo](), dict[Candidate, CannotFound]()
+    found: dict[Candidate, pb.NodeInfo] = {}
+    failures: dict[Candidate, CannotFound] = {}
 
     async def query(candidate: Candidate) -> None:
         try:

@@ -59,7 +59,8 @@ class GrpcPort:
         """Pass on or refuse a gRPC connection, and return True. Leave any other unread. Raises OSError."""
         for attempt in count():
             first = connection.recv(OPTIONS.max_awaited_bytes, socket.MSG_PEEK)
-            if (verdict := is_grpc(first)) is not None:
+            verdict = is_grpc(first)  # It is None while too few bytes have arrived.
+            if verdict is not None:
                 break
             await asyncio.sleep(delay_after(attempt, PEEK_SECONDS))
         if not verdict:
@@ -78,4 +79,5 @@ def _refusal(is_tls: bool, is_spare: bool) -> bytes:
     if is_tls:
         return FATAL_ALERT + (NO_APPLICATION_PROTOCOL if is_spare else INTERNAL_ERROR)
     status = b"NO_REPLICAS" if is_spare else b"NOT_SERVING"
-    return (8 + len(status)).to_bytes(3) + REFUSING_GOAWAY + status
+    length = 8 + len(status)  # The status follows the frame's stream id and error code, as its debug data.
+    return length.to_bytes(3) + REFUSING_GOAWAY + status

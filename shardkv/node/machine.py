@@ -49,7 +49,7 @@ class RealMachine:
 
     def __init__(self, options: SupervisorOptions, node: pb.Node, directory: DataDirectory) -> None:
         self._options, self._node, self._directory = options, node, directory
-        self._sizes: dict[str, int] = {}
+        self._sizes: dict[str, int] = {}  # The bytes in each directory at the last survey, by its name.
         self.grpc_port = GrpcPort()
         self._die_with_parent = die_with_parent()
         self.founding: Callable[[], int] = int  # It returns the cluster's founding id.
@@ -147,7 +147,8 @@ class RealMachine:
         path, loop = self._path(replica), asyncio.get_running_loop()
         command = self.command(replica, cluster, controllers)
         variables = self._variables | {FOUNDING_VARIABLE: str(self.founding())}
-        handoff, inherited = ExitStack(), []
+        handoff = ExitStack()  # Until it is closed, the node passes gRPC connections to the process.
+        inherited = []  # The descriptors that the process inherits.
         try:
             if replica.gid:
                 inherited.append(handoff.enter_context(self.grpc_port.add_replica()))

@@ -15,7 +15,9 @@ from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address
 
 # The offsets from a node's own port. The replicas' ports are followed by as many for their metrics.
-DISCOVERY_OFFSET, WEB_OFFSET, REPLICAS_OFFSET = 1, 2, 3
+DISCOVERY_OFFSET = 1
+WEB_OFFSET = 2
+REPLICAS_OFFSET = 3
 SPARE_PORTS = 8  # A node has two ports for each slot, and these for its controller and for overcommitment.
 BYTES_PER_SLOT = 10**9  # The default allows one slot for this much memory.
 REPLICA_MIB = 512  # A replica needs up to this much under heavy writes, with the smallest default cache.
@@ -67,7 +69,8 @@ class SupervisorOptions:
 
     def login_arguments(self) -> list[str]:
         """The options with which a command on this machine logs in as the node."""
-        if (tls := self.tls) is not None:
+        tls = self.tls
+        if tls is not None:
             return ["--tls-cert", str(tls.cert), "--tls-key", str(tls.key), "--tls-ca", str(tls.ca)]
         return ["--secret-file", str(self.secret_file)] if self.secret_file is not None else []
 
@@ -87,31 +90,44 @@ def _join_address(host: str, port: int) -> str:
 
 def ports_of(node: pb.Node) -> range:
     """All ports that a node may use."""
-    return range(split_address(node.address)[1], 2 * node.last_port - node.first_port + 2)
+    _, own_port = split_address(node.address)
+    last_metrics_port = node.last_port + _replica_port_count(node)
+    return range(own_port, last_metrics_port + 1)
 
 
 def metrics_address(node: pb.Node, replica: pb.Assignment) -> str:
     host, _, port = replica.address.rpartition(":")
-    return f"{host}:{int(port) + node.last_port - node.first_port + 1}"
+    return f"{host}:{int(port) + _replica_port_count(node)}"
+
+
+def _replica_port_count(node: pb.Node) -> int:
+    return node.last_port - node.first_port + 1
 
 
 # ---- Slots and their memory
 
 
 def default_slots() -> int:
-    return slots_for(min(cgroup_limits()[0], len(os.sched_getaffinity(0))), _memory_bytes())
+    max_cores, _ = cgroup_limits()
+    cores = min(max_cores, len(os.sched_getaffinity(0)))
+    return slots_for(cores, _memory_bytes())
 
 
 def default_cache_mb(slots: int) -> int:
     """The block cache of each replica in MiB. Replicas also inherit the node's limits on virtual memory."""
-    limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
-    share_bytes = (_memory_bytes() - NODE_MIB * 2**20) / slots
-    slot_bytes = min([share_bytes, *(each for each in limits if each != resource.RLIM_INFINITY)])
-    return max(MIN_CACHE_MIB, int(CACHE_SHARE * (slot_bytes / 2**20 - REPLICA_MIB)))
+    slot_bytes = (_memory_bytes() - NODE_MIB * 2**20) / slots
+    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
+        soft_limit, _ = resource.getrlimit(kind)
+        if soft_limit != resource.RLIM_INFINITY:
+            slot_bytes = min(slot_bytes, soft_limit)
+    spare_mib = slot_bytes / 2**20 - REPLICA_MIB
+    return max(MIN_CACHE_MIB, int(CACHE_SHARE * spare_mib))
 
 
 def _memory_bytes() -> float:
-    return min(cgroup_limits()[1], os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    _, max_bytes = cgroup_limits()
+    physical_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min(max_bytes, physical_bytes)
 
 
 def slots_for(cores: float, memory_bytes: float) -> int:
@@ -124,11 +140,14 @@ def cgroup_limits(root: Path = Path("/")) -> tuple[float, float]:
     """The tightest limits on cores and memory among this process's cgroups and their ancestors."""
     cores = memory = math.inf
     for directory in _cgroup_directories(root):
-        # The absence of a limit is "max" in cgroup v2, and -1 in cgroup v1.
+        # Quota and period are in one file in cgroup v2, and in two in cgroup v1. The absence of a limit is
+        # "max" in v2, which raises ValueError, and -1 in v1.
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):
-                quota, period = map(int, " ".join((directory / name).read_text() for name in names).split())
-                cores = min(cores, quota / period if quota > 0 else math.inf)
+                text = " ".join((directory / name).read_text() for name in names)
+                quota, period = map(int, text.split())
+                if quota > 0:
+                    cores = min(cores, quota / period)
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             with suppress(OSError, ValueError):
                 memory = min(memory, int((directory / name).read_text()))

@@ -28,7 +28,8 @@ from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.files import replace_file, sync_directory
 
 USER = "shardkv"
-ETC, UNITS = Path("/etc/shardkv"), Path("/etc/systemd/system")
+ETC = Path("/etc/shardkv")
+UNITS = Path("/etc/systemd/system")
 # The name of each credential's copy, by its option. The key comes first, as a reload requires.
 COPIES = {
     "tls-key": "node.key",
@@ -43,9 +44,11 @@ class Service:
     """The service `shardkv-ROLE`. Its unit comes from the template of that name in this package."""
 
     def __init__(self, role: str) -> None:
-        self.name, self._is_node = f"shardkv-{role}", role == "node"
-        self.config, self.credentials = ETC / f"{role}.toml", ETC / role
-        self._files: dict[Path, bytes] = {}
+        self.name = f"shardkv-{role}"
+        self._is_node = role == "node"
+        self.config = ETC / f"{role}.toml"
+        self.credentials = ETC / role  # The directory of the service's own copies.
+        self._files: dict[Path, bytes] = {}  # The credentials that `install` will write.
 
     def add_credential(self, name: str, content: bytes) -> str:
         """Have `install` write a file that only the service's user can read. Returns its path."""
@@ -59,18 +62,29 @@ class Service:
 
         It may write to the directory `data`. Only root can read `environment`. Raises CannotStart, OSError.
         """
-        data, settings = data or self.credentials, dict(settings)
-        reloaded = {self.credentials / name for option, name in COPIES.items() if option.startswith("tls-")}
-        for option in [option for option in COPIES if option in settings]:
+        data = data or self.credentials
+        settings = self._with_copied_credentials(settings)
+        user = _ensure_user(home=data)
+        self._create_directories(data, user)
+        has_new_credentials = self._write_credentials(user)
+        has_new_configuration = self._write_configuration(data, settings, environment)
+        _run("systemctl", "daemon-reload")
+        _run("systemctl", "enable", self.name)
+        _run("systemctl", "restart" if has_new_credentials or has_new_configuration else "start", self.name)
+
+    def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
+        """Read the credentials that the settings name. Returns settings that name the service's copies."""
+        copied = dict(settings)
+        for option, name in COPIES.items():
+            if option not in settings:
+                continue
             path = Path(str(settings[option]))
             # An archiver shares the files of this machine's node, so that it follows their renewals.
             if self._is_node or path.parent != NODE.credentials:
-                settings[option] = self.add_credential(COPIES[option], path.read_bytes())
-        try:
-            user = pwd.getpwnam(USER)
-        except KeyError:
-            _run("useradd", "--system", "--user-group", "--home-dir", str(data), "--shell", "/bin/false", USER)
-            user = pwd.getpwnam(USER)
+                copied[option] = self.add_credential(name, path.read_bytes())
+        return copied
+
+    def _create_directories(self, data: Path, user: pwd.struct_passwd) -> None:
         mask = os.umask(0o022)  # The service must be able to enter new parent directories.
         for directory in (data, self.credentials):
             directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
@@ -78,17 +92,30 @@ class Service:
             if directory.stat().st_uid != user.pw_uid or not self._is_node:
                 _run("chown", "-R", "-H", f"{user.pw_uid}:{user.pw_gid}", str(directory))
         os.umask(mask)
-        has_changed = False
+
+    def _write_credentials(self, user: pwd.struct_passwd) -> bool:
+        """Returns whether the service needs a restart to use them."""
+        tls_files = {self.credentials / name for option, name in COPIES.items() if option.startswith("tls-")}
+        needs_restart = False
         for path, content in self._files.items():
             # A node reloads all of its credentials, and an archiver its TLS files.
-            has_changed |= not self._is_node and path not in reloaded and _differs(path, content)
+            is_reloaded = self._is_node or path in tls_files
+            if not is_reloaded and _differs(path, content):
+                needs_restart = True
             # A running service may read the file at any moment, so it gets its owner before it gets its name.
             staged = self.credentials / ".new"
             replace_file(staged, content)
             os.chown(staged, user.pw_uid, user.pw_gid, follow_symlinks=False)
             staged.replace(path)
         sync_directory(self.credentials)
-        unit = Template(Path(__file__).with_name(f"{self.name}.service").read_text()).substitute(
+        return needs_restart
+
+    def _write_configuration(
+        self, data: Path, settings: Mapping[str, object], environment: Mapping[str, str] | None
+    ) -> bool:
+        """Write the environment, the options and the unit. Returns whether any of them has changed."""
+        template = Path(__file__).with_name(f"{self.name}.service").read_text()
+        unit = Template(template).substitute(
             python=sys.executable,
             user=USER,
             data=data,
@@ -100,17 +127,31 @@ class Service:
         config = "".join(
             f"{name} = {json.dumps(each, ensure_ascii=False)}\n" for name, each in settings.items()
         )
-        texts = [(self.config, config, 0o644), (UNITS / f"{self.name}.service", unit, 0o644)]
+        files = []  # Each has a path, a text and a mode.
         if environment is not None:
-            escaped = {name: re.sub(r'["\\`$]', r"\\\g<0>", value) for name, value in environment.items()}
-            lines = "".join(f'{name}="{value}"\n' for name, value in sorted(escaped.items()))
-            texts.insert(0, (Path(f"{self.credentials}-s3.env"), lines, 0o600))
-        for path, text, mode in texts:
+            files.append((Path(f"{self.credentials}-s3.env"), _format_environment(environment), 0o600))
+        files.append((self.config, config, 0o644))
+        files.append((UNITS / f"{self.name}.service", unit, 0o644))
+        has_changed = False
+        for path, text, mode in files:
             has_changed |= _differs(path, text.encode())
             replace_file(path, text.encode(), mode)
-        _run("systemctl", "daemon-reload")
-        _run("systemctl", "enable", self.name)
-        _run("systemctl", "restart" if has_changed else "start", self.name)
+        return has_changed
+
+
+def _ensure_user(home: Path) -> pwd.struct_passwd:
+    """The services' user, who is created at the first installation."""
+    try:
+        return pwd.getpwnam(USER)
+    except KeyError:
+        _run("useradd", "--system", "--user-group", "--home-dir", str(home), "--shell", "/bin/false", USER)
+        return pwd.getpwnam(USER)
+
+
+def _format_environment(environment: Mapping[str, str]) -> str:
+    """The text of an `EnvironmentFile`. Within its double quotes, four characters need a backslash."""
+    escaped = {name: re.sub(r'["\\`$]', r"\\\g<0>", value) for name, value in environment.items()}
+    return "".join(f'{name}="{value}"\n' for name, value in sorted(escaped.items()))
 
 
 NODE = Service("node")
@@ -118,9 +159,13 @@ NODE = Service("node")
 
 def notify_ready() -> None:
     """Send READY=1 as sd_notify(3) does, if systemd has started this process."""
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
-            notifier.sendto(b"READY=1", re.sub("^@", "\0", address))
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    if address.startswith("@"):  # This stands for the zero byte that begins the name of an abstract socket.
+        address = "\0" + address[1:]
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+        notifier.sendto(b"READY=1", address)
 
 
 def own_unit() -> str:
@@ -128,7 +173,9 @@ def own_unit() -> str:
     if os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
         with suppress(OSError):
             cgroups = Path("/proc/self/cgroup").read_text()
-            if found := re.search(r"(?m):/(?:[^/]+\.slice/)+([^/]+)\.service$", cgroups):
+            # A system service has a line such as "0::/system.slice/shardkv-node.service".
+            found = re.search(r"(?m):/(?:[^/]+\.slice/)+([^/]+)\.service$", cgroups)
+            if found:
                 return found[1]
     # Before release 248, systemd does not set that variable.
     return NODE.name if sys.argv[1:] == ["node", "--config", str(NODE.config)] else ""
@@ -154,6 +201,7 @@ async def check_installation(options: SupervisorOptions) -> str:
     stored = check_directory(options, may_be_running=True)
     is_member = bool(stored and stored.founding.id)
     is_running = False
+    # If the node already runs, it has locked the directory, and its ports are in use by itself.
     try:
         with ExitStack() as locks:
             check_directory(options)
@@ -163,8 +211,11 @@ async def check_installation(options: SupervisorOptions) -> str:
     # The service's user becomes the owner of the directory, which must not affect other files.
     if stored is None and any(path.name != "lost+found" for path in options.data.glob("*")):
         raise CannotStart(f"{options.data} is not empty: give the node a directory of its own")
-    renewal = None if options.tls is None else TlsInstallation(options, options.tls, _installed_tls())
-    warnings = [] if renewal is None else [renewal.check_files()]
+    renewal = None
+    warnings = []
+    if options.tls is not None:
+        renewal = TlsInstallation(options, options.tls, _installed_tls())
+        warnings.append(renewal.check_files())
     dialer = Supervisor(options).dialer
     try:
         warnings.append(await _check_peers(dialer, options, renewal if is_member else None))
@@ -201,6 +252,7 @@ def _differs(path: Path, content: bytes) -> bool:
 
 def mount_point(path: Path, table: Path = Path("/proc/self/mountinfo")) -> Path:
     """The mount point of the file system that has `path`. The table also shows bind mounts, unlike stat(2)."""
+    # The fifth field of each line is a mount point.
     mounts = {Path(os.fsdecode(line.split()[4])) for line in table.read_bytes().splitlines()}
     path = path.resolve()
     return next((each for each in (path, *path.parents) if each in mounts), Path("/"))

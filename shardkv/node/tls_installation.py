@@ -57,7 +57,8 @@ class TlsInstallation:
         report = await fetch_node_report(dialer, self._options.address(), OPTIONS.call_seconds)
         dialled = report.dialled_hosts if report is not None else []
         old, new = self._installed.presented, self._given.presented
-        if defect := continuity_defect(old, new, self._holder, self._stored_revocations(), dialled):
+        defect = continuity_defect(old, new, self._holder, self._stored_revocations(), dialled)
+        if defect:
             raise CannotStart(f"{defect} (`systemctl stop shardkv-node`, then repeat this command)")
 
     def _installed_defect_kind(self) -> DefectKind | None:
