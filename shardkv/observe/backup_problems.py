@@ -23,10 +23,12 @@ def backup_problems(controllers: Statuses) -> list[Problem]:
     found = []
     pod = any_pod(controllers)
     advice = partial(ADVICE.format, logs=pod.archiver_logs() if pod else "journalctl -u shardkv-archive")
-    if late := _lateness(controllers, "archive"):
+    late = _lateness(controllers, "archive")
+    if late:
         text = f"the archiver has stopped or is failing: it has completed no round {late}"
         found.append(Problem(ProblemKind.ARCHIVE_STOPPED, f"{text}. {advice(what='it')}"))
-    if late := _lateness(controllers, "backup"):
+    late = _lateness(controllers, "backup")
+    if late:
         text = f"a backup is overdue: none was made {late}"
         found.append(Problem(ProblemKind.BACKUP_OVERDUE, f"{text}. {advice(what='its schedule')}"))
     return found
@@ -54,7 +56,10 @@ def _lateness(controllers: Statuses, kind: str) -> str:
     if not period_ms:
         return ""
     successes_ms = [each.age_ms for each in records if each.has_succeeded]
-    age_ms = min(successes_ms) if successes_ms else max(each.age_ms for each in records if each.period_ms)
+    if successes_ms:
+        age_ms = min(successes_ms)
+    else:  # The first report has been due since the earliest announcement.
+        age_ms = max(each.age_ms for each in records if each.period_ms)
     age, period = age_ms / 1000, period_ms / 1000
     if age <= LATE_PERIODS[kind] * period + GRACE_SECONDS:
         return ""

@@ -117,7 +117,9 @@ class BackupTimes:
         progress.period_ms, progress.announced_at = period_ms, self._monotonic()
 
     def _advance(self, kind: str, time_ms: int, age_ms: int | None) -> None:
-        progress, is_measured = self._progress[kind], age_ms is not None
+        """Adopt a reported time if it is newer. Without an age, only the wall clock can tell that."""
+        progress = self._progress[kind]
+        is_measured = age_ms is not None
         if time_ms == progress.time_ms and progress.is_measured:
             return  # A schedule repeats its report, with too low an age if the groups' clocks were set back.
         if age_ms is None:
@@ -206,16 +208,18 @@ async def forget_archiver(dialer: Dialer, controller: ControllerClient, timeout:
     """Announce that no more reports will come. Raises AccessDenied, ControllerUnavailable."""
     report = {f"{kind}_period": 0 for kind in KINDS}
     await controller.changes(0, 0.0, timeout, limit=1)  # This replaces nodes' addresses with the controllers'.
-    replies = dict(map(parse_reply, await _send(dialer, controller.addresses, report)))
-    if Code.DENIED in replies:
-        raise AccessDenied(replies[Code.DENIED].decode(errors="replace"))
-    if Code.OK not in replies:
+    replies = await _send(dialer, controller.addresses, report)
+    bodies_by_code = dict(map(parse_reply, replies))
+    if Code.DENIED in bodies_by_code:
+        raise AccessDenied(bodies_by_code[Code.DENIED].decode(errors="replace"))
+    if Code.OK not in bodies_by_code:
         raise ControllerUnavailable("no controller has accepted the change: repeat the command")
 
 
 async def _send(dialer: Dialer, controllers: Sequence[str], report: dict[str, int]) -> list[bytes]:
     """Send a report to every reachable controller, and return their replies."""
-    payload, replies = json.dumps(report).encode(), list[bytes]()
+    payload = json.dumps(report).encode()
+    replies: list[bytes] = []
 
     async def call(address: str) -> None:
         try:

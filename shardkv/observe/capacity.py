@@ -16,7 +16,8 @@ def stored_bytes(leader: ReplicaStatus) -> dict[ShardId, int]:
         return dict.fromkeys(shards, leader.state_bytes // len(shards))
     # The state is smaller than the keys and values if they compress, and larger just after a deletion.
     total = sum(shard.bytes for shard in shards.values())
-    return {id: shard.bytes * min(total, leader.state_bytes) // max(1, total) for id, shard in shards.items()}
+    on_disk = min(total, leader.state_bytes)
+    return {id: shard.bytes * on_disk // max(1, total) for id, shard in shards.items()}
 
 
 def describe_shortage(arriving: Mapping[Gid, int], replicas: Mapping[Gid, Iterable[ReplicaStatus]]) -> str:
@@ -30,7 +31,8 @@ def describe_shortage(arriving: Mapping[Gid, int], replicas: Mapping[Gid, Iterab
     for gid, _, volume in placed:
         needed[volume.id] += arriving[gid]
     for gid, status, volume in placed:
-        size, spare = needed[volume.id], max(0, status.free_bytes - volume.reserve_bytes)
+        size = needed[volume.id]
+        spare = max(0, status.free_bytes - volume.reserve_bytes)
         if arriving[gid] and size > spare:
             return (
                 f"the disk of replica {status.replica} of group {gid} would get about {size / 1e6:,.1f} MB, "

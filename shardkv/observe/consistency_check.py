@@ -120,11 +120,9 @@ class GroupCheck:
 def find_outliers(digests: dict[str, Digest]) -> list[str]:
     """The replicas that differ from the majority. Empty if there is no majority."""
     ((majority, count),) = Counter(digests.values()).most_common(1)
-    return (
-        [address for address, digest in digests.items() if digest != majority]
-        if 2 * count > len(digests)
-        else []
-    )
+    if 2 * count <= len(digests):
+        return []
+    return [address for address, digest in digests.items() if digest != majority]
 
 
 def _key_range(shard: pb.RangeDigest) -> ShardRange:
@@ -137,8 +135,10 @@ async def start_check(
     """Start a check at the leader of the group with these `addresses`. Raises CheckNotStarted, AccessDenied."""
     if not addresses:
         raise CheckNotStarted("no replica is known")
-    deadline, rng = asyncio.get_running_loop().time() + timeout, Random(0)
-    caller, leader = ReplicaCaller(dialer), LeaderTracker(addresses[0], rng)
+    deadline = asyncio.get_running_loop().time() + timeout
+    rng = Random(0)
+    caller = ReplicaCaller(dialer)
+    leader = LeaderTracker(addresses[0], rng)
     retries = Retries(deadline, BACKOFF_SECONDS, rng)
     request = pb.CheckRequest().SerializeToString()
     while True:
@@ -182,7 +182,8 @@ async def poll_digests(
     """Poll one replica until it has its digests, or stalls for `stall_timeout` seconds. Raises AccessDenied."""
     loop = asyncio.get_running_loop()
     last_progress, last_progress_at = (-1, -1), loop.time()
-    caller, request = ReplicaCaller(dialer), pb.CheckRequest(id=started.id).SerializeToString()
+    caller = ReplicaCaller(dialer)
+    request = pb.CheckRequest(id=started.id).SerializeToString()
     while True:
         result = await caller.call(address, "kv.check", request, CALL_TIMEOUT_SECONDS)
         if result.code is Code.NOT_LEADER:  # The replica has lost the state that it had at that entry.
@@ -198,12 +199,12 @@ async def poll_digests(
             behind = reply.applied_index < started.index
             if reply.state == pb.GONE and not behind:
                 return ReplicaDigests(failure=reply.why)
-            reason = (
-                f"{plural(started.index - reply.applied_index, 'entry', 'entries')} behind"
-                if behind
-                else "still computing"
-            )
-            progress = reply.applied_index if behind else 0, reply.pairs
+            if behind:
+                reason = f"{plural(started.index - reply.applied_index, 'entry', 'entries')} behind"
+                progress = reply.applied_index, reply.pairs
+            else:
+                reason = "still computing"
+                progress = 0, reply.pairs  # Entries after the check's own are no progress towards its digests.
             if progress != last_progress:
                 last_progress, last_progress_at = progress, loop.time()
         if loop.time() - last_progress_at > stall_timeout:
@@ -232,7 +233,8 @@ class DigestPolls:
         self._failures = dict.fromkeys(started.members, "no reply")  # Why the last failed call has failed.
         self._polls: dict[str, asyncio.Task[ReplicaDigests]] = {}
         for address in started.members:
-            on_reply, on_failure = partial(self._on_reply, address), partial(self._on_failure, address)
+            on_reply = partial(self._on_reply, address)
+            on_failure = partial(self._on_failure, address)
             poll = poll_digests(dialer, address, started, stall_timeout, on_reply, on_failure)
             self._polls[address] = asyncio.create_task(poll)
 
@@ -285,7 +287,8 @@ def _digests_from(reply: pb.CheckReply, started: StartedCheck) -> ReplicaDigests
 
 async def release_check(dialer: Dialer, addresses: Sequence[str], id: bytes) -> None:
     """Release a check at all replicas. A replica that misses the call releases it later by itself."""
-    caller, request = ReplicaCaller(dialer), pb.CheckRequest(id=id, close=True).SerializeToString()
+    caller = ReplicaCaller(dialer)
+    request = pb.CheckRequest(id=id, close=True).SerializeToString()
     await asyncio.gather(
         *(
             caller.call(each, "kv.check", request, CALL_TIMEOUT_SECONDS, replicas=addresses)
@@ -322,10 +325,11 @@ async def check_controllers(
     state, until there is an index for which all have returned one. Raises CheckNotStarted, AccessDenied.
     """
     loop = asyncio.get_running_loop()
-    began, caller = loop.time(), ReplicaCaller(dialer)
-    seen: dict[str, dict[int, Digest]] = {}
-    members: list[str] = list(addresses)
-    reasons: dict[str, str] = {}
+    began = loop.time()
+    caller = ReplicaCaller(dialer)
+    seen: dict[str, dict[int, Digest]] = {}  # All digests that each replica has returned, by applied index.
+    members: list[str] = list(addresses)  # The first reply replaces these with the real members.
+    reasons: dict[str, str] = {}  # Why the last call to a replica has failed.
     while True:
         replies = await asyncio.gather(*(_fetch_controller_digest(caller, each, members) for each in members))
         for address, reply in zip(members, replies, strict=True):
@@ -335,8 +339,8 @@ async def check_controllers(
             reasons.pop(address, None)
             seen.setdefault(address, {})[reply["index"]] = Digest(0, bytes.fromhex(reply["digest"]))
             members = reply["members"] or members
-        compared = [seen.get(address, {}) for address in members]
-        common = set.intersection(*map(set, compared)) if compared else set()
+        indexes = [set(seen.get(address, {})) for address in members]
+        common = set.intersection(*indexes) if indexes else set()
         if common or loop.time() - began > stall_timeout:
             break
         if not seen:  # A name may have led to a machine that knows no live controller.

@@ -44,11 +44,14 @@ class DepartedGroup:
         """Describe the snapshots, backups and archiver that still read the group's copy of the data."""
         statuses = reachable(self.replicas).values()
         found = []
-        if count := max((status.read_snapshots.open for status in statuses), default=0):
+        snapshots = max((status.read_snapshots.open for status in statuses), default=0)
+        if snapshots:
             holders = sorted({name for status in statuses for name in status.read_snapshots.holders})
-            found.append(plural(count, "open snapshot") + (f" held by {', '.join(holders)}" if holders else ""))
-        if count := sum(status.backup_views for status in statuses):
-            found.append(plural(count, "running backup"))
+            held_by = f" held by {', '.join(holders)}" if holders else ""
+            found.append(plural(snapshots, "open snapshot") + held_by)
+        backups = sum(status.backup_views for status in statuses)
+        if backups:
+            found.append(plural(backups, "running backup"))
         if self.reason == UNARCHIVED:
             found.append("an archiver that has not read all of its log")
         return found
@@ -99,6 +102,7 @@ async def find_departed(
         for gid, where in status.departed.items()
     }
     unserved = overview.unserved()
+    # The unserved shards, by the group that they come from. The change of a shard's epoch names that group.
     sources: dict[Gid, set[ShardId]] = {}
     for epoch in sorted({shard.epoch for shard in unserved} - {0})[-MAX_CHANGES:]:
         for change in await controller.changes(epoch - 1, 0.0, timeout, limit=1):

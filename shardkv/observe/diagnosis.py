@@ -96,15 +96,20 @@ def status_json(overview: Overview) -> dict[str, object]:
 def problems(overview: Overview) -> list[Problem]:
     """List every problem that needs an operator. The list is empty for a healthy cluster."""
     groups = _named_groups(overview)
-    found = (rebuild_problems(overview) if overview.has_nodes else []) or map_problems(overview.controllers)
-    if overview.failure is None and (not found or overview.config.groups):
+    found = rebuild_problems(overview) if overview.has_nodes else []
+    if not found:
+        found = map_problems(overview.controllers)
+    # An empty map that is about to be rebuilt needs no new groups.
+    awaits_lost_map = bool(found) and not overview.config.groups
+    if overview.failure is None and not awaits_lost_map:
         found += _unassigned_shards(overview)
     found += [
         Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
     ]
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
     found += _exposed_processes(overview)
-    running, abandoned = running_replicas(overview), abandoned_replicas(overview)
+    running = running_replicas(overview)
+    abandoned = abandoned_replicas(overview)
     found += node_problems(overview.nodes, leaderless, running, has_revocations(overview), abandoned)
     found += machine_problems(overview)
     if overview.failure is None:
@@ -120,7 +125,9 @@ def problems(overview: Overview) -> list[Problem]:
     if overview.failure is None:
         found += restore_problems(overview) + stuck_migrations(overview)
         found += backup_problems(overview.controllers)
-    return found + (recovery_problems(overview) if overview.has_nodes else [])
+    if overview.has_nodes:
+        found += recovery_problems(overview)  # These may lose data, so they come last.
+    return found
 
 
 def unserved_reasons(overview: Overview) -> list[str]:
@@ -147,11 +154,8 @@ def unserved_reasons(overview: Overview) -> list[str]:
 
 def unwritable_groups(overview: Overview) -> dict[Gid, str]:
     """Find the groups that have a leader but accept no writes, with the reason for each."""
-    return {
-        gid: reason
-        for gid, replicas in sorted(overview.groups.items())
-        if (reason := commit_blocker(f"group {gid}", replicas))
-    }
+    reasons = {gid: commit_blocker(f"group {gid}", overview.groups[gid]) for gid in sorted(overview.groups)}
+    return {gid: reason for gid, reason in reasons.items() if reason}
 
 
 def diagnose_controllers(overview: Overview) -> Problem | None:
@@ -170,16 +174,23 @@ def _named_groups(overview: Overview) -> list[tuple[Gid, str, Statuses]]:
 
 def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     """The problems of one Raft group, followed by those of each of its replicas."""
-    replicas, leader, logins = overview.replicas(gid), overview.leader(gid), overview.login_problems(gid)
+    replicas = overview.replicas(gid)
+    leader = overview.leader(gid)
+    logins = overview.login_problems(gid)
     statuses = reachable(replicas)
-    has_nodes, found = overview.has_nodes, list[Problem]()
+    has_nodes = overview.has_nodes
+
+    found = []
+    # If a replica rejects our login, the group may have a leader that we just cannot see.
     if not leader and has_nodes:
         problem = leaderless_problem(overview, gid, name)
-        found += [] if logins and problem.kind is ProblemKind.NO_LEADER else [problem]
+        if not logins or problem.kind is not ProblemKind.NO_LEADER:
+            found.append(problem)
     elif not leader and not logins:
         found.append(no_leader_problem(name, gid, replicas))
-    if reason := commit_blocker(name, replicas):
-        found.append(Problem(ProblemKind.NO_WRITES, f"{reason}. {FREE_SPACE}"))
+    blocker = commit_blocker(name, replicas)
+    if blocker:
+        found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}"))
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
         found.append(Problem(ProblemKind.READ_ONLY, f"{name} {text}"))
@@ -187,20 +198,31 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     found += clock_problems(name, statuses)
     found += slow_problems(name, replicas, has_nodes)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)
-    for address, status in replicas.items():
+
+    for address in replicas:
         if address in logins:
             own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
-        elif status:
-            own = replica_problems(status, replicas, has_nodes)
-            if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
-                own[0] = Problem(own[0].kind, f"{own[0]}. {planner_text(overview, gid)}")
-            own += stale_users_problems(status, overview.leader(0))
-            own += voter_problems(overview, gid, address, status) if has_nodes else []
-        elif has_nodes:
-            own = voter_problems(overview, gid, address, status)
         else:
-            own = [Problem(ProblemKind.SILENT, f" does not answer: {restart_advice(address, leader)}")]
+            own = _member_problems(overview, gid, address, has_nodes)
         found += [problem.with_prefix(f"{name}: {address}") for problem in own]
+    return found
+
+
+def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool) -> list[Problem]:
+    """The problems of a replica that does not reject our login. Each text follows its address."""
+    replicas = overview.replicas(gid)
+    status = replicas[address]
+    leader = overview.leader(gid)
+    if not status:
+        if has_nodes:
+            return voter_problems(overview, gid, address, status)
+        return [Problem(ProblemKind.SILENT, f" does not answer: {restart_advice(address, leader)}")]
+    found = replica_problems(status, replicas, has_nodes)
+    if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
+        found[0] = Problem(found[0].kind, f"{found[0]}. {planner_text(overview, gid)}")
+    found += stale_users_problems(status, overview.leader(0))
+    if has_nodes:
+        found += voter_problems(overview, gid, address, status)
     return found
 
 
@@ -243,8 +265,9 @@ def restore_problems(overview: Overview) -> list[Problem]:
 def _undecided_transactions(overview: Overview, gid: Gid) -> list[Problem]:
     """Report prepared transactions that lock keys of a group and cannot be resolved."""
     leader = overview.leader(gid)
-    if not leader or not (oldest := leader.undecided):
+    if not leader or not leader.undecided:
         return []
+    oldest = leader.undecided
     held = f"key {oldest.key!r} of shard {oldest.shard} for {oldest.seconds:.0f} s: {oldest.why}"
     what = "an undecided transaction has held"
     if oldest.count > 1:
@@ -319,14 +342,17 @@ def _repeated_planner_notes(overview: Overview) -> set[str]:
 def balancer_notes(overview: Overview) -> list[str]:
     """Describe the balancer's changes within the last hour, and the load that it cannot spread."""
     leader = overview.leader(0)
-    if not leader or not (balancer := leader.auto):
+    if not leader or not leader.auto:
         return []
-    lines = [
-        f"shard {shard} is pinned and has about {size >> 20:,} MiB, so the cluster does not split it. "
-        f"`shardkv admin unpin {shard}` allows that"
-        for shard in balancer.pinned
-        if (size := _shard_bytes(overview, shard)) >= OPTIONS.split_bytes
-    ]
+    balancer = leader.auto
+    lines = []
+    for shard in balancer.pinned:
+        size = _shard_bytes(overview, shard)
+        if size >= OPTIONS.split_bytes:
+            lines.append(
+                f"shard {shard} is pinned and has about {size >> 20:,} MiB, so the cluster does not split it. "
+                f"`shardkv admin unpin {shard}` allows that"
+            )
     lines += [
         f"configuration {change.num}: {change.kind} of shard {change.shard}: {change.reason}"
         for change in balancer.done[-MAX_BALANCER_CHANGES:]

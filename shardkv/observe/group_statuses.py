@@ -25,7 +25,8 @@ async def gather_statuses(
 ) -> Statuses:
     """Call `fetch` for these replicas concurrently. `known` has earlier replies from the same group."""
     clock = asyncio.get_running_loop().time
-    began, earlier = clock(), list(known)
+    began = clock()
+    earlier = list(known)
     calls = {address: asyncio.ensure_future(fetch(address)) for address in dict.fromkeys(addresses)}
 
     def replies() -> Statuses:

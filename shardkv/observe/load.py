@@ -71,20 +71,20 @@ class LoadTracker:
 
     def update(self, overview: Overview, now: float) -> dict[Gid, Load]:
         """Return the load of each group, and under 0 that of the cluster. `now` is monotonic, in seconds."""
-        seconds, self._updated_at = max(now - self._updated_at, 1e-3), now
-        previous, self._counts_by_address = self._counts_by_address, {}
+        seconds = max(now - self._updated_at, 1e-3)
+        self._updated_at = now
+        previous = self._counts_by_address
+        self._counts_by_address = {}
         loads: dict[Gid, Load] = {}
-        cluster_delta, cluster_shards = Counts(), list[ShardStatus]()
+        cluster_delta = Counts()
+        cluster_shards: list[ShardStatus] = []
         owned = overview.config.counts()
         for gid, replicas in overview.groups.items():
             delta = Counts()
             for address, status in reachable(replicas).items():
-                self._counts_by_address[address] = new = _counts_of(status)
-                old = previous.get(address, Counts())
-                common = old.keys() & new.keys()
-                if all(new[key] >= old[key] for key in common):
-                    for kind, index in common:
-                        delta[kind, max(index, OPERATIONS)] += new[kind, index] - old[kind, index]
+                counts = _counts_of(status)
+                self._counts_by_address[address] = counts
+                delta.update(_increase(previous.get(address, Counts()), counts))
             cluster_delta.update(delta)
             leader = overview.leader(gid)
             shards = [shard for shard in overview.shards(gid).values() if shard.state != "PULLING"]
@@ -117,23 +117,39 @@ def _counts_of(status: ReplicaStatus) -> Counts:
     return counts
 
 
+def _increase(old: Counts, new: Counts) -> Counts:
+    """What a replica's counters have gained, with the operations of all shards added up under `OPERATIONS`."""
+    common = old.keys() & new.keys()
+    increase = Counts()
+    if any(new[key] < old[key] for key in common):
+        return increase  # The replica has restarted.
+    for kind, index in common:
+        increase[kind, max(index, OPERATIONS)] += new[kind, index] - old[kind, index]
+    return increase
+
+
 def _load(shards: Sequence[ShardStatus], delta: Counts, seconds: float, locks: int, lacks_group: bool) -> Load:
     is_partial = lacks_group or any(shard.is_size_partial for shard in shards)
-    reads, writes = (
-        delta[kind, OPERATIONS] / seconds if (kind, OPERATIONS) in delta else None for kind in KINDS
-    )
-    p99s = [percentile([delta[kind, bucket] for bucket in range(len(BUCKETS) + 1)], 0.99) for kind in KINDS]
-    read_ms, write_ms = (None if p99 is None else p99 * 1000 for p99 in p99s)
     return Load(
-        len(shards),
-        sum(shard.keys for shard in shards),
-        sum(shard.bytes for shard in shards),
-        reads,
-        writes,
-        read_ms,
-        write_ms,
-        is_partial,
-        locks,
-        any(shard.estimated for shard in shards),
-        is_partial and not any(shard.has_size for shard in shards),
+        shards=len(shards),
+        keys=sum(shard.keys for shard in shards),
+        size=sum(shard.bytes for shard in shards),
+        reads=_rate(delta, "reads", seconds),
+        writes=_rate(delta, "writes", seconds),
+        read_ms=_p99_ms(delta, "reads"),
+        write_ms=_p99_ms(delta, "writes"),
+        partial=is_partial,
+        locks=locks,
+        estimated=any(shard.estimated for shard in shards),
+        unknown=is_partial and not any(shard.has_size for shard in shards),
     )
+
+
+def _rate(delta: Counts, kind: str, seconds: float) -> float | None:
+    return delta[kind, OPERATIONS] / seconds if (kind, OPERATIONS) in delta else None
+
+
+def _p99_ms(delta: Counts, kind: str) -> float | None:
+    histogram = [delta[kind, bucket] for bucket in range(len(BUCKETS) + 1)]
+    seconds = percentile(histogram, 0.99)
+    return None if seconds is None else seconds * 1000

@@ -102,7 +102,9 @@ class Metrics:
         cumulative: defaultdict[str, Tally[str]] = defaultdict(Tally)
         for sample in next(iter(self._calls.collect())).samples:
             if "le" in sample.labels and sample.labels["method"] in LATENCY_KINDS:
-                cumulative[LATENCY_KINDS[sample.labels["method"]]][sample.labels["le"]] += int(sample.value)
+                kind = LATENCY_KINDS[sample.labels["method"]]
+                cumulative[kind][sample.labels["le"]] += int(sample.value)
+        # A bucket of Prometheus also counts all calls of the lower ones, so take the differences.
         return {
             kind: [high - low for low, high in pairwise([0, *counts.values()])]
             for kind, counts in cumulative.items()

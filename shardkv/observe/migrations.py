@@ -121,7 +121,8 @@ class MoveProgress:
         """The progress of all migrations together. For a single one, see `describe_migrations`."""
         copied, left = self._totals()
         recent = copied - (self._copied_before or 0)
-        if len(self._moving) < 2 or recent <= 0 or 100 * left < copied:
+        is_nearly_done = 100 * left < copied
+        if len(self._moving) < 2 or recent <= 0 or is_nearly_done:
             return ""
         seconds = _extrapolate(self._clock() - self.began_at, recent, left)
         time_left = f" and {seconds:,.0f} s left" if seconds else ""

@@ -31,23 +31,28 @@ def report_of(info: pb.NodeInfo, data: str = UNKNOWN_DATA) -> NodeReport:
         generation=info.founding.generation,
         nodes=[node.address for node in info.founding.nodes] or list(info.join),
         replicas=[
-            HostedReplica(
-                gid=replica.gid,
-                replica=replica.replica,
-                address=replica.address,
-                directory=str(PurePosixPath(data, directory_name(replica))),
-                is_missing=local.is_missing,
-                failure=local.failure,
-            )
-            for local in info.heartbeat.replicas
-            if (replica := local.assignment).state in RUNNING
+            _hosted(local, data) for local in info.heartbeat.replicas if local.assignment.state in RUNNING
         ],
+    )
+
+
+def _hosted(local: pb.LocalReplica, data: str) -> HostedReplica:
+    replica = local.assignment
+    return HostedReplica(
+        gid=replica.gid,
+        replica=replica.replica,
+        address=replica.address,
+        directory=str(PurePosixPath(data, directory_name(replica))),
+        is_missing=local.is_missing,
+        failure=local.failure,
     )
 
 
 async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> NodeReport | None:
     """The report of the node at this address, or as much of it as an older release reveals to this caller."""
-    rejections, redirects = dict[str, Rejection](), dict[str, str]()
+    rejections: dict[str, Rejection] = {}
+    redirects: dict[str, str] = {}
+    # An older node does not serve the first call, but shows what it is by redirecting the second.
     status, _ = await asyncio.gather(
         fetch_status(dialer, address, "node.status", timeout),
         fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects),
@@ -58,7 +63,8 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
         return NodeReport(address=address)  # Such a node has no users, so it cannot check most logins.
     if not redirects:
         return None
-    report, named = NodeReport(address=address, is_member=True), {*redirects.values()}
+    report = NodeReport(address=address, is_member=True)
+    named = set(redirects.values())  # The controllers that the node has named.
     with suppress(Unreachable, ValueError, DecodeError, TimeoutError):
         async with asyncio.timeout(timeout):
             # Without a founding, this call changes nothing. It needs an admin's login.
@@ -75,20 +81,22 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
 def node_of(reports: NodeReports, replica: str) -> str:
     """The address of the node whose ports include a replica's address, or "" if no such node is known."""
     # This runs several times for each silent replica, so it parses only the addresses on the replica's host.
-    host, port = f"{replica.rpartition(':')[0]}:", split_address(replica)[1]
-    ports = {split_address(address)[1]: address for address in reports if address.startswith(host)}
-    return ports.get(max((each for each in ports if each < port), default=0), "")
+    host_prefix = replica.rpartition(":")[0] + ":"
+    nodes_by_port = {split_address(node)[1]: node for node in reports if node.startswith(host_prefix)}
+    # A node's replicas use the ports above its own, so the replica belongs to the nearest node below it.
+    _, replica_port = split_address(replica)
+    lower_ports = [port for port in nodes_by_port if port < replica_port]
+    return nodes_by_port[max(lower_ports)] if lower_ports else ""
 
 
 def report_rows(reports: NodeReports) -> list[tuple[str, str, str]]:
     """The address, the state and the number of intact replicas of each node, for a table."""
-    return [
-        (address, "no answer", "-")
-        if report is None
-        else (
-            address,
-            "running" if report.is_member else "running, EMPTY",
-            str(sum(not replica.is_missing for replica in report.replicas)) if report.replicas else "-",
-        )
-        for address, report in reports.items()
-    ]
+    rows = []
+    for address, report in reports.items():
+        if report is None:
+            rows.append((address, "no answer", "-"))
+            continue
+        state = "running" if report.is_member else "running, EMPTY"
+        intact = [replica for replica in report.replicas if not replica.is_missing]
+        rows.append((address, state, str(len(intact)) if report.replicas else "-"))
+    return rows

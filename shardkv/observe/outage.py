@@ -39,7 +39,8 @@ async def overview_or_outage(
         return _Crawl(dialer, status_timeout).run(controller.address_list.with_fallbacks())
 
     async def crawl_early() -> Overview | None:
-        await asyncio.sleep(max(timeout - status_timeout, min(timeout, 2 * ATTEMPT_SECONDS)))
+        two_attempts = min(timeout, 2 * ATTEMPT_SECONDS)  # Before that, a failure means little.
+        await asyncio.sleep(max(timeout - status_timeout, two_attempts))
         return await crawl() if controller.current_failure is not None else None
 
     crawling = asyncio.ensure_future(crawl_early())
@@ -54,9 +55,14 @@ async def overview_or_outage(
 
 
 class _Crawl:
+    """One crawl. Each visit is a task, which adds what it learns to the overview, and begins further visits."""
+
     def __init__(self, dialer: Dialer, timeout: float) -> None:
-        self._dialer, self._timeout = dialer, timeout
-        self._overview, self._tasks = Overview(Config()), asyncio.TaskGroup()
+        self._dialer = dialer
+        self._timeout = timeout
+        self._overview = Overview(Config())
+        self._tasks = asyncio.TaskGroup()
+        # An address may be visited twice: under `SUPERVISORS` to learn what it is, and then under its group.
         self._visited: set[tuple[Gid, str]] = set()
         self._unknown: dict[str, Rejection | None] = {}  # These given addresses have not said what they are.
 
@@ -64,28 +70,34 @@ class _Crawl:
         overview = self._overview
         async with self._tasks:
             self._visit(SUPERVISORS, addresses, self._visit_any)
-        reports = overview.reports
-        listed = {address for report in reports.values() if report for address in report.nodes}
         if overview.has_nodes:
-            # A name for several machines is not a node, and an empty node may have replied under an alias.
-            for address in sorted(listed or self._unknown.keys() - overview.controllers.keys()):
-                if not candidates_of(self._dialer, address):
-                    reports.setdefault(address, None)
-            for address, report in list(reports.items()):
-                if report and not report.nodes and not report.is_member and listed and address not in listed:
-                    del reports[address]
-            overview.rejections |= {at: each for at, each in self._unknown.items() if each and at in reports}
+            self._complete_nodes()
             self._drop_old_controllers()
-        else:
+        else:  # Without nodes, the given addresses can only be those of controllers.
             overview.controllers = dict.fromkeys(self._unknown) | overview.controllers
             overview.rejections |= {address: each for address, each in self._unknown.items() if each}
         for gid in (CONTROLLERS, *overview.groups):
             drop_non_members(overview.replicas(gid), overview.rejections)
-        overview.reports = dict(sorted(reports.items()))
+        # The replies have arrived in any order.
+        overview.reports = dict(sorted(overview.reports.items()))
         overview.controllers = dict(sorted(overview.controllers.items()))
         overview.groups = {gid: dict(sorted(each.items())) for gid, each in sorted(overview.groups.items())}
         subtract_median_clock(overview)
         return overview
+
+    def _complete_nodes(self) -> None:
+        """Add the nodes that have not replied, and drop those that belong to no cluster and nobody lists."""
+        overview, reports = self._overview, self._overview.reports
+        listed = {address for report in reports.values() if report for address in report.nodes}
+        expected = listed or self._unknown.keys() - overview.controllers.keys()
+        for address in sorted(expected):
+            if not candidates_of(self._dialer, address):  # A name for several machines is not a node.
+                reports.setdefault(address, None)
+        for address, report in list(reports.items()):
+            is_empty = report and not report.nodes and not report.is_member
+            if is_empty and listed and address not in listed:
+                del reports[address]  # It may have replied under an alias.
+        overview.rejections |= {at: each for at, each in self._unknown.items() if each and at in reports}
 
     def _drop_old_controllers(self) -> None:
         """Without a controller's own word, trust the nodes that have seen the latest `init --recover`."""
@@ -107,20 +119,22 @@ class _Crawl:
 
     async def _visit_any(self, _: Gid, address: str) -> None:
         """Visit a node, a controller, or a name for several of them."""
-        rejections, redirects = dict[str, Rejection](), dict[str, str]()
+        rejections: dict[str, Rejection] = {}
+        redirects: dict[str, str] = {}
         status = await fetch_status(
             self._dialer, address, "ctl.status", self._timeout, b"", rejections, redirects
         )
-        if candidates := candidates_of(self._dialer, address):
-            self._visit(SUPERVISORS, candidates, self._visit_any)
-        rejection, report = rejections.get(address), None
+        self._visit(SUPERVISORS, candidates_of(self._dialer, address), self._visit_any)
         if status:
             self._visit(CONTROLLERS, [address], self._visit_replica)
-        elif redirects or (rejection and rejection.reason is Reason.NOT_FOUNDED):
-            report = await fetch_node_report(self._dialer, address, self._timeout)
+            return
+        # A node redirects the call to a controller, or says that it has no cluster yet.
+        rejection = rejections.get(address)
+        is_node = redirects or (rejection and rejection.reason is Reason.NOT_FOUNDED)
+        report = await fetch_node_report(self._dialer, address, self._timeout) if is_node else None
         if report:
             self._add_node(report)
-        elif not status:
+        else:
             self._unknown[address] = rejection
 
     def _add_node(self, report: NodeReport) -> None:
@@ -137,7 +151,9 @@ class _Crawl:
         replicas = overview.groups.setdefault(gid, {}) if gid else overview.controllers
         if status and any(each.replica == status.replica for each in reachable(replicas).values()):
             return  # One controller may have two names.
-        replicas[address] = status = status if status and status.gid == gid else None
+        if status and status.gid != gid:
+            status = None  # Another group uses this address now.
+        replicas[address] = status
         if status:
             self._visit(gid, (at for _, at in status.members.everyone()), self._visit_replica)
             self._visit(SUPERVISORS, status.nodes, self._visit_any)

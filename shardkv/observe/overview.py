@@ -70,7 +70,8 @@ class Overview:
 
     def shards(self, gid: Gid) -> dict[ShardId, ShardStatus]:
         """The shards that the group's leader reports. Empty if no leader replied."""
-        return leader.shards if (leader := self.leader(gid)) else {}
+        leader = self.leader(gid)
+        return leader.shards if leader else {}
 
     def all_shards(self) -> list[tuple[Gid, ShardId, ShardStatus]]:
         """The shards that the leaders report, by group. A migrating shard appears in both of its groups."""
@@ -84,8 +85,10 @@ class Overview:
         for address, status in self.replicas(gid).items():
             if address in self.rejections:
                 problems[address] = describe_rejection(self.rejections[address])
-            elif status and (mismatch := secret_mismatch(status, self.controllers.values())):
-                problems[address] = mismatch
+            elif status:
+                mismatch = secret_mismatch(status, self.controllers.values())
+                if mismatch:
+                    problems[address] = mismatch
         return problems
 
     def members(self) -> dict[Gid, dict[int, str]]:
@@ -93,19 +96,24 @@ class Overview:
 
         A group is included only if its leader replied, knows every address, and is not in joint consensus.
         """
-        return {
-            gid: {int(node): address for node, address in leader.members.everyone()}
-            for gid in (*self.groups, 0)
-            if (leader := self.leader(gid)) and not leader.members.outgoing
-            if all(address for _, address in leader.members.everyone())
-        }
+        found = {}
+        for gid in (*self.groups, 0):
+            leader = self.leader(gid)
+            if not leader or leader.members.outgoing:
+                continue
+            addresses = {int(number): address for number, address in leader.members.everyone()}
+            if all(addresses.values()):
+                found[gid] = addresses
+        return found
 
     def voters(self) -> dict[Gid, list[str]]:
         """The voters' addresses by group, from its leader or else from the map."""
         found = {0: list(self.controllers)}
         found |= {gid: list(group.addresses) for gid, group in self.config.groups.items()}
         for gid in found:
-            if (leader := self.leader(gid)) and (voters := [*leader.members.voters.values()]) and all(voters):
+            leader = self.leader(gid)
+            voters = list(leader.members.voters.values()) if leader else []
+            if voters and all(voters):  # An address is empty if the leader does not know it.
                 found[gid] = voters
         return found
 
@@ -252,8 +260,11 @@ def drop_non_members(replicas: Statuses, rejections: dict[str, Rejection]) -> No
     statuses = reachable(replicas).values()
     newest = leader_among(statuses) or max(statuses, key=lambda status: status.log_position, default=None)
     members = dict(newest.members.everyone()) if newest else {}
-    for address, status in list(replicas.items()) if members and all(members.values()) else ():
-        if address not in members.values() and not (status and str(status.replica) in members):
+    if not members or not all(members.values()):
+        return  # Without the address of every member, any address may be that of one.
+    for address, status in list(replicas.items()):
+        is_member_by_number = status and str(status.replica) in members  # It may have two host names.
+        if address not in members.values() and not is_member_by_number:
             del replicas[address]
             rejections.pop(address, None)
 
@@ -262,7 +273,8 @@ async def _add_node_reports(overview: Overview, dialer: Dialer, timeout: float) 
     """If a replica or the map is missing, ask the nodes, which know why and where the data is."""
     listed = overview.nodes
     groups = (overview.controllers, *overview.groups.values())
-    if not listed.is_recovering and all(all(replicas.values()) for replicas in groups):
+    all_have_replied = all(status for replicas in groups for status in replicas.values())
+    if all_have_replied and not listed.is_recovering:
         return
     present = [status for status in listed.nodes if status.node.state != Node.REMOVED]
     # A node whose heartbeats have stopped would only cost another timeout.
@@ -281,13 +293,15 @@ async def _add_node_reports(overview: Overview, dialer: Dialer, timeout: float) 
 
 async def _add_newcomers(overview: Overview, dialer: Dialer, timeout: float) -> None:
     """Fetch the statuses of learners whose snapshots fail, because only they know why."""
-    addresses = [
-        address
-        for gid, replicas in overview.groups.items()
-        if (leader := overview.leader(gid))
-        for node, address in leader.members.everyone()
-        if address not in replicas and node in leader.catching_up and leader.catching_up[node].failed_snapshots
-    ]
+    addresses = []
+    for gid, replicas in overview.groups.items():
+        leader = overview.leader(gid)
+        if not leader:
+            continue
+        for number, address in leader.members.everyone():
+            progress = leader.catching_up.get(number)
+            if address not in replicas and progress and progress.failed_snapshots:
+                addresses.append(address)
     statuses = await asyncio.gather(
         *(fetch_status(dialer, address, "kv.status", timeout, WITHOUT_SIZES) for address in addresses)
     )
@@ -328,10 +342,6 @@ async def wait_until_served(
         elapsed = loop.time() - started_at
         if elapsed >= timeout or not overview.config.groups:  # Without a group, waiting cannot help.
             return False
-        await asyncio.sleep(
-            min(
-                max(POLL_INTERVAL_SECONDS[0], elapsed * POLL_FRACTION),
-                POLL_INTERVAL_SECONDS[1],
-                timeout - elapsed,
-            )
-        )
+        min_interval, max_interval = POLL_INTERVAL_SECONDS
+        interval = min(max(min_interval, elapsed * POLL_FRACTION), max_interval)
+        await asyncio.sleep(min(interval, timeout - elapsed))

@@ -246,8 +246,10 @@ def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None
     """
     if controller and controller.revoked_certificates and status.revoked_certificates is None:
         return [Problem(ProblemKind.OLD_USERS, " runs a version that accepts revoked certificates: upgrade it")]
-    own, latest = status.users_version, controller.users_version if controller else None
-    if not controller or own is None or latest is None:
+    if not controller:
+        return []
+    own, latest = status.users_version, controller.users_version
+    if own is None or latest is None:
         return []
     if own >= latest or controller.users_age_seconds < USERS_DELAY_SECONDS:
         return []
@@ -261,7 +263,8 @@ def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None
 
 def corruption_problems(status: ReplicaStatus) -> list[Problem]:
     """Report corruption of a replica's state that is not repaired yet, and a disk that keeps causing it."""
-    found, corruption = [], status.damage or Damage()
+    found = []
+    corruption = status.damage or Damage()
     if corruption.state_lost:
         found.append(
             Problem(ProblemKind.DAMAGED, f"{_last_corruption(corruption)}; {describe_repair(corruption)}")
@@ -300,8 +303,10 @@ def describe_repair(corruption: Damage) -> str:
 
 def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
     """Advice for an unreachable replica, given the status of its group's leader."""
-    number = leader and next((node for node, at in leader.members.voters.items() if at == address), "")
-    if not leader or not number:
+    if not leader:
+        return START_IF_STOPPED
+    number = next((node for node, at in leader.members.voters.items() if at == address), "")
+    if not number:
         return START_IF_STOPPED
     return (
         f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
@@ -368,12 +373,14 @@ def commit_blocker(name: str, replicas: Statuses) -> str:
     full = {str(status.replica) for status in statuses if status is not leader and status.space == "FULL"}
     for voters in (leader.members.voters, leader.members.outgoing):
         unable = {node: address for node, address in voters.items() if node in full or node not in by_number}
-        if full & unable.keys() and 2 * len(unable) >= len(voters):
-            reasons = [
-                f"{address or f'replica {node}'} "
-                + (_describe_space(by_number[node]) if node in by_number else "does not answer")
-                for node, address in unable.items()
-            ]
+        # Without a full disk among them, this is a lost majority, which other problems report.
+        has_full_disk = not full.isdisjoint(unable)
+        if has_full_disk and 2 * len(unable) >= len(voters):
+            reasons = []
+            for node, address in unable.items():
+                who = address or f"replica {node}"
+                what = _describe_space(by_number[node]) if node in by_number else "does not answer"
+                reasons.append(f"{who} {what}")
             return f"{name} accepts no writes, not even deletes: {'; '.join(reasons)}"
     return ""
 
@@ -392,11 +399,15 @@ def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> 
 
 def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuses) -> list[Problem]:
     """Report each follower that cannot catch up with the leader, and why."""
-    return [
-        Problem(ProblemKind.BEHIND, f"{name}: replica {node} at {address} cannot catch up: {reason}")
-        for node, address in (leader.members.everyone() if leader else ())
-        if leader and (reason := catch_up_obstacle(leader.catching_up.get(node), replicas.get(address)))
-    ]
+    if not leader:
+        return []
+    found = []
+    for node, address in leader.members.everyone():
+        reason = catch_up_obstacle(leader.catching_up.get(node), replicas.get(address))
+        if reason:
+            text = f"{name}: replica {node} at {address} cannot catch up: {reason}"
+            found.append(Problem(ProblemKind.BEHIND, text))
+    return found
 
 
 def catch_up_obstacle(progress: CatchUp | None, status: ReplicaStatus | None) -> str:
@@ -425,15 +436,17 @@ def _describe_catch_up(node: str, progress: CatchUp) -> str:
 def clock_problems(name: str, statuses: Mapping[str, ReplicaStatus]) -> list[Problem]:
     """Report each replica whose wall clock is far from the median of its group."""
     median_ms = median(status.wall_ahead_ms for status in statuses.values()) if statuses else 0
-    return [
-        Problem(
-            ProblemKind.CLOCK,
-            f"{name}: the wall clock of {address} is {abs(skew_ms) / 1000:,.0f} s "
-            f"{'ahead of' if skew_ms > 0 else 'behind'} those of the others: set it right",
-        )
-        for address, status in statuses.items()
-        if abs(skew_ms := status.wall_ahead_ms - median_ms) > MAX_CLOCK_SKEW_MS
-    ]
+    found = []
+    for address, status in statuses.items():
+        skew_ms = status.wall_ahead_ms - median_ms
+        if abs(skew_ms) > MAX_CLOCK_SKEW_MS:
+            direction = "ahead of" if skew_ms > 0 else "behind"
+            text = (
+                f"{name}: the wall clock of {address} is {abs(skew_ms) / 1000:,.0f} s {direction} those of the "
+                "others: set it right"
+            )
+            found.append(Problem(ProblemKind.CLOCK, text))
+    return found
 
 
 def map_problems(controllers: Statuses) -> list[Problem]:
@@ -448,19 +461,7 @@ def map_problems(controllers: Statuses) -> list[Problem]:
     foreign = {group.gid: ", ".join(group.addresses) for status in statuses for group in status.strangers}
     if not foreign or any(status.has_map for status in statuses):
         has_nodes = any(status.has_nodes for status in statuses)
-        return [
-            Problem(
-                ProblemKind.OTHER_MAP,
-                f"group {gid} at {addresses} follows another map than the controllers, so it takes no part. "
-                + (
-                    "Unless it is paused, the planner stops the group, and keeps its directories"
-                    if has_nodes
-                    else "If it has no keys that are missing here, stop it, move its directories away, start "
-                    f"it on empty ones, and run `shardkv admin join {gid} ADDRESSES`"
-                ),
-            )
-            for gid, addresses in sorted(foreign.items())
-        ]
+        return [_foreign_group_problem(gid, addresses, has_nodes) for gid, addresses in sorted(foreign.items())]
     groups = "; ".join(f"group {gid} at {addresses}" for gid, addresses in sorted(foreign.items()))
     text = (
         f"the controllers do not have the map that these groups follow: {groups}. If the controllers' disks "
@@ -470,12 +471,25 @@ def map_problems(controllers: Statuses) -> list[Problem]:
     return [Problem(ProblemKind.LOST_MAP, text)]
 
 
+def _foreign_group_problem(gid: int, addresses: str, has_nodes: bool) -> Problem:
+    if has_nodes:
+        advice = "Unless it is paused, the planner stops the group, and keeps its directories"
+    else:
+        advice = (
+            "If it has no keys that are missing here, stop it, move its directories away, start it on empty "
+            f"ones, and run `shardkv admin join {gid} ADDRESSES`"
+        )
+    text = f"group {gid} at {addresses} follows another map than the controllers, so it takes no part"
+    return Problem(ProblemKind.OTHER_MAP, f"{text}. {advice}")
+
+
 # ---- Notes
 
 
 def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
     """Format the notes about one replica."""
-    lines, corruption, truncation = [], status.damage, status.log_cut
+    lines = []
+    corruption, truncation = status.damage, status.log_cut
     if corruption and not corruption.state_lost:
         last = corruption.last
         if _is_recent(corruption.now_ms, last.repaired_ms):
@@ -496,9 +510,11 @@ def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
         for node, index in status.forgot.items()
     ]
     lines += [_describe_catch_up(node, progress) for node, progress in status.catching_up.items()]
-    if status.is_leader and (preferred := status.preferred_leader) not in (0, status.replica):
+    preferred = status.preferred_leader
+    if status.is_leader and preferred not in (0, status.replica):
         lines.append(f"replica {preferred} is preferred as the leader, and takes over once it is up to date")
-    if (late := status.expiry_late_ms // 1000) >= LATE_EXPIRY_SECONDS:
+    late = status.expiry_late_ms // 1000
+    if late >= LATE_EXPIRY_SECONDS:
         lines.append(f"keys expire {late} s late, because many are due at once")
     window = status.watch_window_seconds
     if window is not None and window < SHORT_WINDOW_SECONDS and status.watchers:

@@ -58,7 +58,8 @@ def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Proble
     """Report the slow disks and links of the group with this name."""
     disks = _slow_syncs(replicas, has_nodes) + _slow_reads(replicas)
     links = _narrow_uplinks(replicas)
-    if leader := leader_among(replicas.values()):
+    leader = leader_among(replicas.values())
+    if leader:
         # A saturated link may also have a long RTT, which would only repeat the problem.
         links += _saturated_links(leader, replicas) or _slow_links(leader, replicas)
     return [
@@ -100,7 +101,7 @@ def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
         is_best_slow = min([seconds, *syncs.values()]) > OPTIONS.max_best_sync_seconds
         if is_outlier or is_best_slow or seconds > OPTIONS.max_sync_seconds:
             slow.append(address)
-    if len(slow) == len(reachable(replicas)) > 1:
+    if len(slow) > 1 and len(slow) == len(reachable(replicas)):
         figures = ", ".join(f"{_format(seconds)} at {address}" for address, seconds in syncs.items())
         return [
             f"all disks are slow: a sync takes {figures}. Every write waits for that, whichever replica "
@@ -162,7 +163,7 @@ def _slow_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
     statuses, links = reachable(replicas), _links(replicas)
     slow = [address for address, link in links.items() if _is_slow_link(link, leader, statuses[address])]
     rtts = {address: link.rtt_seconds for address, link in links.items()}
-    if len(slow) == len(links) > 1:
+    if len(slow) > 1 and len(slow) == len(links):
         figures = ", ".join(f"{_format(seconds)} to {address}" for address, seconds in rtts.items())
         return [
             f"the leader {leader.leader} has slow links to all followers: a round trip takes {figures}. Check "
