@@ -67,7 +67,7 @@ class LevelUpgrader:
         self._level, self._entries = level, {**(earlier or {}), newest: entry}
         self.goal = newest  # No upgrade goes beyond this level.
         self.is_goal_known = True  # Until it is, a due upgrade waits.
-        self.is_needed = True
+        self.is_needed = True  # While this is false, the level does not rise until `request` is called.
         self.founder_level = 0  # The release that founded the group is known to support this level.
         # Members may still be starting for the first time, so the level does not rise past them by itself.
         self.awaits_members = False

@@ -42,7 +42,7 @@ class SplitMergeGate:
 
     def __init__(self, replica: Replica, machine: ControllerMachine, dialer: Dialer) -> None:
         self._replica, self._machine, self._dialer = replica, machine, dialer
-        self._proposals_in_flight = 0  # The number of proposals in flight.
+        self._proposals_in_flight = 0  # Each may change the map before a split or merge that is proposed now.
 
     async def propose(self, request: pb.AdminRequest, timeout: float = DEFAULT_WAIT_SECONDS) -> bytes:
         """Propose a request and return its reply.
@@ -64,7 +64,8 @@ class SplitMergeGate:
         while True:
             await self._replica.read_barrier()  # This applies what a former leader has logged.
             config = self._machine.config
-            num, shards = config.num, _affected_shards(config, request)
+            num = config.num  # The configuration is changed in place, so this tells whether it has changed.
+            shards = _affected_shards(config, request)
             if not shards:
                 return
             reason = await self._blocking_reason(config, shards)
@@ -96,7 +97,9 @@ class SplitMergeGate:
 
     def _last_migration(self, shard: Shard) -> Move | None:
         """The migration that brought the shard to its group. The shard may have had another id then."""
-        for message in self._machine.changes_since(shard.epoch - 1, 1) if shard.epoch else ():
+        if not shard.epoch:
+            return None
+        for message in self._machine.changes_since(shard.epoch - 1, limit=1):
             for move in change_from_pb(message).moves:
                 if move.contains(shard.start):
                     return move if move.source is not None and move.source.gid != shard.gid else None
@@ -118,7 +121,8 @@ class SplitMergeGate:
         ]
         try:
             for call in asyncio.as_completed(calls):
-                if (status := await call) and status.is_leader:
+                status = await call
+                if status and status.is_leader:
                     return status
         finally:
             for task in calls:

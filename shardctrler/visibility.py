@@ -71,8 +71,14 @@ class KeyVisibility:
         """Replace the quoted keys in a message that the user may not see."""
         if not self.prefixes:
             return text
+        # The prefixes are compared as they are written in a message, but without the quotes.
         stems = tuple(quote_key(prefix)[1:-1] for prefix in self.prefixes)
-        return QUOTED_KEY.sub(lambda key: key[0] if key[0][1:].startswith(stems) else "a key", text)
+
+        def redact_key(match: re.Match[str]) -> str:
+            quoted = match[0]
+            return quoted if quoted[1:].startswith(stems) else "a key"
+
+        return QUOTED_KEY.sub(redact_key, text)
 
     def redact_retention(self, rule: pb.Retention) -> None:
         """Narrow a retention rule to the keys that the user may see, in place. Its limits stay."""
@@ -117,4 +123,4 @@ ALL_KEYS = KeyVisibility()
 def round_up(number: int) -> int:
     """Round up to one significant digit, and at least to a multiple of 10. 0 stays 0."""
     unit = max(10, 10 ** (len(str(number)) - 1))
-    return -(-number // unit) * unit
+    return (number + unit - 1) // unit * unit

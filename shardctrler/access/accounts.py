@@ -122,10 +122,9 @@ class Accounts:
                 RejectionCode.BAD_USER,
                 f"a user may have at most {MAX_PREFIXES} prefixes, and none of them may be empty",
             )
-        try:
-            role = Role(request.role) if request.role else existing.role if existing else None
-        except ValueError:
-            role = None
+        role = existing.role if existing else None
+        if request.role:
+            role = next((each for each in Role if each.value == request.role), None)
         if role is None:
             raise AdminRejection(
                 RejectionCode.BAD_USER, f"the role must be one of {', '.join(each.value for each in Role)}"

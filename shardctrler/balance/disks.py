@@ -33,8 +33,11 @@ class DiskUsage:
         self, disks: Mapping[Gid, Sequence[Disk]], sizes: Mapping[Gid, int], moved: Mapping[Gid, int]
     ) -> None:
         """`moved` has the bytes that each group has gained or lost too recently for its disks to show it."""
-        self._disks, self._free = disks, dict[int, int]()
-        self._replicas, self._data = Counter[int](), Counter[int]()
+        self._disks = disks
+        # These three have an entry for each disk, by its id.
+        self._free: dict[int, int] = {}  # The lowest free space that any of its replicas has reported.
+        self._replicas = Counter[int]()
+        self._data = Counter[int]()  # The sizes of its replicas' groups.
         for disk in (disk for group in disks.values() for disk in group):
             self._free[disk.id] = min(disk.free_bytes, self._free.get(disk.id, disk.free_bytes))
         for gid, group in disks.items():
@@ -50,7 +53,8 @@ class DiskUsage:
     def has_majority_with_space(self, gid: Gid) -> bool:
         """Whether more than half of the group's known disks have space, so that it accepts writes."""
         shares = self._shares(gid, 0)
-        return 2 * sum(share < 1 for share in shares) > len(shares)
+        with_space = [share for share in shares if share < 1]
+        return 2 * len(with_space) > len(shares)
 
     def _shares(self, gid: Gid, arriving_bytes: int) -> list[float]:
         """The used share of each of the group's replicas."""

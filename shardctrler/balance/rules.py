@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice, pairwise
+from typing import NamedTuple
 
 from shardkv.shardctrler.balance.disks import DiskUsage
 from shardkv.shardctrler.balance.liveness import (
@@ -102,15 +103,14 @@ class Decision:
 
 def decide(statistics: ClusterStatistics) -> Decision:
     """Apply the rules in order, and return the first operation that one of them proposes."""
-    config, windows = statistics.config, {}
+    config = statistics.config
     if not config.groups:
         return Decision(wait_reason="the cluster has no group: add one with `shardkv admin join`")
-    notes, present = (
-        tuple(statistics.excluded.describe(config.groups)),
-        statistics.excluded.included(config.groups),
-    )
+    notes = tuple(statistics.excluded.describe(config.groups))
+    present = statistics.excluded.included(config.groups)
     if are_too_many_excluded(len(config.groups) - len(present), len(config.groups)):
         return Decision(None, notes, "half of the groups or more are left out")
+    windows = {}
     for gid in present:
         reported = statistics.windows.get(gid, ())
         windows[gid] = _usable_windows(reported, config.num, statistics.excluded.stuck_with(gid))
@@ -124,9 +124,10 @@ def decide(statistics: ClusterStatistics) -> Decision:
             return Decision(None, notes, waits)
     view = _View(statistics, windows)
     view.notes += notes
-    if (operation := _relieve_full(view)) is not None:
+    operation = _relieve_full(view)
+    if operation is not None:
         return Decision(operation, tuple(view.notes))
-    moved = sum(record.source > 0 for record in view.recent)
+    moved = len([record for record in view.recent if record.source])
     if moved >= max_moves_per_hour(len(config.groups)):
         view.wait_reason = f"the cluster has moved {moved} shards within the last hour, which is the limit"
         # These rules move no data, and shards keep growing.
@@ -283,11 +284,11 @@ class _View:
             OPTIONS.min_imbalance_seconds + size / OPTIONS.bytes_per_imbalance_second,
         )
         for at, window in enumerate(self.windows[gid]):
-            others = [
-                self._work(other, [self.windows[other][min(at, len(self.windows[other]) - 1)]])
-                for other in self.gids
-            ]
-            if self._work(gid, [window]) <= OPTIONS.lasting_overload_ratio * sum(others) / len(others):
+            loads = []  # The load of each group at that time. One with fewer windows counts with its oldest.
+            for other in self.gids:
+                same_time = min(at, len(self.windows[other]) - 1)
+                loads.append(self._work(other, [self.windows[other][same_time]]))
+            if self._work(gid, [window]) <= OPTIONS.lasting_overload_ratio * sum(loads) / len(loads):
                 return False
             remaining_seconds -= window.seconds
             if at + 1 >= OPTIONS.decision_windows and remaining_seconds <= 0:
@@ -352,7 +353,8 @@ def _relieve_full(view: _View) -> BalanceOperation | None:
         if view.used[source] < OPTIONS.full_share:
             break
         for target in targets:
-            if (operation := _move_for_space(view, source, target)) is not None:
+            operation = _move_for_space(view, source, target)
+            if operation is not None:
                 return operation
         # A minority of full disks stops no write, and `status` names each of them with its own advice.
         is_out_of_space = view.used[source] >= 1 and not view.disks.has_majority_with_space(source)
@@ -414,9 +416,10 @@ def _split_tail(view: _View) -> BalanceOperation | None:
         if view.work[source] < OPTIONS.min_load:
             break
         for shard, load in view.shards(source):
-            if load.work < OPTIONS.min_load or not has_sequential_keys(keys := view.keys(shard)):
+            if load.work < OPTIONS.min_load:
                 continue
-            if view.loses_keys(shard):
+            keys = view.keys(shard)
+            if not has_sequential_keys(keys) or view.loses_keys(shard):
                 continue
             view.notes.append(
                 f"shard {shard.id} of group {source} gets sequential keys, so all inserts go to one group at a "
@@ -490,9 +493,17 @@ def _balance_load(view: _View) -> BalanceOperation | None:
     return None
 
 
+class _Relief(NamedTuple):
+    """An operation that would relieve an overloaded group."""
+
+    load_after: float  # The load that the busier of the two groups would have.
+    operation: BalanceOperation
+    moved_bytes: int
+
+
 def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
     """The move or split that best relieves a group, if it helps enough and the overload has lasted."""
-    best: tuple[float, BalanceOperation, int] | None = None
+    best: _Relief | None = None
     source_load = view.work[source]
     targets = sorted((gid for gid in view.targets if gid != source), key=lambda gid: (view.work[gid], gid))
     if targets and not any(view.has_more_cpu(target, source) for target in targets):
@@ -504,7 +515,8 @@ def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
     targets = [target for target in targets if view.has_more_cpu(target, source)]
     indivisible: set[ShardId] = set()  # A search that fails takes longest, and fails for each target alike.
     for target in targets[: OPTIONS.max_targets]:
-        target_load, weight_ratio = view.work[target], view.load_weights[target] / view.load_weights[source]
+        target_load = view.work[target]
+        weight_ratio = view.load_weights[target] / view.load_weights[source]
         for shard, load in view.shards(source):
             if not view.may_move(shard.id, target):
                 continue
@@ -515,11 +527,9 @@ def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
             if shard.id not in view.cooldowns.moved and view.helps(source, target, shard.id):
                 after = max(source_load - load.work, target_load + weight_ratio * load.work)
                 operation = BalanceOperation("move", shard.id, cause, to=target, size=max(1, load.size))
-                best = min(
-                    best or (after, operation, load.size),
-                    (after, operation, load.size),
-                    key=lambda each: each[0],
-                )
+                if best is None or after < best.load_after:
+                    best = _Relief(after, operation, load.size)
+            # This is the fraction of the shard whose move would give both groups the same load.
             wanted = (source_load - target_load) / (1 + weight_ratio) / load.work if load.work else 1.0
             if wanted >= 1 or not view.may_split or shard.id in indivisible:
                 continue
@@ -535,13 +545,13 @@ def _relieve(view: _View, source: Gid) -> BalanceOperation | None:
                 reason = f"{cause}; the upper part has {fraction:.0%} of the shard's load"
                 operation = BalanceOperation("split", shard.id, reason, key, target, upper)
                 # A split adds a shard, so it must be clearly better than the best operation so far.
-                if best is None or after < OPTIONS.max_load_after_ratio * best[0]:
-                    best = after, operation, upper
+                if best is None or after < OPTIONS.max_load_after_ratio * best.load_after:
+                    best = _Relief(after, operation, upper)
     _note_hot_keys(view, source)
-    if best is None or best[0] > OPTIONS.max_load_after_ratio * source_load:
+    if best is None or best.load_after > OPTIONS.max_load_after_ratio * source_load:
         return None
-    if view.has_lasting_overload(source, best[2]):
-        return best[1]
+    if view.has_lasting_overload(source, best.moved_bytes):
+        return best.operation
     if sum(window.seconds for window in view.windows[source]) < 2 * OPTIONS.max_imbalance_seconds:
         # Block the later rules, because any other operation would restart the measurement.
         view.wait_reason = (
@@ -568,9 +578,8 @@ def _balance_size(view: _View) -> BalanceOperation | None:
     for source in by_size[: OPTIONS.max_sources]:
         if view.fill[source] <= OPTIONS.overload_ratio * view.mean_fill:
             break
-        for target in [
-            gid for gid in reversed(by_size) if gid in view.targets and view.has_more_cpu(gid, source)
-        ][: OPTIONS.max_targets]:
+        targets = [gid for gid in reversed(by_size) if gid in view.targets and view.has_more_cpu(gid, source)]
+        for target in targets[: OPTIONS.max_targets]:
             operation = _move_for_size(view, source, target)
             if operation is not None:
                 return operation
@@ -580,7 +589,9 @@ def _balance_size(view: _View) -> BalanceOperation | None:
 def _move_for_size(view: _View, source: Gid, target: Gid) -> BalanceOperation | None:
     """Move the largest shard that narrows the difference in fill between two groups without reversing it."""
     both = view.size[source] + view.size[target]
-    spare = both * view.capacity[target] // (view.capacity[source] + view.capacity[target]) - view.size[target]
+    # With this much data, the target would be as full as the source.
+    even_size = both * view.capacity[target] // (view.capacity[source] + view.capacity[target])
+    spare = even_size - view.size[target]
     # The move must not cause an imbalance of load.
     max_work = max(view.mean_work, OPTIONS.min_load) - view.work[target]
     seconds = sum(window.seconds for window in view.windows[source])
@@ -615,7 +626,8 @@ def _merge_cold(view: _View) -> BalanceOperation | None:
         or view.shard_count <= OPTIONS.min_shards_per_group * len(view.gids)
     ):
         return None
-    if sum(record.kind == "merge" for record in view.recent) >= max_moves_per_hour(len(config.groups)):
+    merges = [record for record in view.recent if record.kind == "merge"]
+    if len(merges) >= max_moves_per_hour(len(config.groups)):
         return None
     fresh = {
         shard for record in view.recent if record.kind == "split" for shard in (record.shard, record.other)
@@ -643,19 +655,12 @@ def _merge_cold(view: _View) -> BalanceOperation | None:
         ):
             continue
         reason = f"shards {left.id} and {right.id} are small and had almost no load for half an hour"
+        size = max(1, min(peak.size for peak in peaks))
         if smaller.gid == larger.gid:
-            return BalanceOperation(
-                "merge", left.id, reason, to=larger.gid, size=max(1, min(peak.size for peak in peaks))
-            )
+            return BalanceOperation("merge", left.id, reason, to=larger.gid, size=size)
         # During a migration, the source serves the shard under its old id. So the merge is a separate
         # operation.
-        return BalanceOperation(
-            "move",
-            smaller.id,
-            f"{reason}, and will merge",
-            to=larger.gid,
-            size=max(1, peaks[smaller is right].size),
-        )
+        return BalanceOperation("move", smaller.id, f"{reason}, and will merge", to=larger.gid, size=size)
     return None
 
 
@@ -817,9 +822,8 @@ def scheduling_delay_seconds(window: Window) -> float | None:
 
 def _latencies(windows: Sequence[Window], measure: LatencyMetric, since_ms: int = 0) -> list[float]:
     """The latencies of the windows that have one. Counting idle ones as 0 would make busy groups look slow."""
-    return [
-        latency for window in windows if window.at_ms > since_ms and (latency := measure(window)) is not None
-    ]
+    latencies = [measure(window) for window in windows if window.at_ms > since_ms]
+    return [latency for latency in latencies if latency is not None]
 
 
 def _median(times: Sequence[float]) -> float:
@@ -837,17 +841,15 @@ def _sustained_latency(now_ms: int, windows: Sequence[Window], measure: LatencyM
     """The median latency, if it has exceeded the limit for long enough and still does. Otherwise 0."""
     since_ms = now_ms - OPTIONS.very_slow_period_ms
     measured = [window for window in windows if window.at_ms > since_ms and measure(window) is not None]
+    if len(measured) < OPTIONS.decision_windows:
+        return 0.0
     # After a migration or a gap in the reports, the windows may cover only a few seconds.
-    if (
-        len(measured) < OPTIONS.decision_windows
-        or measured[0].at_ms - 1000 * measured[0].seconds
-        > now_ms - OPTIONS.very_slow_fraction * OPTIONS.very_slow_period_ms
-    ):
+    began_ms = measured[0].at_ms - 1000 * measured[0].seconds
+    if began_ms > now_ms - OPTIONS.very_slow_fraction * OPTIONS.very_slow_period_ms:
         return 0.0
     times = _latencies(measured, measure)
-    if times[-1] <= limit or sum(latency > limit for latency in times) < OPTIONS.very_slow_fraction * len(
-        times
-    ):
+    too_long = [latency for latency in times if latency > limit]
+    if times[-1] <= limit or len(too_long) < OPTIONS.very_slow_fraction * len(times):
         return 0.0
     return _median(times)
 

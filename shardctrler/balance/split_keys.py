@@ -35,11 +35,14 @@ def has_sequential_keys(windows: Samples) -> bool:
 
     Not all of them need to be: under load, consecutive writes arrive up to a second apart.
     """
-    if len(windows) < OPTIONS.decision_windows or min(map(len, windows)) < OPTIONS.min_sampled_keys // 2:
+    if len(windows) < OPTIONS.decision_windows:
+        return False
+    if any(len(window) < OPTIONS.min_sampled_keys // 2 for window in windows):
         return False
     for after, before in pairwise(windows):
         quantile = high_quantile(before)
-        if sum(key > quantile for key in after) <= OPTIONS.sequential_fraction * len(after):
+        above = [key for key in after if key > quantile]
+        if len(above) <= OPTIONS.sequential_fraction * len(after):
             return False
     return True
 
@@ -70,12 +73,18 @@ def find_split_key(shard: Shard, windows: Samples, wanted: float) -> tuple[bytes
     bounds = _scan_bounds(shard, keys)
     without_bounds = [[key for key in window if key not in bounds] for window in sorted_windows]
     # Each candidate is the fraction of the load above a gap between two samples, and those samples.
-    gaps = [(1 - at / len(keys), low, high) for at, (low, high) in enumerate(pairwise(keys), 1) if low < high]
-    for fraction, low, high in sorted(gaps, key=lambda gap: abs(gap[0] - wanted)):
+    gaps = []
+    for count_below, (low, high) in enumerate(pairwise(keys), start=1):
+        if low < high:
+            gaps.append((1 - count_below / len(keys), low, high))
+    gaps.sort(key=lambda gap: abs(gap[0] - wanted))
+    for fraction, low, high in gaps:
+        # The three checks are the three rules of this module.
         is_balanced = OPTIONS.min_split_fraction <= fraction <= 1 - OPTIONS.min_split_fraction
         if not is_balanced or not _divides_each(sorted_windows, high):
             continue
-        prefix, split_key = _common_prefix(low, high), shortest_separator(low, high)
+        prefix = _common_prefix(low, high)
+        split_key = shortest_separator(low, high)
         if not _divides_each(_with_prefix(without_bounds, prefix), split_key):
             continue
         # A prefix may cut off a part of a queue, so the wider neighbourhoods have to be checked too.
@@ -92,7 +101,7 @@ def _scan_bounds(shard: Shard, keys: Sequence[bytes]) -> set[bytes]:
     bounds = {shard.start}
     for low, high in pairwise(keys):
         if low < high and high.startswith(low):
-            bounds.add(low)
+            bounds.add(low)  # A scan of a prefix is sampled by that prefix.
         elif len(low) > len(high) and high == after_prefix(low[: len(high)]):
             bounds.add(high)  # A reverse scan is sampled by its end.
     return bounds
@@ -115,19 +124,25 @@ def _min_side(window: Sequence[bytes]) -> int:
 
 def _divides_each(windows: Samples, key: bytes) -> bool:
     """Whether each sorted window has enough samples below `key`, and enough others."""
-    return all(
-        _min_side(window) <= bisect_left(window, key) <= len(window) - _min_side(window) for window in windows
-    )
+    for window in windows:
+        below = bisect_left(window, key)
+        if min(below, len(window) - below) < _min_side(window):
+            return False
+    return True
 
 
 def _neighbourhoods(windows: Samples, prefix: bytes) -> Iterator[Samples]:
     """The sorted samples that begin with `prefix`, and then those of each shorter prefix that has more."""
     while True:
         yield _with_prefix(windows, prefix)
-        adjacent = list[bytes]()
+        # The nearest samples outside the prefix share the most with it, so they give the next shorter one.
+        adjacent: list[bytes] = []
         for window in windows:
             inside = _prefix_range(window, prefix)
-            adjacent += [*window[: inside.start][-1:], *window[inside.stop :][:1]]
+            if inside.start > 0:
+                adjacent.append(window[inside.start - 1])
+            if inside.stop < len(window):
+                adjacent.append(window[inside.stop])
         if not adjacent:
             return
         prefix = max((_common_prefix(prefix, key) for key in adjacent), key=len)
@@ -142,9 +157,12 @@ def _will_be_left_behind(windows: Samples, split_key: bytes) -> bool:
     ascends = descends = True
     for after, before in pairwise(windows):
         low, high = _edges(after)
-        ascends &= bisect_left(before, low) >= 2 * _min_side(before)
-        descends &= len(before) - bisect_right(before, high) >= 2 * _min_side(before)
-    (new_low, new_high), (old_low, old_high) = _edges(windows[0]), _edges(windows[-1])
+        left_below = bisect_left(before, low)
+        left_above = len(before) - bisect_right(before, high)
+        ascends &= left_below >= 2 * _min_side(before)
+        descends &= left_above >= 2 * _min_side(before)
+    new_low, new_high = _edges(windows[0])
+    old_low, old_high = _edges(windows[-1])
     if ascends and _arrives_soon(windows, old_low, new_low, split_key):
         return True
     return descends and _arrives_soon(windows, old_high, new_high, split_key)
@@ -172,8 +190,10 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
             number = number * len(digits) + bisect_left(digits, digit)
         return number
 
-    moved, remaining = abs(to_number(new) - to_number(old)), abs(to_number(target) - to_number(new))
+    moved = abs(to_number(new) - to_number(old))
+    remaining = abs(to_number(target) - to_number(new))
     elapsed_ms = (len(windows) - 1) * OPTIONS.min_window_ms
+    # At its speed so far, the load needs `remaining / moved * elapsed_ms`. But `moved` may be 0.
     return remaining * elapsed_ms < moved * OPTIONS.merge_warmup_ms
 
 
