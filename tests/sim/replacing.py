@@ -60,7 +60,7 @@ async def change_users(world: World) -> None:
 
     def behind() -> list[str]:
         running = [each for each in world.processes.values() if each.gid != CONTROLLER and each.server]
-        return [each.address for each in running if each.group.users_version() != version]
+        return [each.address for each in running if each.group.host.users_version() != version]
 
     try:
         async with asyncio.timeout(USERS_SECONDS):
