@@ -57,7 +57,10 @@ def _if_version(
 
 
 def _encode_get(request: pb.GetRequest) -> KeyOperation:
-    return KeyOperation(TTL, request.key, FOR_READ) if request.want_version else KeyOperation(GET, request.key)
+    if request.want_version:
+        # A get returns only the value. This form of a TTL read returns the whole entry (`wire/kv/entries.py`).
+        return KeyOperation(TTL, request.key, FOR_READ)
+    return KeyOperation(GET, request.key)
 
 
 def _decode_get(done: KeyOperation) -> dict[str, Any]:
@@ -69,6 +72,17 @@ def _decode_get(done: KeyOperation) -> dict[str, Any]:
         raise CallFailed.from_status(Status.NO_VERSIONS)
     entry = unpack_entry(done.result)
     return {"found": True, "value": entry.value, "version": entry.version}
+
+
+def _encode_put_if(request: pb.PutIfRequest) -> KeyOperation:
+    kind, argument = with_optional_ttl(PUT, request.value, request.ttl_ms)
+    return _if_version(request, kind, argument)
+
+
+def _decode_put_if(done: KeyOperation) -> dict[str, Any]:
+    if done.status != Status.OK:
+        return {}
+    return {"done": True, "version": number_in(done)}
 
 
 def _existed(done: KeyOperation) -> dict[str, Any]:
@@ -87,10 +101,7 @@ METHODS = {
     "append": Method(lambda request: KeyOperation(APPEND, request.key, request.value), lambda done: {}),
     "delete": Method(lambda request: KeyOperation(DELETE, request.key), _existed),
     "cas": Method(_encode_cas, lambda done: {"swapped": done.status == Status.OK}),
-    "put_if": Method(
-        lambda request: _if_version(request, *with_optional_ttl(PUT, request.value, request.ttl_ms)),
-        lambda done: {"done": True, "version": number_in(done)} if done.status == Status.OK else {},
-    ),
+    "put_if": Method(_encode_put_if, _decode_put_if),
     "delete_if": Method(
         lambda request: _if_version(request, DELETE), lambda done: {"done": done.status == Status.OK}
     ),
@@ -104,7 +115,8 @@ METHODS = {
 
 def number_in(done: KeyOperation) -> int:
     """The number that a write has returned. Raises CallFailed if that is the recorded reply to another one."""
-    if (number := frames.parse_number(done.result)) is None:
+    number = frames.parse_number(done.result)
+    if number is None:
         raise CallFailed.from_status(Status.ABANDONED)
     return number
 
@@ -128,22 +140,31 @@ async def run_batch(
     operations, stages = _plan(request)
     numbers = _identity_of_writes(identity) if identity is not None else None
     for stage in stages:
-        parts = [dispatcher.write(call, stage.writes, numbers)] if stage.writes else []
-        parts += [dispatcher.read(call, stage.reads)] if stage.reads else []
-        parts += [dispatcher.read(call, stage.stale_reads, is_stale=True)] if stage.stale_reads else []
-        await (parts[0] if len(parts) == 1 else asyncio.gather(*parts))
+        parts = []
+        if stage.writes:
+            parts.append(dispatcher.write(call, stage.writes, numbers))
+        if stage.reads:
+            parts.append(dispatcher.read(call, stage.reads))
+        if stage.stale_reads:
+            parts.append(dispatcher.read(call, stage.stale_reads, is_stale=True))
+        if len(parts) == 1:
+            await parts[0]  # This saves the task that `gather` would create.
+        else:
+            await asyncio.gather(*parts)
         _check_stage(stage, stages)
         if numbers is not None:
             numbers = numbers._replace(seq=numbers.seq + len(stage.writes))
     errors = [operation.error for _, operation in operations if operation.error is not None]
-    if len(errors) == len(operations) > 0 and errors[0].address:
-        if all(error.address == errors[0].address for error in errors):
+    if errors and len(errors) == len(operations):
+        redirect = errors[0].address
+        if redirect and all(error.address == redirect for error in errors):
             raise errors[0]  # The whole batch belongs to another replica.
     reply = pb.BatchReply()
     add_result = reply.results.add
     for name, operation in operations:  # Hot path: runs per operation.
         try:
-            add_result(**{name: METHODS[name].decode(operation.check())})
+            fields = METHODS[name].decode(operation.check())
+            add_result(**{name: fields})  # A result has one field for each method, under the method's name.
         except CallFailed as failure:
             is_write = METHODS[name].is_write
             error = failure.for_whole_write(identity is not None, is_repetition) if is_write else failure
@@ -157,18 +178,23 @@ def _plan(request: pb.BatchRequest) -> tuple[list[tuple[str, KeyOperation]], lis
     if len(request.operations) > MAX_OPERATIONS:
         text = f"the batch has {len(request.operations)} operations: it may have at most {MAX_OPERATIONS}"
         raise CallFailed(ErrorCode.TOO_LARGE, text)
-    operations, stages = list[tuple[str, KeyOperation]](), list[Stage]()
+    operations: list[tuple[str, KeyOperation]] = []
+    stages: list[Stage] = []
     previous: dict[bytes, tuple[int, int]] = {}  # The stage and the kind of the last operation on each key.
     for each in request.operations:  # Hot path: runs per operation.
-        if (name := each.WhichOneof("what")) is None:
+        name = each.WhichOneof("what")
+        if name is None:
             raise CallFailed(ErrorCode.INVALID, f"operation {len(operations)} of the batch is empty")
-        inner, (encode, _, is_write) = getattr(each, name), METHODS[name]
+        inner = getattr(each, name)  # This is the request, as a single call of that method would have it.
+        encode, _, is_write = METHODS[name]
         if is_write and inner.HasField("identity"):
             raise CallFailed(ErrorCode.INVALID, "set `identity` in the batch itself, and not in its operations")
         operation = encode(inner)
         # A frame keeps the order of operations of one kind. With different kinds, a lock may delay only one.
-        number, kind = previous.get(operation.key, (0, operation.kind))
-        number += kind != operation.kind
+        # So an operation of another kind than the last one on its key goes into the following stage.
+        number, previous_kind = previous.get(operation.key, (0, operation.kind))
+        if previous_kind != operation.kind:
+            number += 1
         previous[operation.key] = number, operation.kind
         if number == len(stages):
             stages.append(Stage([], [], []))
@@ -184,11 +210,24 @@ def _plan(request: pb.BatchRequest) -> tuple[list[tuple[str, KeyOperation]], lis
 
 def _check_stage(stage: Stage, stages: list[Stage]) -> None:
     """Raise CallFailed if the batch cannot continue after this stage."""
-    for error in [operation.error for operations in stage for operation in operations if operation.error]:
-        if error.code in CALL_ERRORS:
-            writes = [write for each in stages for write in each.writes]
-            has_effect = any(write.may_be_applied or (write.is_done and not write.error) for write in writes)
-            raise error.as_unknown() if has_effect and error.code not in INCONCLUSIVE else error
+    for operation in (*stage.writes, *stage.reads, *stage.stale_reads):
+        error = operation.error
+        if error is None or error.code not in CALL_ERRORS:
+            continue
+        # A conclusive error tells the caller that nothing was done, which is untrue after any write.
+        if error.code not in INCONCLUSIVE and _may_have_effect(stages):
+            raise error.as_unknown()
+        raise error
+
+
+def _may_have_effect(stages: list[Stage]) -> bool:
+    """Whether any write of the batch has been applied, or may have been."""
+    for stage in stages:
+        for write in stage.writes:
+            has_succeeded = write.is_done and write.error is None
+            if has_succeeded or write.may_be_applied:
+                return True
+    return False
 
 
 def _identity_of_writes(identity: WriteIdentity) -> WriteIdentity:
@@ -197,13 +236,18 @@ def _identity_of_writes(identity: WriteIdentity) -> WriteIdentity:
     A batch uses one of its caller's numbers, so its writes are numbered in derived sessions. Consecutive
     batches rotate through these sessions. That bounds the number of session entries, and still allows as many
     unacknowledged batches as single writes.
+
+    For example, the batch with the number 2050 = 2 * 1024 + 2 is in cycle 2 of the derived session 2. Each
+    cycle has 1024 numbers for writes, so this batch's begin at 2049.
     """
     if identity.seq >= min(identity.acked_below + MAX_SEQ_WINDOW, 1 << 63):
         raise CallFailed.from_status(Status.NOT_ANSWERED)
     if identity.seq < identity.acked_below:
         raise CallFailed.from_status(Status.SESSION_EXPIRED)
     cycle, index = divmod(identity.seq, SESSIONS_PER_CALLER)
-    first_open_cycle = -((index - identity.acked_below) // SESSIONS_PER_CALLER)  # The division rounds up.
+    # This is the derived session's first cycle whose batch the caller has not acknowledged. It is the quotient
+    # of `acked_below - index`, rounded up.
+    first_open_cycle = (identity.acked_below - index + SESSIONS_PER_CALLER - 1) // SESSIONS_PER_CALLER
     session = blake2b(identity.session + index.to_bytes(2), digest_size=16, person=b"shardkv batch").digest()
     acked_below = first_open_cycle * NUMBERS_PER_BATCH
     return WriteIdentity(session, cycle * NUMBERS_PER_BATCH + 1, identity.issued_ms, acked_below)

@@ -77,7 +77,8 @@ def _as_call_failed(codes: Mapping[type[ShardKVError], ErrorCode] = ERROR_CODES)
     try:
         yield
     except ShardKVError as error:
-        code = next((code for kind, code in codes.items() if isinstance(error, kind)), ErrorCode.REFUSED)
+        matching = (code for kind, code in codes.items() if isinstance(error, kind))
+        code = next(matching, ErrorCode.REFUSED)
         wait = error.retry_after if isinstance(error, Busy) else 0.0
         raise CallFailed(code, str(error), retry_after=wait, cause=reason_of(error)) from error
     except ValueError as error:
@@ -86,7 +87,9 @@ def _as_call_failed(codes: Mapping[type[ShardKVError], ErrorCode] = ERROR_CODES)
 
 def _login_of(caller: Principal) -> Login:
     """The login of the clerk that acts for a caller."""
-    return caller.login or (ANONYMOUS if caller.can_forward else CertificateLogin(caller.user, ""))
+    if caller.login is not None:
+        return caller.login
+    return ANONYMOUS if caller.can_forward else CertificateLogin(caller.user, "")
 
 
 def _checked(timeout: float) -> float:
@@ -133,7 +136,9 @@ class Gateway:
         """`dialer_of` creates a dialer for a login, which may be a `CertificateLogin`. For None, it creates one
         that authenticates as no user.
         """
-        self._controllers, self.limits, self._dialer_of = controllers, limits, dialer_of
+        self._controllers = controllers
+        self.limits = limits
+        self._dialer_of = dialer_of
         self.rng = rng or Random()
         self.forwarder = Forwarder(controllers, dialer_of, self.rng, max_logins)
         self.snapshots = GatewaySnapshots(self._snapshot_clerk)
@@ -203,8 +208,11 @@ class Gateway:
             ) as changes,
         ):
             while True:
-                if not isinstance(event := await _next_event(changes, idle_seconds), Synced):
-                    yield event or changes.token or after
+                event = await _next_event(changes, idle_seconds)
+                if event is None:
+                    yield changes.token or after  # The watch is idle, so send a heartbeat.
+                elif not isinstance(event, Synced):
+                    yield event
 
     async def history(
         self, start: bytes, end: bytes, since: float, allow_gaps: bool

@@ -51,12 +51,16 @@ class ControllerService(pb_grpc.ControllerServicer):
         """`encrypted` says whether clients use TLS. `dial` creates a dialer with a user's login, or with none:
         a request must never reach the leader with this process's own permissions.
         """
-        self._server, self._encrypted, self._dial = server, encrypted, dial
+        self._server = server
+        self._encrypted = encrypted
+        self._dial = dial
 
     async def Admin(self, request: pb.AdminRequest, context: Any) -> pb.AdminReply:
-        left = context.time_remaining()
-        attempt = partial(self._admin, request, prepare_admin(request, self._encrypted, left))
-        return pb.AdminReply.FromString(await self._with_leader(attempt, left, ErrorCode.UNKNOWN))
+        time_remaining = context.time_remaining()
+        timeout = prepare_admin(request, self._encrypted, time_remaining)
+        attempt = partial(self._admin, request, timeout)
+        reply = await self._with_leader(attempt, time_remaining, ErrorCode.UNKNOWN)
+        return pb.AdminReply.FromString(reply)
 
     async def Query(self, request: pb.QueryRequest, context: Any) -> pb.Config:
         attempt = partial(self._server.query, request)
@@ -69,8 +73,11 @@ class ControllerService(pb_grpc.ControllerServicer):
         self, attempt: Callable[[], Awaitable[T]], time_remaining: float | None, otherwise: ErrorCode
     ) -> T:
         """Repeat an attempt during an election. `otherwise` is the reason if the replica fails in it."""
-        clock, delay = asyncio.get_running_loop().time, OPTIONS.backoff_seconds[0]
-        deadline = clock() + min(OPTIONS.election_seconds, (time_remaining or OPTIONS.default_seconds) / 2)
+        clock = asyncio.get_running_loop().time
+        delay = OPTIONS.backoff_seconds[0]
+        # The caller keeps at least half of its time, in which it can try another replica.
+        call_seconds = time_remaining or OPTIONS.default_seconds
+        deadline = clock() + min(OPTIONS.election_seconds, call_seconds / 2)
         while True:
             try:
                 return await attempt()
@@ -92,16 +99,17 @@ class ControllerService(pb_grpc.ControllerServicer):
         """Send a request to the leader, which never forwards it again, and return its reply. Raises NotLeader
         if no leader has got it.
         """
-        leader, login = self._server.replica.leader_address, PRINCIPAL.get().login or PRINCIPAL.get().asserted
+        leader = self._server.replica.leader_address
+        principal = PRINCIPAL.get()
+        login = principal.login or principal.asserted
         if not leader:
             raise NotLeader
         if self._dial is None or (login is None and self._encrypted):  # The caller cannot be forwarded.
             raise _not_leader(leader)
         dialer = self._dial(login)
         try:
-            code, body = parse_reply(
-                await dialer.call(leader, "ctl.admin", request.SerializeToString(), timeout)
-            )
+            reply = await dialer.call(leader, "ctl.admin", request.SerializeToString(), timeout)
+            code, body = parse_reply(reply)
         except (Unreachable, ValueError) as error:  # A ValueError stands for a malformed reply.
             if isinstance(error, Unreachable) and not error.was_sent:
                 raise NotLeader from error

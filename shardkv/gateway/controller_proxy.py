@@ -24,17 +24,21 @@ TIME_SHARE = 0.9  # A call gets this share of the caller's time, so that its err
 
 
 class ControllerProxy(pb_grpc.ControllerServicer):
-    """Its methods raise CallFailed."""
+    """Serves `Controller` by calling the controllers as a client does. Its methods raise CallFailed."""
 
     def __init__(
         self, client: ControllerClient, encrypted: bool, dial: Callable[[Login | None], Dialer], rng: Random
     ) -> None:
         """`client` logs in as this process. The other arguments are as for `ControllerService`."""
-        self._client, self._encrypted, self._dial, self._rng = client, encrypted, dial, rng
+        self._client = client
+        self._encrypted = encrypted
+        self._dial = dial
+        self._rng = rng
 
     async def Query(self, request: pb.QueryRequest, context: Any) -> pb.Config:
         """Every user may read the configurations, so this process requests them in its own name."""
-        timeout = TIME_SHARE * min(context.time_remaining() or OPTIONS.default_seconds, OPTIONS.default_seconds)
+        call_seconds = context.time_remaining() or OPTIONS.default_seconds
+        timeout = TIME_SHARE * min(call_seconds, OPTIONS.default_seconds)
         try:
             return pb.Config.FromString(await self._client.call("ctl.query", request, timeout))
         except BadQuery as error:
@@ -45,7 +49,8 @@ class ControllerProxy(pb_grpc.ControllerServicer):
     async def Admin(self, request: pb.AdminRequest, context: Any) -> pb.AdminReply:
         """The request has a session, so the controllers apply it once however often it is sent."""
         timeout = TIME_SHARE * prepare_admin(request, self._encrypted, context.time_remaining())
-        login = PRINCIPAL.get().login or PRINCIPAL.get().asserted
+        principal = PRINCIPAL.get()
+        login = principal.login or principal.asserted
         if login is None and self._encrypted:  # The request would get the permissions of our own certificate.
             text = "this caller's login cannot be forwarded: call the controllers' leader"
             raise CallFailed(ErrorCode.NOT_LEADER, text, address=self._client.last_address)

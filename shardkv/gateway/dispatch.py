@@ -34,9 +34,12 @@ from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 
-WRITE, READ, STALE_READ = "kv.write", "kv.read", "kv.stale"
+WRITE = "kv.write"
+READ = "kv.read"
+STALE_READ = "kv.stale"
 # The errors for the codes with which a replica rejects a whole frame for good.
 FINAL_CODES = {Code.BAD_REQUEST: ErrorCode.INVALID, Code.DENIED: ErrorCode.DENIED}
+NO_ROUTE = "this replica knows no group that serves the key: check the controllers, and try again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +81,9 @@ class Call:
     @classmethod
     def begin(cls, principal: Principal, time_remaining: float | None) -> Call:
         seconds = min(time_remaining or OPTIONS.default_seconds, OPTIONS.max_seconds)
-        leaderless_seconds = max(OPTIONS.election_seconds, min(seconds / 2, OPTIONS.default_seconds))
+        # Without a leader, wait for half of the call's time, within limits, but at least for one election.
+        half_of_call = min(seconds / 2, OPTIONS.default_seconds)
+        leaderless_seconds = max(OPTIONS.election_seconds, half_of_call)
         seconds -= min(OPTIONS.margin_seconds, seconds / 10)
         now = asyncio.get_running_loop().time()
         return cls(principal, now + seconds, now + leaderless_seconds)
@@ -94,8 +99,10 @@ class KeyOperation:
     __slots__ = ("error", "is_done", "key", "kind", "may_be_applied", "result", "seq", "status", "value")
 
     def __init__(self, kind: int, key: bytes, value: bytes = b"") -> None:  # Hot path: runs per operation.
-        self.kind, self.key, self.value = kind, key, value
-        self.seq = 0
+        self.kind = kind
+        self.key = key
+        self.value = value
+        self.seq = 0  # A write's sequence number, which all of its attempts share.
         self.is_done = False
         self.may_be_applied = False  # Whether an attempt at this write has an unknown outcome.
         self.status: int | None = None  # The group's final status, if there is one.
@@ -110,7 +117,8 @@ class KeyOperation:
 
     def fail(self, error: CallFailed) -> None:
         """End the operation with an error that the group has not recorded, unlike an earlier attempt."""
-        self.is_done, self.error = True, error.as_unknown() if self.may_be_applied else error
+        self.is_done = True
+        self.error = error.as_unknown() if self.may_be_applied else error
 
 
 class Target(NamedTuple):
@@ -126,7 +134,7 @@ class _Frame:
     """The operations for one target, by shard."""
 
     sections: dict[int, list[KeyOperation]] = field(default_factory=dict)
-    size: int = 0
+    size: int = 0  # The bytes of their keys and values. `_route` sets it to the limit to close the frame.
 
     @property
     def operations(self) -> list[KeyOperation]:
@@ -145,7 +153,10 @@ class Dispatcher:
         admits_clients: Callable[[], bool],
     ) -> None:
         """`admits_clients` returns whether this replica may serve its group's keys yet (`AccessControl`)."""
-        self.server, self.forwarder, self.limits, self.rng = server, forwarder, limits, rng
+        self.server = server
+        self.forwarder = forwarder
+        self.limits = limits
+        self.rng = rng
         self.admits_clients = admits_clients
         # Sessions that no call has borrowed, with their next numbers. One call at a time uses a session, so
         # each write acknowledges all earlier ones, and the session entries stay minimal.
@@ -153,9 +164,8 @@ class Dispatcher:
 
     async def read(self, call: Call, operations: Sequence[KeyOperation], is_stale: bool = False) -> None:
         """Execute reads. Each ends with a result or an error."""
-        await _Execution(self, call, STALE_READ if is_stale else READ, WriteIdentity(NO_SESSION, 0)).run(
-            operations
-        )
+        method = STALE_READ if is_stale else READ
+        await _Execution(self, call, method, WriteIdentity(NO_SESSION, 0)).run(operations)
 
     async def write(
         self, call: Call, operations: Sequence[KeyOperation], identity: WriteIdentity | None
@@ -174,9 +184,10 @@ class Dispatcher:
                 self.return_session(numbers, len(operations))
 
     def borrow_session(self) -> WriteIdentity:
-        return (
-            self._idle_sessions.pop() if self._idle_sessions else WriteIdentity(self.rng.randbytes(16), 1, 0, 1)
-        )
+        """Take a session for the writes of one call. The caller must pass it to `return_session` afterwards."""
+        if self._idle_sessions:
+            return self._idle_sessions.pop()
+        return WriteIdentity(session=self.rng.randbytes(16), seq=1, acked_below=1)
 
     def return_session(self, identity: WriteIdentity, used_numbers: int) -> None:
         seq = identity.seq + used_numbers
@@ -184,39 +195,64 @@ class Dispatcher:
 
     def spans_groups(self, keys: Sequence[bytes]) -> bool:
         """Whether the keys are known to lie in several groups. It is a hint that saves a futile attempt."""
-        served = {self.server.machine.served_descriptor(key) is not None for key in keys}
-        if True in served:
-            return False in served
-        return len({found[1] for found in map(self.forwarder.locate, keys) if found is not None}) > 1
+        is_served = [self.server.machine.served_descriptor(key) is not None for key in keys]
+        if any(is_served):
+            return not all(is_served)
+        # None of the keys is in this replica's group, so only the cached shard map can tell.
+        gids = set()
+        for key in keys:
+            location = self.forwarder.locate(key)
+            if location is not None:
+                _, gid = location
+                gids.add(gid)
+        return len(gids) > 1
 
 
 class _Execution:
     """The attempts at the reads or the writes of one call. Each round sends one frame to each target."""
 
     def __init__(self, dispatcher: Dispatcher, call: Call, method: str, identity: WriteIdentity) -> None:
-        self._dispatcher, self._server, self._forwarder = dispatcher, dispatcher.server, dispatcher.forwarder
-        self._call, self._method, self._identity = call, method, identity
-        self._issued_ms = identity.issued_ms or (self._server.now_ms() if method == WRITE else 0)
+        self._dispatcher = dispatcher
+        self._server = dispatcher.server
+        self._forwarder = dispatcher.forwarder
+        self._call = call
+        self._method = method
+        self._identity = identity
+        # Unless the caller has stated when it issued its writes, they are issued now (`raft/sessions.py`).
+        self._issued_ms = identity.issued_ms
+        if not self._issued_ms and method == WRITE:
+            self._issued_ms = self._server.now_ms()
         self._reissued_for: set[tuple[int, int]] = set()  # The groups and shards that found it too old.
         # A replica that lags may route wrongly. So after its route has failed, one round follows the shard map.
         self._local_route_failed = False
-        self._retry_after = 0.0
+        self._retry_after = 0.0  # The longest wait that a replica has requested in this round.
 
     async def run(self, operations: Sequence[KeyOperation]) -> None:
+        """Send rounds until each operation has a result or an error."""
         max_bytes = self._dispatcher.limits.frame_bytes - frames.SINGLE_WRITE_BYTES
         for operation in operations:
             if len(operation.key) + len(operation.value) > max_bytes:
                 operation.fail(CallFailed.from_status(Status.VALUE_SIZE))
-        pending, failures = [operation for operation in operations if not operation.is_done], 0
+        pending = [operation for operation in operations if not operation.is_done]
+        failures = 0  # This counts the consecutive rounds that have completed no operation.
         while pending:
             sends = [self._send(target, frame) for target, frame in self._route(pending).items()]
-            await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
-            before, pending = len(pending), [operation for operation in pending if not operation.is_done]
+            if len(sends) == 1:
+                await sends[0]  # This saves the task that `gather` would create.
+            else:
+                await asyncio.gather(*sends)
+            count_before = len(pending)
+            pending = [operation for operation in pending if not operation.is_done]
             if not pending:
                 return
-            failures = failures + 1 if len(pending) == before else 0
-            delay = backoff.delay_after(failures - 1, OPTIONS.backoff_seconds) if failures else 0.0
-            delay, self._retry_after = backoff.with_jitter(delay, self._dispatcher.rng) + self._retry_after, 0.0
+            if len(pending) < count_before:
+                failures = 0
+                delay = 0.0
+            else:
+                delay = backoff.delay_after(failures, OPTIONS.backoff_seconds)
+                failures += 1
+            delay = backoff.with_jitter(delay, self._dispatcher.rng) + self._retry_after
+            self._retry_after = 0.0
             # Leave time for the attempt itself, because one that is cut off has an unknown outcome.
             if 2 * delay >= self._call.remaining or (failures and self._is_probably_partitioned()):
                 break
@@ -234,22 +270,31 @@ class _Execution:
         """Form this round's frames. Operations without a route, or without space in their frame, wait."""
         own = None if self._local_route_failed else self._own_group_target()
         self._local_route_failed = False
-        machine, max_bytes = self._server.machine, self._dispatcher.limits.frame_bytes // 8
+        machine = self._server.machine
+        max_bytes = self._dispatcher.limits.frame_bytes // 8
         routed: dict[Target, _Frame] = {}
         for operation in operations:  # Hot path: runs per operation.
-            key, is_end, descriptor = operation.key, operation.kind == RANGE_BACK, None
+            key = operation.key
+            is_end = (
+                operation.kind == RANGE_BACK
+            )  # The key of a backward scan is the exclusive end of its range.
+            descriptor = None
             if own is not None:
                 descriptor = machine.ownership.find_below(key) if is_end else machine.served_descriptor(key)
             if own is not None and descriptor is not None:
-                shard, target = descriptor.shard, own
-            elif (found := self._forwarder.locate(key, is_end)) is not None:
-                shard, gid = found
-                target = Target(gid, is_local=gid == machine.gid and not self._call.principal.can_forward)
+                shard = descriptor.shard
+                target = own
             else:
-                text = "this replica knows no group that serves the key: check the controllers, and try again"
-                operation.error = operation.error or CallFailed(ErrorCode.LATE, text)
-                continue
-            frame = routed.get(target) or routed.setdefault(target, _Frame())
+                location = self._forwarder.locate(key, is_end)
+                if location is None:
+                    operation.error = operation.error or CallFailed(ErrorCode.LATE, NO_ROUTE)
+                    continue
+                shard, gid = location
+                target = Target(gid, is_local=gid == machine.gid and not self._call.principal.can_forward)
+            frame = routed.get(target)
+            if frame is None:
+                frame = _Frame()
+                routed[target] = frame
             if frame.size >= max_bytes:
                 continue
             size = len(key) + len(operation.value)
@@ -263,11 +308,13 @@ class _Execution:
 
     def _own_group_target(self) -> Target | None:
         """The target for the keys that this replica's group serves, or None if this replica cannot tell."""
-        replica, gid = self._server.replica, self._server.machine.gid
+        replica = self._server.replica
+        gid = self._server.machine.gid
         try:
             replica.check_serving()
         except RaftError:
             return None
+        # Any replica serves reads. A write that cannot be forwarded is tried here too, and gets a redirect.
         if self._method != WRITE or replica.is_leader or not self._call.principal.can_forward:
             return Target(gid, is_local=True)
         return Target(gid, replica.leader_address)
@@ -293,7 +340,9 @@ class _Execution:
 
     async def _exchange(self, target: Target, frame: _Frame) -> bytes:
         """Return the target's reply. Raises Unreachable, CallFailed."""
-        principal, session, remaining = self._call.principal, self._identity.session, self._call.remaining
+        principal = self._call.principal
+        session = self._identity.session
+        remaining = self._call.remaining
         if remaining <= 0:
             raise Unreachable("the deadline has passed", was_sent=False)
         principal.recheck()
@@ -315,7 +364,9 @@ class _Execution:
             )
             if not rejects_assertion(reply):
                 return reply
-        if not (leader := target.address or await self._forwarder.leader_of(target.gid)):
+        # The call cannot be forwarded, so tell the caller which replica to call itself.
+        leader = target.address or await self._forwarder.leader_of(target.gid)
+        if not leader:
             raise Unreachable("it has no leader", was_sent=False)
         if target.gid == self._server.machine.gid:
             raise CallFailed(ErrorCode.NOT_LEADER, f"not the leader; try {leader}", address=leader)
@@ -323,18 +374,21 @@ class _Execution:
         raise CallFailed(ErrorCode.WRONG_GROUP, text, address=leader)
 
     def _pack(self, frame: _Frame, session: bytes) -> bytes:
-        is_write, sections, all_kinds = self._method == WRITE, [], b""
+        is_write = self._method == WRITE
+        sections = []
+        all_kinds = b""
         for shard, members in frame.sections.items():
             kinds = bytes([operation.kind for operation in members])
             seqs = [operation.seq for operation in members] if is_write else []
-            keys, values = [operation.key for operation in members], [operation.value for operation in members]
+            keys = [operation.key for operation in members]
+            values = [operation.value for operation in members]
             acked_below = self._identity.acked_below
             sections.append(frames.pack_section(shard, session, acked_below, kinds, seqs, keys, values))
             all_kinds += kinds
         kind = frames.WRITE if is_write else frames.READ
-        version = frame_version(
-            all_kinds, (each.value for members in frame.sections.values() for each in members)
-        )
+        # This stays a generator, because `frame_version` reads the values only if there is a transaction.
+        all_values = (operation.value for members in frame.sections.values() for operation in members)
+        version = frame_version(all_kinds, all_values)
         return frames.pack_frame(kind, 0, self._issued_ms, sections, version=version)
 
     # ---- Replies
@@ -368,10 +422,13 @@ class _Execution:
         for operation in frame.operations:
             if not operation.is_done:
                 operation.error = error
-                operation.may_be_applied |= was_sent and self._method == WRITE
+                if was_sent and self._method == WRITE:
+                    operation.may_be_applied = True
 
     def _on_route_failed(self, target: Target) -> None:
-        self._local_route_failed |= target.is_local or bool(target.address)
+        # A target with neither of these has come from the shard map, and not from this replica's own state.
+        if target.is_local or target.address:
+            self._local_route_failed = True
 
     def _postpone(self, operations: Sequence[KeyOperation], error: CallFailed, seconds: float) -> None:
         self._retry_after = max(self._retry_after, seconds)
@@ -381,6 +438,7 @@ class _Execution:
     def _on_section(
         self, target: Target, shard: int, members: list[KeyOperation], reply: SectionReply, clock_ms: int
     ) -> None:
+        """Record the outcomes of one shard's operations. Those that are not done go into the next round."""
         if reply.status is not frames.SectionStatus.OK or Status.WRONG_SHARD in reply.statuses:
             self._forwarder.on_wrong_group(shard, target.gid, reply.gid, reply.addresses)
             self._on_route_failed(target)
@@ -392,10 +450,14 @@ class _Execution:
         may_reissue = Status.SESSION_EXPIRED in reply.statuses and self._reissue(target.gid, shard, clock_ms)
         # Hot path: runs per operation.
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
-            if status <= Status.CAS_FAILED:
-                operation.is_done, operation.error = True, None
-                operation.status, operation.result = status, value
-            elif status != Status.WRONG_SHARD and not (status == Status.SESSION_EXPIRED and may_reissue):
+            if status <= Status.CAS_FAILED:  # OK, NOT_FOUND and CAS_FAILED are results, and not errors.
+                operation.is_done = True
+                operation.error = None
+                operation.status = status
+                operation.result = value
+            elif status == Status.WRONG_SHARD or (status == Status.SESSION_EXPIRED and may_reissue):
+                pass  # The next round sends it again.
+            else:
                 self._on_status(operation, status)
         if self._method != WRITE:
             self._limit_reply(members, reply)
@@ -425,16 +487,20 @@ class _Execution:
             pass  # The frame has used up its budget, and the next round continues.
         elif status in frames.UNRECORDED_STATUSES or status > max(Status):
             operation.status = status
-            # A status from a newer server may mean anything.
-            operation.may_be_applied |= status > max(Status) and self._method == WRITE
+            if status > max(Status) and self._method == WRITE:
+                operation.may_be_applied = True  # A status from a newer server may mean anything.
             operation.fail(CallFailed.from_status(status))
         else:
-            operation.is_done, operation.status, operation.error = True, status, CallFailed.from_status(status)
+            # The group has recorded this status, so it is the outcome of all attempts, and none is in doubt.
+            operation.is_done = True
+            operation.status = status
+            operation.error = CallFailed.from_status(status)
 
     def _limit_reply(self, members: list[KeyOperation], reply: SectionReply) -> None:
         """Fail the reads whose values do not fit into the call's reply. The first value always fits."""
         call = self._call
-        if (size := call.read_bytes + sum(map(len, reply.values))) <= OPTIONS.reply_bytes:
+        size = call.read_bytes + sum(map(len, reply.values))
+        if size <= OPTIONS.reply_bytes:
             call.read_bytes = size
             return
         error = CallFailed(ErrorCode.TOO_LARGE, "the values do not fit into one reply: read fewer keys at once")

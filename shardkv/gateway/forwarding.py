@@ -44,7 +44,9 @@ class Forwarder:
         max_logins: int = MIN_LOGINS,
     ) -> None:
         """`dialer_of` creates a dialer for a login, or for this process itself."""
-        self._controllers, self._dialer_of, self._rng = controllers, dialer_of, rng
+        self._controllers = controllers
+        self._dialer_of = dialer_of
+        self._rng = rng
         self._logins = LoginPool(dialer_of, max_logins)
         self._loading: asyncio.Task[None] | None = None
         self._leaders: dict[int, LeaderTracker] = {}
@@ -82,6 +84,7 @@ class Forwarder:
             self._router.on_wrong_group(shard, gid, hint, addresses)
 
     def _start_loading(self) -> asyncio.Task[None]:
+        """Return the task that loads the first shard map, and start it anew if it has ended without one."""
         if self._loading is None or (self._loading.done() and self._router.config is None):
             self._loading = asyncio.create_task(self._load())
         return self._loading
@@ -110,6 +113,7 @@ class Forwarder:
             self._on_unanswered(gid, frame)
             raise
         self._unanswered.pop(gid, None)
+        # The dispatcher parses the reply. Here only its first byte, the code, is needed to track the leader.
         if reply[:1] == bytes([Code.NOT_LEADER]):
             self._on_failure(gid, address, reply[1:].decode(errors="replace"))
         elif reply[:1] == bytes([Code.STOPPED]):
@@ -138,8 +142,12 @@ class Forwarder:
     def _on_unanswered(self, gid: int, frame: bytes) -> None:
         """If a whole group is down, look for the groups that still serve the shards that were to move there."""
         self._unanswered[gid] += 1
-        if self._router.config is not None and self._unanswered[gid] > 2 * len(self._router.addresses(gid)):
-            self._router.find_previous_owners(gid, {section.shard for section in unpack_sections(frame)})
+        if self._router.config is None:
+            return
+        replica_count = len(self._router.addresses(gid))
+        if self._unanswered[gid] > 2 * replica_count:
+            shards = {section.shard for section in unpack_sections(frame)}
+            self._router.find_previous_owners(gid, shards)
 
     # ---- The statuses of other replicas
 
@@ -147,8 +155,9 @@ class Forwarder:
         """The address of a group's leader, or an empty string if no replica knows one."""
         router = self._router
         router.refresh()  # The caller cannot report back if the group no longer has its key.
-        if leader := leader_among(await self._statuses_of(gid)):
-            return leader.leader
+        status = leader_among(await self._statuses_of(gid))
+        if status is not None:
+            return status.leader
         router.drop_redirects_to(gid)
         return ""
 
@@ -157,14 +166,17 @@ class Forwarder:
         if self._common_level >= level:
             return True
         await shielded(self._start_loading())
-        if (config := self._router.config) is None:
+        config = self._router.config
+        if config is None:
             return False
         groups = list(config.groups.values())
         replies = await asyncio.gather(*(self._statuses_of(group.gid) for group in groups))
         levels = [status.knows_level for statuses in replies for status in statuses]
-        if len(levels) == sum(len(group.addresses) for group in groups):
-            self._common_level = min(levels, default=0)
-        return min(levels, default=0) >= level
+        lowest_level = min(levels, default=0)
+        replica_count = sum(len(group.addresses) for group in groups)
+        if len(levels) == replica_count:  # A replica that has not replied may be older, so cache only this.
+            self._common_level = lowest_level
+        return lowest_level >= level
 
     async def _statuses_of(self, gid: int) -> Statuses:
         """The statuses of a group's reachable replicas. Concurrent and recent callers share the requests."""
@@ -185,6 +197,7 @@ class Forwarder:
     async def close(self) -> None:
         await cancel_and_wait(self._loading, *(task for _, task in self._statuses.values()))
         await self._logins.close()
+        # A cached property is in `vars` only once it was used. Reading it here would create it.
         if "_router" in vars(self):
             await self._router.close()
         if "_own_dialer" in vars(self):

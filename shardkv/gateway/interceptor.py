@@ -42,7 +42,9 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def __init__(self, access: AccessControl, connections: GrpcConnections, may_assert: bool = False) -> None:
         """`may_assert` says whether this process may assert its callers' names to others."""
-        self._access, self._connections, self._may_assert = access, connections, may_assert
+        self._access = access
+        self._connections = connections
+        self._may_assert = may_assert
         self._handlers: dict[str, Any] = {}  # The wrapped handler of each method that was called before.
         self.calls = OpenCalls()
 
@@ -129,12 +131,16 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> Caller:
         """Authenticate and authorize the caller, and wait for the call's turn. Raises CallFailed."""
-        access, connections, peer = self._access, self._connections, context.peer()
+        access = self._access
+        connections = self._connections
+        peer = context.peer()
         login = login_in(context.invocation_metadata())
-        address, serial = connections.address(peer), connections.certificate_serial(peer)
+        address = connections.address(peer)
+        serial = connections.certificate_serial(peer)
         sent = login, address, connections.certificate_user(peer), serial
         caller = access.grpc_caller(*sent)
         if caller.wrong_login and not access.is_open:
+            # The user or the token may be so new that this process does not have it yet.
             await access.refresh()
             caller = access.grpc_caller(*sent)
         if access.audit_grpc_login(peer, caller, login):
@@ -152,12 +158,19 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Authorize and charge the request, and set the call's principal. Raises CallFailed."""
         access = self._access
         _check(access.grpc_rejection(caller, path, request))
-        if wait := access.charge_grpc_request(caller, path, request):
-            raise CallFailed.busy("a quota is used up", wait)
+        wait_seconds = access.charge_grpc_request(caller, path, request)
+        if wait_seconds:
+            raise CallFailed.busy("a quota is used up", wait_seconds)
+        # The server fills in these fields itself, so that a caller cannot choose them.
         if GRPC_PERMISSIONS[path] is Permission.ADMIN:
             request.user = access.history_name(caller)
         if isinstance(request, QueryRequest):
             request.sight[:] = access.visibility(caller).prefixes
+        PRINCIPAL.set(self._principal_of(caller, path, request, context))
+
+    def _principal_of(self, caller: Caller, path: str, request: Any, context: Any) -> Principal:
+        """Decide with which login this process calls other replicas for the caller (`principal.py`)."""
+        access = self._access
         login = login_in(context.invocation_metadata()) if caller.verifier else None
         has_certificate = bool(caller.user and self._connections.certificate_user(context.peer()))
         recheck = partial(self._recheck, access.accounts, caller, path, request)
@@ -165,12 +178,13 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if self._may_assert and has_certificate and login is None:
             asserted = AssertedLogin(caller.user, self._connections.certificate_id(context.peer()).hex())
             login = None if access.is_open else asserted
-        PRINCIPAL.set(Principal(caller.user, login, not access.is_open, has_certificate, recheck, asserted))
+        needs_login = not access.is_open
+        return Principal(caller.user, login, needs_login, has_certificate, recheck, asserted)
 
     def _recheck(self, admitted_under: Accounts | None, caller: Caller, path: str, request: Any) -> None:
         """Raise CallFailed if an admitted call must not continue."""
         self.calls.check_not_overdue()
-        if self._access.accounts is not admitted_under:
+        if self._access.accounts is not admitted_under:  # The users have changed since the call was admitted.
             _check(self._access.grpc_rejection(caller, path, request))
 
 

@@ -63,9 +63,15 @@ class LocalDialer:
         """`own_addresses` returns the addresses of this process's group. `handler` serves calls in-process.
         `asserting` logs in with the user's `AssertedLogin`.
         """
-        self._caller, self._controllers, self._asserting = Caller(user=user), controllers, asserting
-        self._own_addresses, self._handler, self._authorizer = own_addresses, handler, authorizer
-        self._stalled_at = self._rejected_at = -inf  # The first and the last of a series of rejected calls.
+        self._caller = Caller(user=user)
+        self._controllers = controllers
+        self._asserting = asserting
+        self._own_addresses = own_addresses
+        self._handler = handler
+        self._authorizer = authorizer
+        # These are the times of the first and the last of a series of failed polls. A success ends the series.
+        self._stalled_at = -inf
+        self._rejected_at = -inf
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if CALLS[method].server is ServerKind.CONTROLLER:
@@ -84,11 +90,14 @@ class LocalDialer:
         return reply
 
     async def _call_group(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
+        """Call a replica in the user's name. If that is impossible, fall back to this process's own replica."""
         if self._asserting is None:
             return await self._call_locally(address, method, payload, timeout)
         reply = await self._asserting.call(address, method, payload, timeout)
-        if not rejects_assertion(reply) or (method != "kv.watch" and address not in self._own_addresses()):
+        if not rejects_assertion(reply):
             return reply
+        if method != "kv.watch" and address not in self._own_addresses():
+            return reply  # This replica cannot stand in for another group.
         local_reply = await self._call_locally(address, method, payload, timeout)
         if local_reply[0] == Code.NOT_LEADER and method != "kv.watch":
             return reply  # A redirect would only lead back to the replica that rejects the assertion.
@@ -96,7 +105,7 @@ class LocalDialer:
 
     async def _call_locally(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if address not in self._own_addresses():
-            segments = unpack_poll(payload)[2] if method == "kv.watch" else []
+            segments = unpack_poll(payload).segments if method == "kv.watch" else []
             if segments and all(segment.cursor is not None for segment in segments):
                 # The keys may have migrated here since. A lost position makes the watcher look them up again.
                 return ok_reply(pack_updates([WatchUpdate(is_lost=True)] * len(segments)))
@@ -120,7 +129,7 @@ class LocalDialer:
         """Record that a poll of a watch has failed. Raises WatchStalled once that has lasted too long."""
         now = asyncio.get_running_loop().time()
         if now - self._rejected_at > MAX_STALL_SECONDS:
-            self._stalled_at = now
+            self._stalled_at = now  # This failure begins a new series.
         self._rejected_at = now
         if now - self._stalled_at >= MAX_STALL_SECONDS:
             raise WatchStalled(STALLED)

@@ -38,7 +38,11 @@ class Principal:
     @property
     def can_forward(self) -> bool:
         """Whether other replicas accept this process's calls on behalf of the caller."""
-        return self.login is not None or not (self.user and self.needs_login)
+        if self.login is not None:
+            return True
+        # Without a login, the call goes in this process's own name. That will not do for a user's permissions.
+        acts_as_user = bool(self.user) and self.needs_login
+        return not acts_as_user
 
     def logged_session(self, session: bytes) -> bytes:
         """The id that the caller's session has in the log, where each user has separate sessions."""

@@ -41,7 +41,8 @@ from shardkv.wire.kv.ttl import NUMBERED, TAKES_OVER, pack_hold, pack_release, p
 
 MIN_HEARTBEAT_MS = 100  # A watch sends heartbeats at most this often.
 # One `List` call ends after this many reads, or once its keys have this many bytes.
-MAX_LIST_READS, MAX_LIST_BYTES = 32, 1 << 20
+MAX_LIST_READS = 32
+MAX_LIST_BYTES = 1 << 20
 
 
 class KVService(pb_grpc.KVServicer):
@@ -65,50 +66,60 @@ class KVService(pb_grpc.KVServicer):
             released = await self._release(request, context)
             return pb.RenewReply(held=released, released=released)
         operation = KeyOperation(RENEW, request.key, pack_renew(request.fence, request.ttl_ms))
-        return pb.RenewReply(held=(await self._write(context, operation, request)).status == Status.OK)
+        done = await self._write(context, operation, request)
+        return pb.RenewReply(held=done.status == Status.OK)
 
     async def Release(self, request: pb.ReleaseRequest, context: Any) -> pb.ReleaseReply:
         return pb.ReleaseReply(released=await self._release(request, context))
 
     async def _release(self, request: pb.ReleaseRequest | pb.RenewRequest, context: Any) -> bool:
         operation = KeyOperation(RELEASE, request.key, pack_release(request.fence))
-        return (await self._write(context, operation, request)).status == Status.OK
+        done = await self._write(context, operation, request)
+        return done.status == Status.OK
 
     # ---- Several keys
 
     async def Batch(self, request: pb.BatchRequest, context: Any) -> pb.BatchReply:
-        call, identity = _call_of(context), _identity_of(request)
+        call = _call_of(context)
+        identity = _identity_of(request)
         return await run_batch(self._dispatcher, call, request, identity, is_repetition(context))
 
     async def Txn(self, request: pb.TxnRequest, context: Any) -> pb.TxnReply:
-        call, identity = _call_of(context), _identity_of(request)
+        call = _call_of(context)
+        identity = _identity_of(request)
         return await run_transaction(self._dispatcher, self._gateway, call, request, identity)
 
     async def DeleteRange(self, request: pb.DeleteRangeRequest, context: Any) -> pb.DeleteRangeReply:
         operation = KeyOperation(DELETE_RANGE, request.start, frames.pack_range(request.end, request.limit))
         try:
-            finished, cursor, count = frames.unpack_tally(
-                (await self._write(context, operation, request)).result
-            )
+            done = await self._write(context, operation, request)
+            finished, cursor, count = frames.unpack_tally(done.result)
         except frames.MalformedFrame:  # The recorded reply belongs to another write.
             raise CallFailed.from_status(Status.ABANDONED) from None
         return pb.DeleteRangeReply(deleted=count, more=not finished, next=cursor)
 
     async def Count(self, request: pb.CountRequest, context: Any) -> pb.CountReply:
         operation = KeyOperation(RANGE, request.start, frames.pack_range(request.end, 0, frames.COUNT))
-        finished, cursor, count = frames.unpack_tally((await self._read(context, operation)).result)
+        done = await self._read(context, operation)
+        finished, cursor, count = frames.unpack_tally(done.result)
         return pb.CountReply(count=count, more=not finished, next=cursor)
 
     async def Scan(self, request: pb.ScanRequest, context: Any) -> pb.ScanReply:
         # While this group has no versions, another one may run a release that cannot read entries.
         has_entries = not request.keys_only and self._dispatcher.server.machine.has_versions
-        flags = frames.KEYS_ONLY if request.keys_only else frames.ENTRIES if has_entries else 0
-        kind, key, bound = (
-            (RANGE_BACK, request.end, request.start) if request.reverse else (RANGE, request.start, request.end)
-        )
-        done = await self._read(
-            context, KeyOperation(kind, key, frames.pack_range(bound, request.limit, flags))
-        )
+        flags = 0
+        if request.keys_only:
+            flags = frames.KEYS_ONLY
+        elif has_entries:
+            flags = frames.ENTRIES
+        # The operation's key is the bound at which the scan begins, and its argument has the other bound.
+        if request.reverse:
+            argument = frames.pack_range(request.start, request.limit, flags)
+            operation = KeyOperation(RANGE_BACK, request.end, argument)
+        else:
+            argument = frames.pack_range(request.end, request.limit, flags)
+            operation = KeyOperation(RANGE, request.start, argument)
+        done = await self._read(context, operation)
         finished, cursor, pairs = frames.unpack_page(done.result)
         items = [
             _item_with_version(key, data) if has_entries else pb.Item(key=key, value=data)
@@ -118,7 +129,8 @@ class KVService(pb_grpc.KVServicer):
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:
         async def read(pages: ListPager) -> bytes:
-            return (await self._read(context, KeyOperation(*pages.request()))).result
+            done = await self._read(context, KeyOperation(*pages.request()))
+            return done.result
 
         return await _list(request, read)
 
@@ -136,17 +148,21 @@ class KVService(pb_grpc.KVServicer):
                 else:
                     yield pb.WatchReply(token=event.token, reset={"start": event.start, "end": event.end})
         except CallFailed as error:
-            if error.code is ErrorCode.DENIED and (PRINCIPAL.get().asserted or not PRINCIPAL.get().can_forward):
+            principal = PRINCIPAL.get()
+            has_only_certificate = principal.asserted is not None or not principal.can_forward
+            if error.code is ErrorCode.DENIED and has_only_certificate:
                 error.address = await self._other_group_in(request.start, request.end, context)
             raise
 
     async def _other_group_in(self, start: bytes, end: bytes, context: Any) -> str:
         """For a caller that cannot be forwarded, the address for the range's first key in another group."""
+        # Skip the shards that this group serves. If they cover the whole range, no other group is involved.
         key = start or frames.FIRST_KEY
         while (descriptor := self._dispatcher.server.machine.served_descriptor(key)) is not None:
             if not descriptor.end or (end and end <= descriptor.end):
                 return ""
             key = descriptor.end
+        # A read of that key cannot be forwarded either, and so fails with the address of its group's leader.
         probe = KeyOperation(TTL, key)
         await self._dispatcher.read(_call_of(context), [probe])
         return probe.error.address if probe.error is not None else ""
@@ -176,11 +192,14 @@ class KVService(pb_grpc.KVServicer):
 
     async def _redirect_snapshot(self, request: pb.OpenSnapshotRequest, context: Any) -> None:
         """For a caller that cannot be forwarded, raise CallFailed if another replica must open the snapshot."""
-        replica, is_bounded = self._dispatcher.server.replica, bool(request.start or request.end)
-        if is_bounded and (address := await self._other_group_in(request.start, request.end, context)):
+        is_bounded = bool(request.start or request.end)
+        address = await self._other_group_in(request.start, request.end, context) if is_bounded else ""
+        if address:
             text = f"with a certificate alone, a snapshot must lie in the group that is called; try {address}"
             raise CallFailed(ErrorCode.WRONG_GROUP, text, address=address)
-        if not replica.is_leader and (address := replica.leader_address):
+        replica = self._dispatcher.server.replica
+        address = replica.leader_address
+        if address and not replica.is_leader:
             raise CallFailed(ErrorCode.NOT_LEADER, f"not the leader; try {address}", address=address)
 
     async def SnapshotGet(self, request: pb.SnapshotGetRequest, context: Any) -> pb.SnapshotGetReply:
@@ -201,7 +220,9 @@ class KVService(pb_grpc.KVServicer):
         return pb.ScanReply(items=items, more=following is not None, next=following)
 
     async def SnapshotCount(self, request: pb.SnapshotCountRequest, context: Any) -> pb.CountReply:
-        tally, next_group = await self._snapshot_page(request, context, False, 0, frames.COUNT)
+        tally, next_group = await self._snapshot_page(
+            request, context, reverse=False, limit=0, flags=frames.COUNT
+        )
         finished, cursor, count = frames.unpack_tally(tally)
         following = next_group if finished else cursor
         return pb.CountReply(count=count, more=following is not None, next=following)
@@ -238,15 +259,18 @@ class KVService(pb_grpc.KVServicer):
 
 def _add_single_key_call(name: str, method: Method) -> None:
     """Give `KVService` the gRPC method with this name in snake case."""
-    call_name = name.title().replace("_", "")
-    reply_type, (encode, decode, is_write) = getattr(pb, f"{call_name}Reply"), method
+    call_name = name.title().replace("_", "")  # For example, "put_if" becomes "PutIf".
+    reply_type = getattr(pb, f"{call_name}Reply")
+    encode, decode, is_write = method
 
     async def call(self: KVService, request: Any, context: Any) -> Any:
+        operation = encode(request)
         if is_write:
-            return reply_type(**decode(await self._write(context, encode(request), request)))
-        return reply_type(
-            **decode(await self._read(context, encode(request), getattr(request, "stale", False)))
-        )
+            done = await self._write(context, operation, request)
+        else:
+            is_stale = getattr(request, "stale", False)  # Only a get has this field.
+            done = await self._read(context, operation, is_stale)
+        return reply_type(**decode(done))
 
     setattr(KVService, call_name, call)
 
@@ -276,7 +300,8 @@ async def _list(request: pb.ListRequest, read: Callable[[ListPager], Awaitable[b
     pages = ListPager(request.prefix, request.delimiter or b"/", None, request.limit or None, request.start)
     keys = list[bytes]()
     for reads in range(MAX_LIST_READS):
-        if not pages.wants_page or sum(map(len, keys)) > MAX_LIST_BYTES:
+        key_bytes = sum(map(len, keys))
+        if not pages.wants_page or key_bytes > MAX_LIST_BYTES:
             break
         try:
             keys += pages.on_page(await read(pages))

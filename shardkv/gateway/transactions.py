@@ -130,11 +130,11 @@ class Transaction:
     reads: list[bytes]
     wants_results: bool
     mismatch: bytes = b""  # A key that was found without its expected version. It never has it again.
-    is_login_bound: bool = False
+    is_login_bound: bool = False  # `_bind_login` has succeeded, and need not be repeated.
     reservation: Reservation | None = None  # Only a contended transaction has one.
 
     async def run(self) -> pb.TxnReply:
-        """Raises CallFailed."""
+        """Run the transaction in the cheapest way that can give its reply. Raises CallFailed."""
         if not self.reads:
             outcome = await self._commit_in_one_group(self.body, self.identity, self.wants_results)
             if outcome is not None:
@@ -144,24 +144,33 @@ class Transaction:
                     return self._reply_for(await self._commit_across_groups(self.body, None))
                 return await self._retry(self._attempt_without_reads, dict(self.body.expected))
         if not self.body.writes:
-            return self._reply_from(*self._evaluate(await self._read_at_one_moment(await self._read())))
+            # A read-only transaction commits nothing, so its reads themselves must be atomic.
+            values = await self._read()
+            values = await self._read_at_one_moment(values)
+            verdict, details = self._evaluate(values)
+            return self._reply_from(verdict, details)
         return await self._retry(self._attempt_with_reads, self._keys_to_read())
 
     async def _retry(
         self, attempt: Callable[[int], Awaitable[pb.TxnReply | None]], reads: Iterable[bytes]
     ) -> pb.TxnReply:
         """Make attempts until one returns the reply. At contended keys, each waits for its turn."""
+        # This body only names the keys to reserve, so the expected values do not matter.
         body = replace(self.body, expected=tuple((key, None) for key in reads))
         with ExitStack() as stack:
             if self.gateway.should_wait_first(self.body):
                 await self._wait_for_turn(stack, body, has_lost=False)
-            for number in range(MAX_ATTEMPTS) if self.identity is not None else count():
-                if (reply := await attempt(number)) is not None:
+            # Without an identity no other replica runs this call, and only the deadline limits the attempts.
+            numbers = count() if self.identity is None else range(MAX_ATTEMPTS)
+            for number in numbers:
+                reply = await attempt(number)
+                if reply is not None:
                     return reply
                 delay = backoff.delay_after(number, OPTIONS.backoff_seconds)
                 if 2 * delay >= self.call.remaining:
                     raise CallFailed(ErrorCode.LOCKED, "other writes kept changing or holding its keys")
-                if not await self._wait_for_turn(stack, body, has_lost=True):
+                has_turn = await self._wait_for_turn(stack, body, has_lost=True)
+                if not has_turn:
                     await asyncio.sleep(backoff.with_jitter(delay, self.dispatcher.rng))
         raise _conflict()
 
@@ -182,11 +191,14 @@ class Transaction:
             await self.reservation.begin_commit(body)
 
     def _attempt_identity(self, number: int, is_register: bool = False) -> WriteIdentity | None:
+        """Return the identity for an attempt's commit or register. Every replica derives the same one."""
         if self.identity is None:
             return None
         session, seq, issued_ms, _ = self.identity
         derived = blake2b(session + seq.to_bytes(8), digest_size=16, person=b"shardkv attempts").digest()
-        return WriteIdentity(derived, 2 * number + 1 + is_register, issued_ms)
+        # Each attempt has two numbers in the derived session: the first for its commit, then its register.
+        commit_seq = 2 * number + 1
+        return WriteIdentity(derived, commit_seq + 1 if is_register else commit_seq, issued_ms)
 
     # ---- Attempts
 
@@ -200,10 +212,12 @@ class Transaction:
                 return pb.TxnReply(done=True)
             verdict = self._failure(status, key)
         except CallFailed as error:
-            if (impossible := IMPOSSIBLE_WRITES.get(type(error.__cause__))) is not None:
+            impossible = IMPOSSIBLE_WRITES.get(type(error.__cause__))
+            if impossible is not None:
                 # Another replica may have seen another part's vote first, and be about to try again.
                 own = Verdict(Step.FAIL, impossible)
-                if (verdict := await self._agree(number, own))[:2] == own[:2]:
+                verdict = await self._agree(number, own)
+                if verdict.step == own.step and verdict.status == own.status:
                     raise CallFailed(error.code, str(error), scope=Scope.IDENTITY) from error
                 return None if verdict.step == Step.RETRY else self._reply_from(verdict, pb.TxnReply())
             if error.code is not ErrorCode.CONFLICT:
@@ -216,6 +230,7 @@ class Transaction:
         return None if verdict.step == Step.RETRY else self._reply_from(verdict, pb.TxnReply())
 
     async def _attempt_with_reads(self, number: int) -> pb.TxnReply | None:
+        """Read the keys, agree on the reply, and commit if they are unchanged. None calls for a retry."""
         values = await self._read()
         own, details = self._evaluate(values)
         if own.step == Step.FAIL:  # No commit will validate these reads.
@@ -227,22 +242,26 @@ class Transaction:
             details = pb.TxnReply.FromString(verdict.reply) if verdict.reply else pb.TxnReply(incomplete=True)
         if verdict.step == Step.FAIL:
             return self._reply_from(verdict, details)
-        # If the register has another replica's reads, this one must not commit its own. With expectations that
-        # cannot hold, it gets the outcome of the other replica's commit, or prevents that commit.
-        expected = tuple(
-            (key, IMPOSSIBLE if not is_own else None if value is None else fingerprint(value))
-            for key, value in values.items()
-        )
+        if is_own:
+            expected = tuple(
+                (key, None if value is None else fingerprint(value)) for key, value in values.items()
+            )
+        else:
+            # The register has another replica's reads, so this one must not commit its own. With expectations
+            # that cannot hold, it gets the outcome of the other replica's commit, or prevents that commit.
+            expected = tuple((key, IMPOSSIBLE) for key in values)
         body = replace(self.body, expected=expected + conditions_of(self.body).expected)
         identity = self._attempt_identity(number)
         await self._begin_commit(body)
         try:
             outcome = await self._commit_in_one_group(body, identity)
-            status, _ = outcome or await self._commit_across_groups(body, identity)
+            if outcome is None:
+                outcome = await self._commit_across_groups(body, identity)
         except CallFailed as error:
             if error.code is not ErrorCode.CONFLICT:
                 raise
             return None
+        status, _ = outcome
         return self._reply_from(verdict, details) if status == Status.OK else None
 
     async def _agree(self, number: int, verdict: Verdict) -> Verdict:
@@ -255,13 +274,19 @@ class Transaction:
         if self.identity is None:
             return verdict
         key_bytes = self.dispatcher.limits.key_bytes
-        prefix = self.body.primary_key[: max(1, key_bytes - VERDICT.size - 2)] + b"\0\0"
-        key = prefix + VERDICT.pack(*verdict[:4])
+        # The key begins like the primary key, which is shortened if the verdict would not fit after it.
+        separator = b"\0\0"
+        max_primary_bytes = max(1, key_bytes - VERDICT.size - len(separator))
+        prefix = self.body.primary_key[:max_primary_bytes] + separator
+        key = prefix + VERDICT.pack(verdict.step, verdict.status, verdict.key_index, verdict.digest)
         if len(key) + len(verdict.reply) <= key_bytes:
             key += verdict.reply
-        operation = KeyOperation(TRANSACT, prefix, transactions.pack(Body(expected=((key, IMPOSSIBLE),))))
+        proposal = Body(expected=((key, IMPOSSIBLE),))
+        operation = KeyOperation(TRANSACT, prefix, transactions.pack(proposal))
         await self.dispatcher.write(self.call, [operation], self._attempt_identity(number, is_register=True))
-        recorded = operation.check().result[len(prefix) :]
+        # If another replica was first, deduplication returns the reply to its proposal, with its key.
+        failed_key = operation.check().result
+        recorded = failed_key[len(prefix) :]
         if len(recorded) < VERDICT.size:
             raise CallFailed.from_status(Status.ABANDONED)
         step, status, key_index, digest = VERDICT.unpack_from(recorded)
@@ -271,15 +296,20 @@ class Transaction:
 
     def _keys_to_read(self) -> list[bytes]:
         """The keys on which the reply depends."""
-        keys = {*self.reads, *(key for key, _ in self._without_conditions().expected)}
+        keys = set(self.reads)
+        keys.update(key for key, _ in self._without_conditions().expected)
         for kind, key, argument in self.body.writes:
             kind = without_ttl(kind, argument)[0]
+            # The old value can make an append or an incr fail, and decides the result of every write but a put.
             if kind in (APPEND, INCR) or (self.wants_results and kind != PUT):
                 keys.add(key)
         return sorted(keys)
 
     def _without_conditions(self) -> Body:
-        expected = tuple(each for each in self.body.expected if expected_version(each[1]) is None)
+        """The body without its conditions on versions. `conditions_of` returns those."""
+        expected = tuple(
+            (key, wanted) for key, wanted in self.body.expected if expected_version(wanted) is None
+        )
         return replace(self.body, expected=expected)
 
     async def _finds_mismatch(self) -> bool:
@@ -295,8 +325,13 @@ class Transaction:
         """Read all keys on which the reply depends. The values may stem from different moments."""
         await self._finds_mismatch()
         operations = [KeyOperation(GET, key) for key in self._keys_to_read()]
+        # With a copy of the call, the bytes of earlier reads do not count against the size limit.
         await self.dispatcher.read(replace(self.call), operations)
-        return {each.key: each.result if each.check().status == Status.OK else None for each in operations}
+        values: Values = {}
+        for operation in operations:
+            operation.check()
+            values[operation.key] = operation.result if operation.status == Status.OK else None
+        return values
 
     async def _read_at_one_moment(self, values: Values) -> Values:
         """Read the keys again, atomically. `_read` has shown that their values fit into memory.
@@ -306,24 +341,32 @@ class Transaction:
         if len(values) > 1:
             found = await self.gateway.read_atomic(list(values), self.call.remaining)
             values = {key: found[key] for key in values}
-        return await self._read_at_one_moment(await self._read()) if await self._finds_mismatch() else values
+        if await self._finds_mismatch():
+            # The condition may have failed only after that moment, so read again. This happens at most once.
+            return await self._read_at_one_moment(await self._read())
+        return values
 
     def _evaluate(self, values: Values) -> tuple[Verdict, pb.TxnReply]:
         """What the transaction does with these values, and the reads and results of its reply."""
-        if sum(len(values[key] or b"") for key in self.reads) > max(
-            OPTIONS.reply_bytes, self.dispatcher.limits.value_bytes
-        ):
-            raise CallFailed(ErrorCode.TOO_LARGE, "the values do not fit into one reply: read fewer keys")
         max_value = self.dispatcher.limits.value_bytes
-        body = Body(((self.mismatch, IMPOSSIBLE),)) if self.mismatch else self._without_conditions()
+        read_bytes = sum(len(values[key] or b"") for key in self.reads)
+        if read_bytes > max(OPTIONS.reply_bytes, max_value):
+            raise CallFailed(ErrorCode.TOO_LARGE, "the values do not fit into one reply: read fewer keys")
+        # `values` has no versions, so a condition that has failed is replaced by an expectation that must fail.
+        if self.mismatch:
+            body = Body(expected=((self.mismatch, IMPOSSIBLE),))
+        else:
+            body = self._without_conditions()
         outcome = evaluate(body, values.get, lambda start, end: (), max_value, is_full=True)
         details = pb.TxnReply(
             done=True,  # This keeps the encoding from being empty.
             read=[pb.GetReply(found=values[key] is not None, value=values[key]) for key in self.reads],
             results=map(int, outcome.results) if self.wants_results else (),
         )
+        # Replicas compare this digest to see whether they have read the same. "=" tells empty from absent.
         marked = [b"" if value is None else b"=" + value for value in values.values()]
-        marked += [self.mismatch] if self.mismatch else []
+        if self.mismatch:
+            marked.append(self.mismatch)
         digest = blake2b(transactions.pack_strings(marked), digest_size=16).digest()
         kept = details.SerializeToString() if details.ByteSize() <= MAX_KEPT_REPLY_BYTES else b""
         verdict = self._failure(outcome.status, outcome.key) if outcome.status else Verdict(Step.COMMIT)
@@ -335,15 +378,17 @@ class Transaction:
         self, body: Body, identity: WriteIdentity | None, wants_results: bool = False
     ) -> Outcome | None:
         """Commit the body as one operation. Returns None if it needs two-phase commit. Raises CallFailed."""
-        dispatcher, can_forward = self.dispatcher, self.call.principal.can_forward
+        dispatcher = self.dispatcher
+        can_forward = self.call.principal.can_forward
         numbers = identity or dispatcher.borrow_session()
         try:
             # An earlier call may have applied it in one group. The gateway checks that too, but only before a
             # two-phase commit under the same identity, and a transaction with results gets other identities.
             is_in_doubt = wants_results and identity is not None
-            if body.fits(dispatcher.limits.value_bytes) and not (
-                can_forward and dispatcher.spans_groups(body.keys)
-            ):
+            is_worth_trying = body.fits(dispatcher.limits.value_bytes)
+            if is_worth_trying and can_forward:  # Any other caller has no alternative to this attempt.
+                is_worth_trying = not dispatcher.spans_groups(body.keys)
+            if is_worth_trying:
                 kind = TRANSACT_FULL if wants_results or body.is_full else TRANSACT
                 operation = KeyOperation(kind, body.primary_key, transactions.pack(body))
                 await dispatcher.write(self.call, [operation], numbers)
@@ -351,8 +396,11 @@ class Transaction:
                     return operation.check().status or Status.OK, operation.result
                 if not operation.may_be_applied and not can_forward:
                     raise CallFailed(ErrorCode.DENIED, NEEDS_TOKEN)
-                is_in_doubt |= operation.may_be_applied
+                if operation.may_be_applied:
+                    is_in_doubt = True
             if is_in_doubt:
+                # ABANDON returns the recorded reply if the write was applied, and otherwise ensures that it
+                # never will be. Only then is it safe to commit in another way.
                 query = KeyOperation(ABANDON, body.primary_key)
                 query.may_be_applied = True
                 await dispatcher.write(self.call, [query], numbers)
@@ -379,8 +427,10 @@ class Transaction:
         principal = self.call.principal
         if self.is_login_bound or not (principal.has_certificate and principal.can_forward):
             return
-        own = Verdict(Step.COMMIT, key_index=principal.login is None)
-        if (await self._agree(LOGIN_REGISTER, own)).key_index != own.key_index:
+        # In this register, the field `key_index` holds the kind of login: 1 without one, and otherwise 0.
+        own = Verdict(Step.COMMIT, key_index=1 if principal.login is None else 0)
+        agreed = await self._agree(LOGIN_REGISTER, own)
+        if agreed.key_index != own.key_index:
             first = "a token" if principal.login is None else "a certificate alone"
             text = f"the transaction was begun with {first}: repeat it with that login, or read its keys"
             if principal.login is not None and principal.needs_login:
@@ -412,10 +462,14 @@ class Transaction:
     def _reply_from(self, verdict: Verdict, reply: pb.TxnReply) -> pb.TxnReply:
         """Complete a reply that has the reads and results. Raises CallFailed if a write was impossible."""
         if verdict.status > Status.CAS_FAILED:
-            raise _conflict() if verdict.status == Status.LOCKED else CallFailed.from_status(verdict.status)
+            if verdict.status == Status.LOCKED:
+                raise _conflict()
+            raise CallFailed.from_status(verdict.status)
         reply.done = verdict.status == Status.OK
         if not reply.done:
-            reply.unexpected = b"".join(self.body.keys[verdict.key_index : verdict.key_index + 1])
+            # The index can be out of range only if the verdict was recorded for a different request.
+            keys = self.body.keys
+            reply.unexpected = keys[verdict.key_index] if verdict.key_index < len(keys) else b""
         return reply
 
 
@@ -442,6 +496,8 @@ async def run_transaction(
             and not reply.incomplete
             and any(map(is_condition, request.write))
         ):
+            # A condition is a write in the request, but not in the body. Give it the result 0, so that the
+            # results line up with the request's writes.
             results = iter(list(reply.results))
             reply.results[:] = [0 if is_condition(write) else next(results, 0) for write in request.write]
         return reply
@@ -476,11 +532,13 @@ def _body_of(request: pb.TxnRequest) -> Body:
             raise CallFailed(ErrorCode.INVALID, TTL_NOT_ALLOWED)
         # An absent key can return, so its absence is compared like a value. The condition that remains always
         # holds, except that a group without versions rejects it.
-        expected += [(write.key, None)] if write.expect_version == ABSENT else []
-        expected.append((write.key, fingerprint_of_version(write.expect_version or ANY_VERSION)))
-    return Body(
-        tuple(expected), (), tuple(_write_of(write) for write in request.write if not is_condition(write))
-    )
+        if write.expect_version == ABSENT:
+            expected.append((write.key, None))
+            expected.append((write.key, fingerprint_of_version(ANY_VERSION)))
+        else:
+            expected.append((write.key, fingerprint_of_version(write.expect_version)))
+    writes = [_write_of(write) for write in request.write if not is_condition(write)]
+    return Body(expected=tuple(expected), writes=tuple(writes))
 
 
 def _write_of(write: pb.TxnRequest.Write) -> tuple[int, bytes, bytes]:
@@ -488,15 +546,19 @@ def _write_of(write: pb.TxnRequest.Write) -> tuple[int, bytes, bytes]:
         raise CallFailed(ErrorCode.INVALID, f"`ttl_ms` may be at most {MAX_TTL_MS}, which is 10 years")
     match write.WhichOneof("what"):
         case "put":
-            kind, argument = PUT, write.put
+            kind = PUT
+            argument = write.put
         case "add":
-            kind, argument = INCR, frames.pack_delta(write.add)
+            kind = INCR
+            argument = frames.pack_delta(write.add)
         case "expire":
             return EXPIRE, write.key, pack_ttl(write.ttl_ms)
         case "append" if not write.ttl_ms:
-            kind, argument = APPEND, write.append
+            kind = APPEND
+            argument = write.append
         case "delete" if not write.ttl_ms:
-            kind, argument = DELETE, b""
+            kind = DELETE
+            argument = b""
         case None:
             raise CallFailed(ErrorCode.INVALID, "a write without an operation")
         case _:
