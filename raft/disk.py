@@ -151,7 +151,10 @@ class RealDirectory:
         """Describe the directory's file system. May block."""
         stats = os.statvfs(self.path)
         id = blake2b(b"%s %d" % (_kernel_name(), self.path.stat().st_dev), digest_size=8).digest()
-        return Volume(int.from_bytes(id), (stats.f_blocks - stats.f_bfree + stats.f_bavail) * stats.f_frsize)
+        # The blocks that are reserved for root are free but not available, and do not count for the size.
+        used_blocks = stats.f_blocks - stats.f_bfree
+        total_bytes = (used_blocks + stats.f_bavail) * stats.f_frsize
+        return Volume(int.from_bytes(id), total_bytes)
 
     def names(self) -> list[str]:
         return sorted(entry.name for entry in self.path.iterdir() if entry.is_file() and entry.name[0] != ".")

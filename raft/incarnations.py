@@ -330,15 +330,19 @@ def step(
     Returns the notification for an abandoned sender, if any. Its content is irrelevant: the reserved
     incarnation to which it is addressed carries the information.
     """
-    if disks.reported_incarnation and (term := disks.min_trusted_term(envelope)) > core.term:
-        core.become_follower(term)  # The core then rejects that leader with this term.
+    if disks.reported_incarnation:
+        trusted_term = disks.min_trusted_term(envelope)
+        if trusted_term > core.term:
+            core.become_follower(trusted_term)  # The core then rejects that leader with this term.
     if disks.admits(envelope, core.membership, core.term, core.commit_index, core.memberships.index):
         core.step(envelope)
     if disks.conflicting_incarnation(core.membership):
         core.step_down()
-    elif disks.rejected and (addressed := disks.abandonment_notice(envelope, core.membership)):
-        rejection = RequestVoteReply(pre=True, granted=False)
-        return Envelope(core.id, envelope.sender, core.term, rejection, to_incarnation=addressed)
+    elif disks.rejected:
+        addressed = disks.abandonment_notice(envelope, core.membership)
+        if addressed:
+            rejection = RequestVoteReply(pre=True, granted=False)
+            return Envelope(core.id, envelope.sender, core.term, rejection, to_incarnation=addressed)
     return None
 
 
@@ -358,7 +362,10 @@ def record_incarnations(core: Raft, disks: IncarnationTracker) -> None:
     This happens at once, not with the next heartbeat. If the leader died first, lagging members could keep a
     new member from voting.
     """
-    if core.is_leader and (target := disks.pending_update(core.membership)) is not None:
+    if not core.is_leader:
+        return
+    target = disks.pending_update(core.membership)
+    if target is not None:
         try:
             core.change_membership(target)
         except RaftError:  # Another change is in progress, or nothing is committed yet.

@@ -303,7 +303,9 @@ class SnapshotReceiver:
         if self._incoming is None or self._incoming.meta != meta:
             self.abort()
             self._incoming = _IncomingSnapshot(chunk, self._open_sink(meta))
-            if reason := self._lacks_space(chunk.total - self._incoming.sink.kept_bytes):
+            missing_bytes = chunk.total - self._incoming.sink.kept_bytes
+            reason = self._lacks_space(missing_bytes)
+            if reason:
                 raise ValueError(reason)
         return self._incoming
 
@@ -350,7 +352,9 @@ class BytesSink:
     kept_bytes = 0
 
     def __init__(self, check: Callable[[bytes], object]) -> None:
-        self._check, self._parts, self.data = check, list[bytes](), b""
+        self._check = check
+        self._parts: list[bytes] = []
+        self.data = b""
 
     async def write(self, data: bytes) -> None:
         self._parts.append(data)

@@ -125,6 +125,7 @@ class Body:
     @property
     def size(self) -> int:
         """The size of the packed transaction in bytes."""
+        # An expectation or a write has a kind (1 byte) and two lengths (4 bytes each), a range three lengths.
         size = HEADER.size + 9 * (len(self.expected) + len(self.writes)) + 12 * len(self.ranges)
         for key, expected_value in self.expected:
             size += len(key) + len(expected_value or b"")
@@ -143,11 +144,9 @@ class Body:
 
 def fingerprint(value: bytes) -> bytes:  # Hot path: runs per expectation.
     """Return a short value itself, or the digest of a long one, padded so that it cannot equal a short one."""
-    return (
-        value
-        if len(value) <= MAX_INLINE_VALUE_BYTES
-        else blake2b(value).digest().ljust(MAX_INLINE_VALUE_BYTES + 1, b"#")
-    )
+    if len(value) <= MAX_INLINE_VALUE_BYTES:
+        return value
+    return blake2b(value).digest().ljust(MAX_INLINE_VALUE_BYTES + 1, b"#")
 
 
 def fingerprint_of_entry(value: bytes, stamp: bytes) -> bytes:
@@ -205,21 +204,30 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     if not 0 < expectations + ranges + writes <= MAX_PART_KEYS:
         raise MalformedFrame(f"an operation must have 1 to {MAX_PART_KEYS} keys and ranges")
     offset = HEADER.size + expectations + writes
-    kinds = data[HEADER.size : offset]
-    strings = unpack_strings(data, 2 * expectations + 3 * ranges + 2 * writes, offset, len(data))
-    first, last = 2 * expectations, 2 * expectations + 3 * ranges
-    kinds, write_kinds = kinds[:expectations], kinds[expectations:]
-    read, written = strings[:first:2], strings[last::2]
-    expected: Iterable[tuple[bytes, bytes | None]] = zip(read, strings[1:first:2], strict=True)
-    if 0 in kinds:
+    has_value = data[HEADER.size : HEADER.size + expectations]  # A byte is 0 if its key must be absent.
+    write_kinds = data[HEADER.size + expectations : offset]
+    # The strings are a pair for each expectation, a triple for each range, and a pair for each write. Slices
+    # with a step pick out each field without a Python loop.
+    ranges_at = 2 * expectations
+    writes_at = ranges_at + 3 * ranges
+    strings = unpack_strings(data, writes_at + 2 * writes, offset, len(data))
+
+    read = strings[:ranges_at:2]
+    fingerprints = strings[1:ranges_at:2]
+    expected: Iterable[tuple[bytes, bytes | None]] = zip(read, fingerprints, strict=True)
+    if 0 in has_value:
         expected = [
-            (key, expected_value if kind else None)
-            for (key, expected_value), kind in zip(expected, kinds, strict=True)
+            (key, expected_value if is_present else None)
+            for (key, expected_value), is_present in zip(expected, has_value, strict=True)
         ]
-    expected_ranges = zip(
-        strings[first:last:3], strings[first + 1 : last : 3], strings[first + 2 : last : 3], strict=True
-    )
-    arguments = strings[last + 1 :: 2]
+
+    starts = strings[ranges_at:writes_at:3]
+    ends = strings[ranges_at + 1 : writes_at : 3]
+    range_fingerprints = strings[ranges_at + 2 : writes_at : 3]
+    expected_ranges = zip(starts, ends, range_fingerprints, strict=True)
+
+    written = strings[writes_at::2]
+    arguments = strings[writes_at + 1 :: 2]
     if b"" in read or b"" in written:
         raise MalformedFrame("a transaction with an empty key")
     if not BASIC_WRITE_KINDS.issuperset(write_kinds):
@@ -328,11 +336,14 @@ def longest_key(data: bytes) -> int:  # Hot path: runs per transaction.
     if len(data) < offset + size:
         raise MalformedFrame("the lengths in a transaction are truncated")
     lengths = array("I", data[offset : offset + size])
-    first, last = 2 * expectations, 2 * expectations + 3 * ranges
-    return max(
-        (*lengths[:first:2], *lengths[first:last:3], *lengths[first + 1 : last : 3], *lengths[last::2]),
-        default=0,
-    )
+    # The lengths are in the order of the strings (see `unpack`).
+    ranges_at = 2 * expectations
+    writes_at = ranges_at + 3 * ranges
+    read = lengths[:ranges_at:2]
+    starts = lengths[ranges_at:writes_at:3]
+    ends = lengths[ranges_at + 1 : writes_at : 3]
+    written = lengths[writes_at::2]
+    return max((*read, *starts, *ends, *written), default=0)
 
 
 # ---- Two-phase commit
@@ -464,7 +475,8 @@ def unpack_prepare(value: bytes) -> Prepare:  # Hot path: runs for each part.
     if not 0 < count <= MAX_PARTS or first >> 63 or end > len(value):
         raise MalformedFrame(f"a transaction cannot have {count} parts from number {first} on")
     packed = value[PREPARE_HEADER.size : end]
-    if size < 8 * count or sum(array("I", packed[: 8 * count])) != size - 8 * count:
+    lengths_bytes = 8 * count  # The list begins with two lengths for each participant.
+    if size < lengths_bytes or sum(array("I", packed[:lengths_bytes])) != size - lengths_bytes:
         raise MalformedFrame("the lengths in a transaction do not add up")
     return Prepare(issued_ms, ParticipantList(first, (), packed, count), value[end:])
 
@@ -571,7 +583,8 @@ def pack_as_expected(position: LogPosition, not_served: list[int]) -> bytes:
 
 def unpack_as_expected(reply: bytes) -> tuple[LogPosition, list[int]]:
     """Return (log position, indexes of the expectations that are not served there). Raises MalformedFrame."""
-    if len(reply) < 1 + LOG_POSITION.size or (len(reply) - 1 - LOG_POSITION.size) % 2:
+    indexes_at = 1 + LOG_POSITION.size  # The indexes follow the tag and the position, and have 2 bytes each.
+    if len(reply) < indexes_at or (len(reply) - indexes_at) % 2:
         raise MalformedFrame("the reply to a comparison has the wrong length")
     incarnation, index = LOG_POSITION.unpack_from(reply, 1)
-    return (incarnation, index), array("H", reply[1 + LOG_POSITION.size :]).tolist()
+    return (incarnation, index), array("H", reply[indexes_at:]).tolist()

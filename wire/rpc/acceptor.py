@@ -175,7 +175,9 @@ class ProtocolSignature(NamedTuple):
 
 def _tls_size(first: bytes) -> int:
     """Return the size of the TLS record that contains the ClientHello."""
-    return TLS_HEAD_BYTES + int.from_bytes(first[3:5]) if len(first) >= TLS_HEAD_BYTES else TLS_HEAD_BYTES
+    if len(first) < TLS_HEAD_BYTES:
+        return TLS_HEAD_BYTES
+    return TLS_HEAD_BYTES + int.from_bytes(first[3:5])  # The header ends with the length of the record's body.
 
 
 ANY = ProtocolSignature(b"", lambda first: 0)
@@ -610,7 +612,8 @@ class Acceptor:
         signature = self._signature_of(first)
         if first and signature is not None:
             size = min(signature.size(first), OPTIONS.max_awaited_bytes)
-            if len(first) < size != inbound.awaited_bytes:
+            has_waited = inbound.awaited_bytes == size
+            if len(first) < size and not has_waited:
                 # The kernel wakes us when the remainder has arrived, so half a message costs no more than none.
                 # If it wakes us earlier, continue: the peer has closed, or this system does not support
                 # SO_RCVLOWAT.
@@ -629,6 +632,7 @@ class Acceptor:
             self._admit(inbound)
 
     async def _divert(self, inbound: Inbound) -> None:
+        """Offer the connection to `divert`, and admit it here only if that does not take it."""
         assert self.divert is not None and inbound.raw_socket is not None
         try:
             is_diverted = await self.divert(inbound.raw_socket)
@@ -643,6 +647,7 @@ class Acceptor:
             self._admit(inbound)
 
     def _admit(self, inbound: Inbound) -> None:
+        """Start an identified connection, or queue it if it needs a TLS handshake or comes from a suspect."""
         if self._context is not None or self._handshakes.is_suspect(inbound.source):
             self._handshakes.add(inbound, inbound.source)
         else:
@@ -691,13 +696,14 @@ class Acceptor:
         remaining = min(remaining, OPTIONS.login_timeout_seconds)
         timeouts = {} if context is None else {"ssl_handshake_timeout": remaining, "ssl_shutdown_timeout": 1.0}
         try:
-            if isinstance(self._context, RefreshingContexts):
+            if isinstance(self._context, RefreshingContexts):  # These check their files before each use.
                 await self._context.refresh()
                 context = self._context()
             transport, _ = await self._loop.connect_accepted_socket(
                 lambda: self._factory(inbound), accepted, ssl=context, **timeouts
             )
-            until = (transport.get_extra_info("peercert") or {}).get("notAfter")
+            certificate = transport.get_extra_info("peercert") or {}
+            until = certificate.get("notAfter")
             if until:
                 inbound.certificate_expires_at = ssl.cert_time_to_seconds(until)
                 self._handshakes.trust(inbound.source)
@@ -759,7 +765,8 @@ class Acceptor:
 
     def set_auth_state(self, inbound: Inbound, auth_state: AuthState, owner: str = "") -> None:
         """Move a connection to the pool for its new authentication state. `owner` is the user, if any."""
-        if inbound.close_reason or (inbound not in self._by_age and inbound not in self._check_order):
+        is_tracked = inbound in self._by_age or inbound in self._check_order
+        if inbound.close_reason or not is_tracked:
             return
         if (
             auth_state is AuthState.NODE
@@ -767,7 +774,8 @@ class Acceptor:
             and inbound not in self._peers
         ):
             auth_state = AuthState.KNOWN  # All slots for peers are taken.
-        user, owner = owner, owner or inbound.source
+        user = owner
+        owner = user or inbound.source
         if (auth_state, owner) == (inbound.auth_state, inbound.owner):
             return
         inbound.over_quota = auth_state is AuthState.KNOWN and self._is_over_quota(user)
@@ -833,8 +841,11 @@ class Acceptor:
     # ---- Closing connections
 
     def _evict_surplus(self, pool: FairPool[Inbound]) -> None:
-        while pool is not self._peers and (victim := pool.eviction_candidate()) is not None:
+        if pool is self._peers:
+            return  # A process of the cluster is never evicted.
+        while (victim := pool.eviction_candidate()) is not None:
             if pool is self._unauthenticated:
+                # A connection that only waits to be closed goes first.
                 victim = next(iter(self._rejected), victim)
             self.evict(victim, "the limit of connections is reached")
 
@@ -873,7 +884,10 @@ class Acceptor:
     def evict_revoked(self, revoked: Container[bytes]) -> None:
         """Close the connections whose certificates have these ids."""
         for inbound in [*self._by_age, *self._check_order]:
-            if inbound.transport and certificate_id(inbound.transport.get_extra_info("peercert")) in revoked:
+            if not inbound.transport:
+                continue
+            certificate = inbound.transport.get_extra_info("peercert")
+            if certificate_id(certificate) in revoked:
                 self.evict(inbound, REVOKED)
 
     def _close_accepted(self, inbound: Inbound) -> None:
@@ -918,10 +932,14 @@ class Acceptor:
                 break
             if oldest.recheck is not None:
                 oldest.recheck()  # The users may have been loaded by now.
-            if oldest in self._by_age and oldest.extend_deadline is not None and oldest.extend_deadline():
+            if oldest not in self._by_age:
+                continue  # That check has authenticated it.
+            if oldest.extend_deadline is not None and oldest.extend_deadline():
+                # Inserting it again moves it to the end of the order.
                 del self._by_age[oldest]
-                self._by_age[oldest], oldest.unauthenticated_since = None, now
-            elif oldest in self._by_age:
+                self._by_age[oldest] = None
+                oldest.unauthenticated_since = now
+            else:
                 reason = OVER_QUOTA if oldest.over_quota else "it did not log in in time"
                 self.evict(oldest, self._rejected.get(oldest, reason))
         self._deadline_timer = self._loop.call_at(next_run, self._close_overdue) if self._by_age else None
@@ -930,6 +948,7 @@ class Acceptor:
         """Close connections that were idle for too long, or whose certificate has expired."""
         now = self._loop.time()
         for _ in range(min(OPTIONS.check_batch, len(self._check_order))):
+            # Take the first connection and move it to the end, so that the checks go round.
             inbound = next(iter(self._check_order))
             del self._check_order[inbound]
             self._check_order[inbound] = None

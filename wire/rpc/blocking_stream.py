@@ -59,7 +59,9 @@ class _WaitEnded(Exception):
 
 def _is_from_socket(error: OSError) -> bool:
     """Whether the system call itself failed. A signal handler may raise OSError too, such as TimeoutError."""
-    return error.errno is not None and error.__traceback__ is not None and error.__traceback__.tb_next is None
+    # An error from a handler has that handler's frame in its traceback. One from the system call has only ours.
+    traceback = error.__traceback__
+    return error.errno is not None and traceback is not None and traceback.tb_next is None
 
 
 class BlockingStream:
@@ -67,7 +69,8 @@ class BlockingStream:
 
     def __init__(self, address: str, sock: socket.socket, rtt_seconds: float) -> None:
         self._address, self._socket, self._rtt_seconds = address, sock, rtt_seconds
-        self._parser, self._is_between_records = Parser(), True
+        self._parser = Parser()
+        self._is_between_records = True  # The parser is empty, so the next bytes begin a record.
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))  # Allocating one per call would cost a tenth more.
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -104,14 +107,18 @@ class BlockingStream:
         # Hot path: runs per call.
         now = monotonic()
         try:
-            if now - self._replied_at > IDLE_SECONDS and (data := self._receive()) is not None:
-                self._process(data)
-                self._process(self._receive())  # The end of the stream may follow a ping or a TLS alert.
+            if now - self._replied_at > IDLE_SECONDS:
+                data = self._receive()  # This raises _Broken if the server has closed the stream.
+                if data is not None:
+                    self._process(data)
+                    self._process(self._receive())  # The end of the stream may follow a ping or a TLS alert.
             self._send(RECORD.pack(CALL, 1, len(method), len(payload)) + method + payload)
         except (_Broken, MalformedStream) as error:
             return Unreachable(f"{self._address}: {error}", was_sent=False)
         try:
-            self._wait(deadline - now if deadline - now < PING_SECONDS else PING_SECONDS)
+            # Nearly every reply arrives whole within this first wait, which needs no keepalive.
+            seconds_left = deadline - now
+            self._wait(seconds_left if seconds_left < PING_SECONDS else PING_SECONDS)
             reply = self._process(self._receive())
             if reply is None:
                 reply = self._wait_with_pings(now, deadline)
@@ -131,9 +138,11 @@ class BlockingStream:
                 if is_ping_due:
                     self._send(RECORD.pack(PING, 0, 0, 0))
             self._wait(min(deadline, keepalive.next_check_at) - now)
-            if (data := self._receive()) is not None:
+            data = self._receive()
+            if data is not None:
                 keepalive.last_received_at = monotonic()
-                if (reply := self._process(data)) is not None:
+                reply = self._process(data)
+                if reply is not None:
                     return reply
         return None
 
@@ -165,7 +174,8 @@ class BlockingStream:
             return
         if "gevent.monkey" in sys.modules and sys.modules["gevent.monkey"].is_module_patched("socket"):
             try:
-                if (descriptor := self._socket.fileno()) >= 0:
+                descriptor = self._socket.fileno()
+                if descriptor >= 0:  # It is -1 once the socket is closed.
                     sys.modules["gevent.socket"].wait_read(descriptor, seconds, _WaitEnded())
             except _WaitEnded:
                 pass
@@ -258,11 +268,13 @@ class BlockingStream:
             data = await self._receive_on_loop()
             self._parser.feed(data if self._tls is None else self._decrypt(self._tls, data))
         self._is_between_records = not self._parser
-        if proof := handshake.verify_welcome(*welcome, channel):
+        proof = handshake.verify_welcome(*welcome, channel)
+        if proof:
             self._send(RECORD.pack(CALL, 0, len(LOGIN), len(proof)) + LOGIN.encode() + proof)
 
     async def _receive_on_loop(self) -> bytes:
-        if data := await asyncio.get_running_loop().sock_recv(self._socket, RECEIVE_BYTES):
+        data = await asyncio.get_running_loop().sock_recv(self._socket, RECEIVE_BYTES)
+        if data:
             return data
         raise _Broken("the server closed the connection before the login")
 
@@ -288,7 +300,7 @@ async def _connect(host: str, port: int) -> socket.socket:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await _connect_socket(sock, (address, port))
-            connected, sock = sock, None
+            connected, sock = sock, None  # This keeps `finally` from closing it.
             return connected
         except OSError as error:
             failure = error
@@ -313,5 +325,6 @@ async def _connect_socket(sock: socket.socket, address: tuple[str, int]) -> None
         await is_writable.wait()
     finally:
         loop.remove_writer(sock.fileno())
-    if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+    code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if code:
         raise OSError(code, os.strerror(code))

@@ -97,7 +97,8 @@ def rename_over(source: Path, target: Path) -> None:
 
 def lock_file(descriptor: int, is_shared: bool = False) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if it is locked. Windows lacks this call."""
-    fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
+    fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
 
 
 def drop_cached_pages(descriptor: int, offset: int, length: int) -> None:
@@ -295,7 +296,9 @@ def command_line(pid: int) -> list[bytes] | None:
             return None
     try:
         command = Path(f"{PROC}/{pid}/cmdline").read_bytes()
-        stat = Path(f"{PROC}/{pid}/stat").read_text().rpartition(")")[2].split()
+        # The fields follow the program's name, which is in parentheses and may itself contain any character.
+        _, _, after_name = Path(f"{PROC}/{pid}/stat").read_text().rpartition(")")
+        stat = after_name.split()
     except OSError:
         return None
     state, flags, threads = stat[0], int(stat[6]), int(stat[17])
@@ -321,7 +324,8 @@ def find_processes(
         for pid in psutil.pids() if pids is None else pids:
             with suppress(psutil.Error, OSError):  # It has exited, or belongs to another user.
                 process = psutil.Process(pid)
-                if argument in (arguments := process.cmdline()):
+                arguments = process.cmdline()
+                if argument in arguments:
                     yield ProcessInfo(pid, tuple(arguments), process.cwd(), process.environ())
         return
     names = (each.name for each in proc.iterdir()) if pids is None else map(str, pids)
@@ -353,7 +357,8 @@ def process_table() -> dict[int, ProcessLink]:
         return table
     for name in filter(str.isdecimal, os.listdir(PROC)):
         with suppress(OSError, IndexError):  # It has exited meanwhile.
-            stat = (PROC / name / "stat").read_bytes().rpartition(b")")[2].split()
+            _, _, after_name = (PROC / name / "stat").read_bytes().rpartition(b")")
+            stat = after_name.split()
             state, parent, threads, started = stat[0], int(stat[1]), int(stat[17]), int(stat[19])
             if state != b"Z" or threads > 1:
                 table[int(name)] = ProcessLink(parent, started)
