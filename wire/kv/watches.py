@@ -223,7 +223,7 @@ def pack_poll(poll: Poll) -> bytes:
 def unpack_poll(data: bytes) -> Poll:
     """Unpack the output of `pack_poll`. Raises MalformedFrame."""
     unpacker = Unpacker(data)
-    (wait_ms, segments) = unpacker.numbers(2)
+    wait_ms, segments = unpacker.numbers(2)
     (watcher,) = unpacker.strings(1)
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
