@@ -83,10 +83,12 @@ class StreamOptions:
 
 Send = Callable[[NodeId, InstallSnapshot], None]
 # The chunk size adapts to the link (`next_chunk_size`). These are its initial value and its minimum.
-FIRST_CHUNK_BYTES, MIN_CHUNK_BYTES = 64 << 10, 4 << 10
+FIRST_CHUNK_BYTES = 64 << 10
+MIN_CHUNK_BYTES = 4 << 10
 # Thresholds for a chunk's delay beyond the minimum RTT. Chunks grow below the first, and shrink above the
 # second.
-GROW_BELOW_SECONDS, SHRINK_ABOVE_SECONDS = 0.15, 0.4
+GROW_BELOW_SECONDS = 0.15
+SHRINK_ABOVE_SECONDS = 0.4
 VERIFY_REPLY_SECONDS = 0.3  # The receiver replies after this time, even if it is still verifying the snapshot.
 # After this time without a chunk, the receiver aborts its sink. A sender retransmits for only ten seconds.
 RECEIVE_TIMEOUT_SECONDS = 30.0
@@ -112,7 +114,10 @@ class SnapshotSender:
     def __init__(
         self, peer: NodeId, source: SnapshotSource, send: Send, options: StreamOptions, stream: int
     ) -> None:
-        self._peer, self._source, self._send, self._options = peer, source, send, options
+        self._peer = peer
+        self._source = source
+        self._send = send
+        self._options = options
         self._stream = stream
         self._replies: asyncio.Queue[InstallSnapshotReply] = asyncio.Queue(16)
         self._aborted = False
@@ -137,11 +142,15 @@ class SnapshotSender:
 
     async def run(self) -> Index:
         """Send the snapshot. Returns the index that the follower has then, or 0 if the stream failed."""
-        offset, attempts, restarts = 0, 0, 0
-        meta, total = self._source.meta, self._source.size
+        offset = 0
+        attempts = 0
+        restarts = 0
+        meta = self._source.meta
+        total = self._source.size
         clock = asyncio.get_running_loop().time
         began = sent_at = clock()
-        size, min_rtt = FIRST_CHUNK_BYTES, inf
+        size = FIRST_CHUNK_BYTES
+        min_rtt = inf
         log.info("sending the snapshot at entry %d (%d bytes) to replica %d", meta.index, total, self._peer)
         try:
             while attempts < self._options.attempts and not self._aborted:
@@ -207,8 +216,10 @@ class _IncomingSnapshot:
     """A snapshot being received. It owns the data until the state machine takes it over."""
 
     def __init__(self, chunk: InstallSnapshot, sink: SnapshotSink) -> None:
-        self.meta, self.sink = SnapshotMeta(chunk.last_index, chunk.last_term), sink
-        self.offset, self.total = 0, chunk.total
+        self.meta = SnapshotMeta(chunk.last_index, chunk.last_term)
+        self.sink = sink
+        self.offset = 0
+        self.total = chunk.total
         self._verifying: asyncio.Task[None] | None = None
 
     async def add_chunk(self, chunk: InstallSnapshot) -> bool:
@@ -252,7 +263,9 @@ class SnapshotReceiver:
 
         `lacks_space` returns the reason why a number of bytes does not fit on the disk, or "" if it fits.
         """
-        self._is_needed, self._open_sink, self._install = is_needed, open_sink, install
+        self._is_needed = is_needed
+        self._open_sink = open_sink
+        self._install = install
         self._lacks_space = lacks_space
         self._term: Term = 0
         self._stream = 0
@@ -295,7 +308,8 @@ class SnapshotReceiver:
             return reply(chunk.total, done=True)
         self._install(meta, incoming.sink)
         log.info("installed the snapshot at entry %d (%d bytes)", meta.index, chunk.total)
-        self._incoming, self.rejection_reason = None, ""
+        self._incoming = None
+        self.rejection_reason = ""
         return reply(chunk.total, done=True)
 
     def _incoming_for(self, meta: SnapshotMeta, chunk: InstallSnapshot) -> _IncomingSnapshot:
@@ -317,7 +331,8 @@ class SnapshotReceiver:
             return False
         self.abort()
         self._replaced.append(self._stream)
-        self._term, self._stream = term, stream
+        self._term = term
+        self._stream = stream
         return True
 
     def abort(self) -> None:
@@ -337,7 +352,9 @@ class BytesSource:
     """A snapshot in memory."""
 
     def __init__(self, meta: SnapshotMeta, data: bytes) -> None:
-        self.meta, self._data, self.size = meta, data, len(data)
+        self.meta = meta
+        self._data = data
+        self.size = len(data)
 
     async def read(self, offset: int, length: int) -> bytes:
         return self._data[offset : offset + length]

@@ -90,7 +90,9 @@ class Inbound:
     """The state of one accepted connection. `owner` is the source or user whose share of the slots it uses."""
 
     def __init__(self, address: str, source: str, now: float, tracker: Tracker | None = None) -> None:
-        self.address, self.source, self.owner = address, source, source
+        self.address = address
+        self.source = source
+        self.owner = source
         self.tracker: Tracker = tracker or Untracked()
         self.unauthenticated_since = now  # When its deadline for a login began.
         self.auth_state = AuthState.UNAUTHENTICATED
@@ -299,7 +301,8 @@ class MemoryBudget:
     """
 
     def __init__(self, close: Callable[[Inbound], None], max_bytes: int = OPTIONS.max_buffered_bytes) -> None:
-        self._close, self.max_bytes = close, max_bytes
+        self._close = close
+        self.max_bytes = max_bytes
         self.total = 0
         self._holders: dict[Inbound, None] = {}
 
@@ -346,7 +349,9 @@ class ListeningSockets:
         head_bytes: int = HEAD_BYTES,
     ) -> None:
         self._head_bytes = head_bytes
-        self._name, self._on_accept, self._drop_oldest = name, on_accept, drop_oldest
+        self._name = name
+        self._on_accept = on_accept
+        self._drop_oldest = drop_oldest
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -491,8 +496,11 @@ class Acceptor:
         `head_bytes` is how many bytes must arrive before a new connection is read.
         """
         self.name = name
-        self._factory, self._audit, self._signatures = factory, audit or NoAudit(), signatures
-        self._idle_seconds, self._hello_seconds = idle_seconds, hello_seconds
+        self._factory = factory
+        self._audit = audit or NoAudit()
+        self._signatures = signatures
+        self._idle_seconds = idle_seconds
+        self._hello_seconds = hello_seconds
         self._loop = asyncio.get_running_loop()
         self._unauthenticated: FairPool[Inbound] = FairPool(unauthenticated)
         self._clients: FairPool[Inbound] = FairPool(clients, lambda inbound: inbound.touched)
@@ -529,7 +537,9 @@ class Acceptor:
         users: UserRules | None = None,
         divert: Diverter | None = None,
     ) -> Acceptor:
-        unauthenticated, clients, peers = descriptors.unauthenticated, descriptors.clients, descriptors.peers
+        unauthenticated = descriptors.unauthenticated
+        clients = descriptors.clients
+        peers = descriptors.peers
         return cls(
             name,
             factory,
@@ -590,9 +600,11 @@ class Acceptor:
         self._on_accept(connection, address)
 
     def _on_accept(self, accepted: socket.socket, address: Any) -> None:
-        host, port = str(address[0]), address[1]
+        host = str(address[0])
+        port = address[1]
         inbound = Inbound(f"{host}:{port}", source_of(host), self._loop.time(), self)
-        inbound.raw_socket, inbound.predates_users = accepted, not self.users.has_users()
+        inbound.raw_socket = accepted
+        inbound.predates_users = not self.users.has_users()
         self._unauthenticated.add(inbound, inbound.owner)
         self._by_age[inbound] = None
         self._begin_checks()
@@ -781,11 +793,13 @@ class Acceptor:
         inbound.over_quota = auth_state is AuthState.KNOWN and self._is_over_quota(user)
         if inbound.over_quota:  # It counts as unauthenticated until its deadline.
             self.users.on_over_quota(user)
-            auth_state, owner = AuthState.UNAUTHENTICATED, inbound.source
+            auth_state = AuthState.UNAUTHENTICATED
+            owner = inbound.source
             if (auth_state, owner) == (inbound.auth_state, inbound.owner):
                 return
         previous = inbound.auth_state
-        inbound.auth_state, inbound.owner = auth_state, owner
+        inbound.auth_state = auth_state
+        inbound.owner = owner
         self._untrack(inbound)
         self._pool(auth_state).add(inbound, owner, inbound.descriptors)
         if auth_state is AuthState.UNAUTHENTICATED:
@@ -956,7 +970,8 @@ class Acceptor:
                 self.evict(inbound, "its certificate has expired")
                 continue
             if inbound.touched:
-                inbound.touched, inbound.idle_since = False, now
+                inbound.touched = False
+                inbound.idle_since = now
             elif now - inbound.idle_since >= self._idle_seconds and inbound not in self._peers:
                 self.evict(inbound, "it was idle for too long")
                 continue
