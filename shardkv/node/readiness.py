@@ -40,8 +40,10 @@ class NodeReadiness:
     """Serves `node.ready` at a node's own port. It does nothing until it is called."""
 
     def __init__(self, agent: NodeAgent, controller: ControllerClient, dialer: Dialer) -> None:
-        self._agent, self._controller, self._dialer = agent, controller, dialer
-        self._is_confirmed = False
+        self._agent = agent
+        self._controller = controller
+        self._dialer = dialer
+        self._is_confirmed = False  # The node has been ready once in this run.
         self._check: asyncio.Task[str] | None = None
 
     async def handle(self) -> bytes:
@@ -64,10 +66,11 @@ class NodeReadiness:
         checks = [self._replica_reason(replica) for replica in required]
         if not self._is_confirmed:
             checks.append(self._controllers_reason({replica.replica for replica in required}))
-        reason = next(filter(None, await asyncio.gather(*checks)), "")
-        if not reason:
-            self._is_confirmed = True
-        return reason
+        for reason in await asyncio.gather(*checks):
+            if reason:
+                return reason
+        self._is_confirmed = True
+        return ""
 
     def _is_required(self, replica: pb.Assignment) -> bool:
         is_successor = replica.state == pb.Assignment.JOINING and bool(replica.replaces)

@@ -93,7 +93,8 @@ async def _run_until_moved(
     check_options(options)
     if options.tls is None and options.secret_file is None and not is_loopback(options.listen_host):
         # The node stays on one loopback address, wherever its name moves.
-        options, ips = replace(options, listen=ips[0]), ips[:1]
+        ips = ips[:1]
+        options = replace(options, listen=ips[0])
 
     async def wait_until_moved() -> None:
         moved = await wait_for_new_ips(options.listen_host, ips)
@@ -103,11 +104,14 @@ async def _run_until_moved(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(supervisor.dialer.close)
         stored = check_directory(options)
-        node, is_new = options.describe(stored), not (stored and stored.founding.id)
-        claim_ports(options, node, is_new, stack.enter_context(ExitStack()), ips)
+        node = options.describe(stored)
+        is_new = not (stored and stored.founding.id)
+        port_locks = stack.enter_context(ExitStack())
+        claim_ports(options, node, is_new, port_locks, ips)
         if is_new:
             await check_join(supervisor.dialer, options.join)
-        await supervisor.open(node, stack.enter_context(closing(DataDirectory(options.data))), stack)
+        directory = stack.enter_context(closing(DataDirectory(options.data)))
+        await supervisor.open(node, directory, stack)
         ports, slots = ports_of(node), plural(node.slots, "slot")
         log.info("node %s has %s, and uses the ports %d to %d", node.address, slots, ports[0], ports[-1])
         if ips != [options.host]:
@@ -121,7 +125,8 @@ class Supervisor:
     """The services of one node's process. Call `open`, and then `run`."""
 
     def __init__(self, options: SupervisorOptions, is_exposed: bool = True) -> None:
-        self._options, self._rng = options, Random(SystemRandom().getrandbits(128))
+        self._options = options
+        self._rng = Random(SystemRandom().getrandbits(128))
         self._is_exposed = is_exposed
         self._certified_cluster = cluster_of(options.tls) if options.tls is not None else ""
         holder = Holder.node(self._certified_cluster, options.host)
@@ -131,29 +136,53 @@ class Supervisor:
         self.dialer = TcpDialer(self._certified_cluster, self._certificates, self._login)
         self._secrets.on_first_change.append(self.dialer.log_in_again)
         self._secret_step = reject_rotation
+        # `run` starts a task for each of these, and ends when one of them does.
         self._jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [self._follow_cluster]
 
     async def open(self, node: pb.Node, directory: DataDirectory, stack: AsyncExitStack) -> None:
         """Load the node's state, and listen. `stack` gets what must be closed at the end."""
-        options, secrets, certificates = self._options, self._secrets, self._certificates
+        options = self._options
         restrict_permissions(HERE, deep=False)
         for file in filter(None, (options.secret_file, options.tls.key if options.tls else None)):
             warn_if_open(file)
-        machine, dialer = RealMachine(options, node, directory), _DenialAsFailure(self.dialer)
+        machine = RealMachine(options, node, directory)
+        await self._open_agent(node, directory, machine, stack)
+        audit = AuditLog(HERE / AUDIT_FILE)
+        stack.callback(audit.close)
+        budget = DescriptorBudget.divide(min(raise_open_file_limit() or MAX_DESCRIPTORS, MAX_DESCRIPTORS))
+        listener = self._create_listener(node, directory, machine, budget, audit)
+        self._follow_credentials(listener, audit)
+        await self._listen(listener, machine, budget, audit, stack)
+
+    async def _open_agent(
+        self, node: pb.Node, directory: DataDirectory, machine: RealMachine, stack: AsyncExitStack
+    ) -> None:
+        """Load the agent, and create the controllers' client and the readiness check, which depend on it."""
+        options, secrets, certificates = self._options, self._secrets, self._certificates
+        dialer = _DenialAsFailure(self.dialer)
         self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
         self._agent.is_exposed = self._is_exposed
         # The stack closes this lock, so it is held until all replicas have stopped.
         own_lock = stack.enter_context(closing(DirectoryLock(HERE)))
         self._jobs += [partial(machine.offer_pauses, own_lock), self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
+        machine.grpc_port.is_spare = lambda: self._agent.is_spare
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
         if certificates is None:
             self._controller.unseal = partial(unseal, secrets, ACCOUNTS)
         self._readiness = NodeReadiness(self._agent, self._controller, self.dialer)
         stack.push_async_callback(self._readiness.stop)
 
-        audit = AuditLog(HERE / AUDIT_FILE)
-        stack.callback(audit.close)
+    def _create_listener(
+        self,
+        node: pb.Node,
+        directory: DataDirectory,
+        machine: RealMachine,
+        budget: DescriptorBudget,
+        audit: AuditLog,
+    ) -> Listener:
+        """Create the listener of the node's own port, with the stored users by which it checks logins."""
+        options, secrets, certificates = self._options, self._secrets, self._certificates
         is_secured = certificates is not None or bool(secrets)
         self._users = AccountsFollower(_stored_users(directory), partial(_store_users, directory), is_secured)
         member = self._login.member
@@ -169,8 +198,7 @@ class Supervisor:
             self.dialer.founding,
         )
         self._adopt_cluster()
-        budget = DescriptorBudget.divide(min(raise_open_file_limit() or MAX_DESCRIPTORS, MAX_DESCRIPTORS))
-        listener = Listener(
+        return Listener(
             self._authenticator,
             self._handle,
             lambda *_: None,
@@ -181,7 +209,10 @@ class Supervisor:
             users=UserRules(has_users=lambda: access.has_users),
             divert=machine.grpc_port.divert,
         )
-        machine.grpc_port.is_spare = lambda: self._agent.is_spare
+
+    def _follow_credentials(self, listener: Listener, audit: AuditLog) -> None:
+        """Watch the users, the secret and the TLS files, and check the open connections when they change."""
+        options, secrets, certificates = self._options, self._secrets, self._certificates
 
         def on_users() -> None:
             if certificates is not None and certificates.revoke(self._users.revoked):
@@ -202,7 +233,18 @@ class Supervisor:
             self._agent.tls_problems = partial(_tls_problems_for_heartbeat, certificates)
             self._jobs.append(certificates.watch)
 
-        host, port = options.listen_host, options.port + options.listen_offset
+    async def _listen(
+        self,
+        listener: Listener,
+        machine: RealMachine,
+        budget: DescriptorBudget,
+        audit: AuditLog,
+        stack: AsyncExitStack,
+    ) -> None:
+        """Open the node's own port, and the next one for HTTP. Raises CannotStart."""
+        options, certificates = self._options, self._certificates
+        host = options.listen_host
+        port = options.port + options.listen_offset
         try:
             await listener.open(host, port, certificates.server if certificates is not None else None)
             stack.push_async_callback(listener.close)
@@ -233,8 +275,10 @@ class Supervisor:
 
     def _adopt_cluster(self) -> None:
         """From now on, reject the processes of other clusters. Without TLS, the founding brings the name."""
-        if cluster := self._agent.cluster:
-            self.dialer.cluster, self.dialer.founding.value = cluster, self._agent.founding
+        cluster = self._agent.cluster
+        if cluster:
+            self.dialer.cluster = cluster
+            self.dialer.founding.value = self._agent.founding
             self._authenticator.member = Member(cluster, SUPERVISORS, 1)
 
     async def _follow_cluster(self) -> None:
