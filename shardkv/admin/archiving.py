@@ -16,7 +16,7 @@ from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin
 from shardkv.admin.errors import explain_error
 from shardkv.admin.session import Session
 from shardkv.backup.account_records import AccountRecorder
-from shardkv.backup.archive import Archiver, ForeignArchive, RoundResult
+from shardkv.backup.archiver import Archiver, ForeignArchive, RoundResult
 from shardkv.backup.encryption import WrongKey
 from shardkv.backup.leases import RENEW_SECONDS
 from shardkv.backup.manifest import BackupError

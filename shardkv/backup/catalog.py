@@ -10,7 +10,7 @@ from itertools import chain
 from operator import lt
 
 from shardkv.backup.account_records import prune_records
-from shardkv.backup.archive import ArchivedGroup, list_segments, read_watermark, watermark_name
+from shardkv.backup.archive import ArchivedGroup, Segment, list_segments, read_watermark, watermark_name
 from shardkv.backup.clusters import group_by_cluster
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
@@ -36,7 +36,8 @@ READ_AHEAD_CHUNKS = 8
 async def scan(store: Store) -> tuple[list[Manifest], list[Damaged]]:
     """Return all backups with a readable manifest, oldest first, and the errors of the others."""
     await check_store_key(store, writing=False)
-    manifests, errors = list[Manifest](), list[Damaged]()
+    manifests: list[Manifest] = []
+    errors: list[Damaged] = []
     for name in await _manifest_names(store):
         try:
             manifests.append(await _read_manifest(store, name))
@@ -115,7 +116,8 @@ async def verify(
         read += 1
         on_progress(read)
     for gid, group_backup in sorted(manifest.groups.items()):
-        completeness, names = CompletenessCheck(manifest.id, gid, group_backup), iter(group_backup.chunks)
+        completeness = CompletenessCheck(manifest.id, gid, group_backup)
+        names = iter(group_backup.chunks)
         async for content in fetch_chunks(store, group_backup.chunks):
             completeness.add(next(names), content)
             read += 1
@@ -190,31 +192,43 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
         # The backups of another cluster with the same name must not keep this archive from being pruned.
         of_cluster = await _backups_of_archived_cluster(store, with_name, archive) or with_name
         of_cluster.sort(key=lambda manifest: manifest.config_num)  # A wrong clock may have dated a backup.
-        for group, of_group in archive.items():
-            group_backups = [manifest.groups.get(group.gid) for manifest in of_cluster]
-            base_indexes = [
-                group_backup.index
-                for group_backup in group_backups
-                if group_backup is not None and group_backup.incarnation == group.incarnation
-            ]
-            # If the oldest backup lacks the group, it joined later, and its whole log is needed. Or its archive
-            # had already ended when that backup was made, because the group was gone.
-            oldest = group_backups[0]
-            is_in_oldest = oldest is not None and oldest.incarnation == group.incarnation
-            watermark = None if base_indexes else await read_watermark(store, cluster, group)
-            gone = watermark is not None and watermark.time_ms < min(
-                manifest.time_ms for manifest in of_cluster
-            )
-            for segment in of_group:
-                # Keep the segment with the oldest backup's last entry: it proves that the backup and the
-                # archive are of the same log.
-                if gone or (is_in_oldest and segment.last < min(base_indexes)):
-                    await lock.check()
-                    await store.delete(segment.name)
-                    count += 1
-            if gone:
-                await store.delete(watermark_name(cluster, group))
+        for group, segments in archive.items():
+            count += await _prune_series(store, cluster, group, segments, of_cluster, lock)
     return count
+
+
+async def _prune_series(
+    store: Store,
+    cluster: str,
+    group: ArchivedGroup,
+    segments: list[Segment],
+    backups: list[Manifest],
+    lock: GcLock,
+) -> int:
+    """Delete the segments of one series that none of `backups`, oldest first, needs. Returns their number."""
+    with_group = [manifest for manifest in backups if _has_any_group(manifest, [group])]
+    is_gone = False  # Whether the group's archive had ended before any of the backups was made.
+    if not with_group:
+        watermark = await read_watermark(store, cluster, group)
+        earliest_ms = min(manifest.time_ms for manifest in backups)
+        is_gone = watermark is not None and watermark.time_ms < earliest_ms
+
+    if is_gone:
+        unneeded = segments
+    elif _has_any_group(backups[0], [group]):
+        # Keep the segment with the oldest backup's last entry: it proves that the backup and the archive are
+        # of the same log.
+        first_needed = min(manifest.groups[group.gid].index for manifest in with_group)
+        unneeded = [segment for segment in segments if segment.last < first_needed]
+    else:
+        unneeded = []  # The group has joined after the oldest backup, which needs its whole log.
+
+    for segment in unneeded:
+        await lock.check()
+        await store.delete(segment.name)
+    if is_gone:
+        await store.delete(watermark_name(cluster, group))
+    return len(unneeded)
 
 
 async def _backups_of_archived_cluster(
@@ -251,7 +265,8 @@ async def read_state(
     The pairs are only verified once the iteration has ended. The manifest's digests cover every pair, so the
     chunks are not also hashed for their names, except to name a corrupt one.
     """
-    completeness, names = CompletenessCheck(backup, gid, group_backup), iter(group_backup.chunks)
+    completeness = CompletenessCheck(backup, gid, group_backup)
+    names = iter(group_backup.chunks)
     has_digests = group_backup.incarnation != INCARNATION
     try:
         async with aclosing(fetch_chunks(store, group_backup.chunks, check_names=not has_digests)) as chunks:
@@ -259,6 +274,7 @@ async def read_state(
                 yield completeness.add(next(names), content), len(content)
         completeness.finish()
     except Damaged:
+        # Read the chunks again with their names checked. If one is corrupt, its more precise error is raised.
         async for _ in fetch_chunks(store, group_backup.chunks):
             pass
         raise
@@ -281,8 +297,9 @@ class CompletenessCheck:
             raise Damaged(f"{self._where}: chunk {name} is malformed: {error}") from None
         keys = [key for key, _ in pairs]
         if keys:
-            after = self._last is None or self._last < keys[0]
-            if not after or not all(map(lt, keys, keys[1:])):
+            follows_previous_chunk = self._last is None or self._last < keys[0]
+            is_ascending = all(map(lt, keys, keys[1:]))
+            if not follows_previous_chunk or not is_ascending:
                 raise Damaged(f"{self._where}: chunk {name} is out of order or repeated")
             self._last = keys[-1]
         self._digester.add(pairs)

@@ -32,7 +32,10 @@ class BackedUpCluster:
     @property
     def label(self) -> str:
         """The text that selects only this cluster in its store."""
-        return self._long_label(min(self.groups, default=(0, 0))) if self.has_namesake else self.name
+        if not self.has_namesake:
+            return self.name
+        first_group = min(self.groups, default=(0, 0))
+        return self._long_label(first_group)
 
     def is_called(self, label: str) -> bool:
         """A long label is accepted even without a namesake, so that it outlives the namesake's backups."""

@@ -22,6 +22,7 @@ from random import Random
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import gc_lock
+from shardkv.backup.archive import wall_ms_of
 from shardkv.backup.consistent_cut import consistent_cut, events_in
 from shardkv.backup.encryption import check_store_key
 from shardkv.backup.entry_times import TOLERANCE_MS
@@ -41,7 +42,7 @@ from shardkv.backup.store import Store, chunk_name
 from shardkv.observe import consistency_check
 from shardkv.observe.consistency_check import GroupCheck
 from shardkv.observe.diagnosis import unwritable_groups
-from shardkv.observe.overview import fetch_overview
+from shardkv.observe.overview import Overview, fetch_overview
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient
@@ -73,14 +74,18 @@ class _ClusterClock:
 
     def __init__(self) -> None:
         """Create this before the first view is opened."""
-        self._started_at = self._read_at = asyncio.get_running_loop().time()
+        self._started_at = asyncio.get_running_loop().time()
+        # The groups' clocks showed `_read_ms` when the event loop's clock showed `_read_at`.
+        self._read_at = self._started_at
         self._read_ms = 0
 
     def set(self, wall_ms: int) -> None:
-        self._read_at, self._read_ms = asyncio.get_running_loop().time(), wall_ms
+        self._read_at = asyncio.get_running_loop().time()
+        self._read_ms = wall_ms
 
     def now_ms(self) -> int:
-        return self._read_ms + int((asyncio.get_running_loop().time() - self._read_at) * 1000)
+        elapsed_seconds = asyncio.get_running_loop().time() - self._read_at
+        return self._read_ms + int(elapsed_seconds * 1000)
 
     def is_plausible(self, wall_ms: int) -> bool:
         """Whether a correct clock may have shown this time since the first view was opened."""
@@ -95,7 +100,7 @@ class _ClusterClock:
         """
         count, is_past = 0, False
         for position, entry in enumerate(entries, 1):
-            wall_ms = unstamp(_entry(entry))[0].wall_ms
+            wall_ms = wall_ms_of(entry)
             if wall_ms and self.is_plausible(wall_ms):
                 is_past = wall_ms > time_ms
             if not is_past:
@@ -138,7 +143,7 @@ class Backup:
         self._throttle = Throttle(rate)
         self._uploads = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._chunk_sizes = dict[str, int]()  # This has the size of each chunk in the store, by name.
-        self._reused = set[str]()
+        self._reused = set[str]()  # The names of the chunks that were already in the store.
         self._on_progress, self._on_note, self._login = on_progress, on_note, login
         self._users_warning = ""  # This explains why the backup has no users.
         self._has_ttls = False  # Whether any key has a TTL.
@@ -181,6 +186,11 @@ class Backup:
             manifest.format = FORMAT_WITH_TTLS
         for confirmed in self.confirmed.values():
             self._diverged.update(confirmed.differing)
+        await self._commit(manifest)
+        return manifest
+
+    async def _commit(self, manifest: Manifest) -> None:
+        """Write the manifest, which makes the backup exist, unless a deletion may have removed its chunks."""
         chunk_sizes = {found.name: found.size async for found in self._store.list("chunks/")}
         for name in sorted(map(chunk_name, manifest.digests())):
             if chunk_sizes.get(name) != self._chunk_sizes[name]:
@@ -188,14 +198,13 @@ class Backup:
                     f"{self._store.url}: {name} was deleted or changed meanwhile: start the backup again"
                 )
         await self._store.sync(self._reused)
-        await self._store.put(manifest_name(id), manifest.encode())
-        if not await gc_lock.is_pending(self._store, id):
-            await self._store.delete(manifest_name(id))
+        await self._store.put(manifest_name(manifest.id), manifest.encode())
+        if not await gc_lock.is_pending(self._store, manifest.id):
+            await self._store.delete(manifest_name(manifest.id))
             raise BackupError(
                 f"{self._store.url}: backup aborted: a concurrent `backup delete` considered it abandoned and "
                 "may have removed its chunks. Run the backup again"
             )
-        return manifest
 
     async def _store_users(self) -> str:
         """Store the controller's state, and return its digest, or "" if it is omitted.
@@ -203,9 +212,8 @@ class Backup:
         Raises BackupError, ControllerUnavailable.
         """
         try:
-            return await self._store_chunk(
-                await self._controller.export_state(self._login, QUERY_TIMEOUT_SECONDS)
-            )
+            state = await self._controller.export_state(self._login, QUERY_TIMEOUT_SECONDS)
+            return await self._store_chunk(state)
         except (BadQuery, AccessDenied) as error:
             # The controller is too old, or this user lacks the permission.
             self._users_warning = f"users, quotas and access control are not in this backup: {error}"
@@ -214,12 +222,13 @@ class Backup:
     @property
     def warnings(self) -> list[str]:
         """Warnings for the operator about a finished backup."""
-        unconfirmed = [
-            f"group {gid}: {confirmation.unconfirmed_reason}"
-            for gid, confirmation in sorted(self.confirmed.items())
-            if confirmation.unconfirmed_reason
-        ]
-        return [*self._diverged.values(), *unconfirmed, *([self._users_warning] if self._users_warning else [])]
+        warnings = list(self._diverged.values())
+        for gid, confirmation in sorted(self.confirmed.items()):
+            if confirmation.unconfirmed_reason:
+                warnings.append(f"group {gid}: {confirmation.unconfirmed_reason}")
+        if self._users_warning:
+            warnings.append(self._users_warning)
+        return warnings
 
     async def _attempt(self, id: str) -> Manifest:
         """Open the views, store the logs up to the backup's time, and then copy the views."""
@@ -227,30 +236,12 @@ class Backup:
         views: dict[int, GroupView] = {}
         clock = _ClusterClock()
         try:
-
-            async def open_at(group: Group) -> None:
-                views[group.gid] = await open_view(self._dialer, group.addresses, self._rng, self._diverged)
-
-            async with asyncio.TaskGroup() as opening:
-                for group in config.groups.values():
-                    opening.create_task(open_at(group))
-            if any(view.config_num != config.num for view in views.values()):
-                raise _ConfigChanged("the configuration has changed")
+            await self._open_views(config, views)
             time_ms = await self._choose_time(config, clock)
             manifest = Manifest(id, self._controller.cluster, config.num, time_ms, len(config.by_id))
-            logs = dict[int, list[pb.LoggedEntry]]()
-
-            async def read_until(gid: int, group_backup: GroupBackup) -> None:
-                logs[gid] = await self._read_log_until(
-                    group_backup, config.groups[gid].addresses, time_ms, clock
-                )
-
-            async with asyncio.TaskGroup() as reading:
-                for gid, view in sorted(views.items()):
-                    group_backup = manifest.groups[gid] = GroupBackup(
-                        view.index, view.term, f"{view.incarnation:016x}"
-                    )
-                    reading.create_task(read_until(gid, group_backup))
+            for gid, view in sorted(views.items()):
+                manifest.groups[gid] = GroupBackup(view.index, view.term, f"{view.incarnation:016x}")
+            logs = await self._read_logs(manifest, config, clock)
             await self._store_logs(manifest, logs, config)
             async with asyncio.TaskGroup() as copies:
                 for gid, view in views.items():
@@ -260,6 +251,33 @@ class Backup:
         finally:
             await asyncio.gather(*map(self._release, views.values()))
         return manifest
+
+    async def _open_views(self, config: Config, views: dict[int, GroupView]) -> None:
+        """Open a view of each group. They go into `views`, so that they are released after an error too."""
+
+        async def open_at(group: Group) -> None:
+            views[group.gid] = await open_view(self._dialer, group.addresses, self._rng, self._diverged)
+
+        async with asyncio.TaskGroup() as opening:
+            for group in config.groups.values():
+                opening.create_task(open_at(group))
+        if any(view.config_num != config.num for view in views.values()):
+            raise _ConfigChanged("the configuration has changed")
+
+    async def _read_logs(
+        self, manifest: Manifest, config: Config, clock: _ClusterClock
+    ) -> dict[int, list[pb.LoggedEntry]]:
+        """Read the logs of all groups in parallel, from their views up to the backup's time."""
+        logs: dict[int, list[pb.LoggedEntry]] = {}
+
+        async def read(gid: int, group_backup: GroupBackup) -> None:
+            addresses = config.groups[gid].addresses
+            logs[gid] = await self._read_log_until(group_backup, addresses, manifest.time_ms, clock)
+
+        async with asyncio.TaskGroup() as reading:
+            for gid, group_backup in manifest.groups.items():
+                reading.create_task(read(gid, group_backup))
+        return logs
 
     async def _release(self, view: GroupView) -> None:
         await view.close()
@@ -273,19 +291,13 @@ class Backup:
         must be of that configuration.
         """
         loop = asyncio.get_running_loop()
-        deadline, has_notified = loop.time() + READY_TIMEOUT_SECONDS, False
+        deadline = loop.time() + READY_TIMEOUT_SECONDS
+        has_notified = False
         while True:
             overview = await fetch_overview(self._controller, self._dialer, [], QUERY_TIMEOUT_SECONDS)
             if not overview.config.groups:
                 raise BackupError("the cluster has no group, so there is nothing to back up")
-            serving, total = overview.served_counts()
-            reasons = [f"{total - serving} of {total} shards do not serve"] if serving < total else []
-            reasons += unwritable_groups(overview).values()
-            reasons += [
-                f"group {gid} has not learned configuration {overview.config.num}"
-                for gid in sorted(overview.config.groups)
-                if (leader := overview.leader(gid)) and leader.config_num < overview.config.num
-            ]
+            reasons = _reasons_to_wait(overview)
             if not reasons:
                 # This call fetches the cluster's id.
                 await self._controller.changes(overview.config.num, 0.0, QUERY_TIMEOUT_SECONDS)
@@ -318,19 +330,20 @@ class Backup:
         """
         entries: list[pb.LoggedEntry] = []
         while True:
-            after = entries[-1].index if entries else group_backup.index
+            after = _last_index(entries, group_backup)
             reply = await read_log(self._dialer, addresses, after, 0.0, barrier=True)
             if f"{reply.incarnation:016x}" != group_backup.incarnation:
                 raise SourceLost("another group has this number now than when the view was opened")
             entries.extend(reply.entries)
             count, is_past = clock.count_until(entries, time_ms)
             now_ms = reply.now_ms if clock.is_plausible(reply.now_ms) else clock.now_ms()
-            at_end = (entries[-1].index if entries else group_backup.index) == reply.applied_index
+            at_end = _last_index(entries, group_backup) == reply.applied_index
             if is_past or (at_end and now_ms > time_ms):
                 break  # All further entries are later.
             if at_end:
                 await asyncio.sleep(0.01)  # This group's clock is behind another group's.
-        group_backup.last = entries[count - 1].index if count else group_backup.index
+        group_backup.last = _last_index(entries[:count], group_backup)
+        # The reply has the group's time at `now_ms`. Going back by the time since gives it at `time_ms`.
         group_backup.clock_ms = max(0, reply.clock_ms - (now_ms - time_ms))
         return entries
 
@@ -345,11 +358,14 @@ class Backup:
         async def read_to_end(gid: int, entries: list[pb.LoggedEntry]) -> None:
             # If another group's log depends on an entry of this log, that entry existed before the other log's
             # end was read. So reading up to the current end finds it.
-            last, until = entries[-1].index if entries else manifest.groups[gid].index, 0
-            while not until or last < until:
-                reply = await read_log(self._dialer, config.groups[gid].addresses, last, 0.0, barrier=True)
+            group_backup = manifest.groups[gid]
+            addresses = config.groups[gid].addresses
+            end = 0  # The first reply sets this, because a busy log would never be read to its latest end.
+            while not end or _last_index(entries, group_backup) < end:
+                after = _last_index(entries, group_backup)
+                reply = await read_log(self._dialer, addresses, after, 0.0, barrier=True)
                 entries += reply.entries
-                until, last = until or reply.applied_index, entries[-1].index if entries else last
+                end = end or reply.applied_index
 
         async with asyncio.TaskGroup() as reading:
             for gid, entries in logs.items():
@@ -360,13 +376,24 @@ class Backup:
         )
         for gid, group_backup in manifest.groups.items():
             group_backup.last = cutoffs[gid]
-            for batch in _batches([entry for entry in logs[gid] if entry.index <= group_backup.last]):
-                for command in filter(None, map(_command, batch)):
-                    if command[0] == commands.LEARN:
-                        raise _ConfigChanged("the configuration changed during the backup")
-                    if command[0] == commands.RAISE_LEVEL:
-                        self._level = max(self._level, command[1])
-                group_backup.log.append(await self._store_chunk(pb.LogChunk(entries=batch).SerializeToString()))
+            included = [entry for entry in logs[gid] if entry.index <= group_backup.last]
+            for batch in _batches(included):
+                self._inspect_commands(batch)
+                content = pb.LogChunk(entries=batch).SerializeToString()
+                group_backup.log.append(await self._store_chunk(content))
+
+    def _inspect_commands(self, entries: Sequence[pb.LoggedEntry]) -> None:
+        """Note a raise of the feature level. Raises _ConfigChanged if an entry changes the configuration."""
+        for entry in entries:
+            command = _command(entry)
+            if not command:
+                continue
+            kind = command[0]
+            if kind == commands.LEARN:
+                raise _ConfigChanged("the configuration changed during the backup")
+            if kind == commands.RAISE_LEVEL:
+                new_level = command[1]
+                self._level = max(self._level, new_level)
 
     async def _copy_and_confirm(self, gid: int, view: GroupView, group_backup: GroupBackup) -> None:
         """Copy a view, and compare it with the members' digests at the same entry. Raises BackupError."""
@@ -387,15 +414,16 @@ class Backup:
             replies = await polls.results(may_skip)
         finally:
             await polls.close()
-        digests, metadata = digester.shard_digests(), digester.remainder()
-        group_backup.ranges = [ShardDigest.of(*found) for found in zip(view.check.ranges, digests, strict=True)]
-        group_backup.rest_pairs, group_backup.rest_digest = metadata.pairs, metadata.value.hex()
-        written: dict[ShardRange | None, Digest] = dict(zip(view.check.ranges, digests, strict=True))
+        by_shard = list(zip(view.check.ranges, digester.shard_digests(), strict=True))
+        metadata = digester.remainder()  # This covers the group's own records, which belong to no shard.
+        group_backup.ranges = [ShardDigest.of(key_range, digest) for key_range, digest in by_shard]
+        group_backup.rest_pairs = metadata.pairs
+        group_backup.rest_digest = metadata.value.hex()
+        written: dict[ShardRange | None, Digest] = dict(by_shard)
         written[None] = metadata
-        self.confirmed[gid] = confirm(
-            gid, view.address, written, consistency_check.GroupCheck(gid, view.check, replies)
-        )
-        group_backup.replicas = self.confirmed[gid].replicas
+        confirmation = confirm(gid, view.address, written, GroupCheck(gid, view.check, replies))
+        self.confirmed[gid] = confirmation
+        group_backup.replicas = confirmation.replicas
 
     async def _copy(self, view: GroupView, group_backup: GroupBackup, digester: Digester) -> None:
         """Copy a view into chunks. The digest covers the written chunks, not the pairs that were read."""
@@ -412,9 +440,7 @@ class Backup:
         try:
             async for pairs in view.pages():
                 size = sum(len(key) + len(value) for key, value in pairs)
-                self._has_ttls |= bool(pairs) and pairs[-1][0] >= layout.expiry_key(b"")
-                if pairs and pairs[0][0] <= layout.LEVEL <= pairs[-1][0]:
-                    self._level = max(self._level, int.from_bytes(dict(pairs).get(layout.LEVEL, b""), "big"))
+                self._inspect_page(pairs)
                 group_backup.pairs += len(pairs)
                 group_backup.bytes += size
                 await self._throttle.take(size)
@@ -429,10 +455,24 @@ class Backup:
         finally:
             await cancel_and_wait(*waiting)
 
+    def _inspect_page(self, pairs: list[tuple[bytes, bytes]]) -> None:
+        """Note whether a page has TTLs or the group's feature level. These decide the manifest's format."""
+        if not pairs:
+            return
+        first_key, _ = pairs[0]
+        last_key, _ = pairs[-1]
+        # The TTL records sort after all other keys, so it is enough to look at the last one.
+        if last_key >= layout.expiry_key(b""):
+            self._has_ttls = True
+        if first_key <= layout.LEVEL <= last_key:
+            stored_level = dict(pairs).get(layout.LEVEL, b"")
+            self._level = max(self._level, int.from_bytes(stored_level, "big"))
+
     async def _store_chunk(self, content: bytes) -> str:
         async with self._uploads:
             digest, stored = await asyncio.to_thread(self._store.pack, content)
-            name, size = chunk_name(digest), len(stored) + self._store.overhead_bytes
+            name = chunk_name(digest)
+            size = len(stored) + self._store.overhead_bytes
             if self._chunk_sizes.get(name) == size:
                 self._reused.add(name)
                 self.progress.reused += 1
@@ -444,12 +484,28 @@ class Backup:
         return digest
 
 
-def _entry(logged: pb.LoggedEntry) -> Entry:
-    return Entry(logged.index, logged.term, EntryKind(logged.kind), logged.data)
+def _reasons_to_wait(overview: Overview) -> list[str]:
+    """Why a backup cannot begin yet. The list is empty if it can."""
+    reasons = []
+    serving, total = overview.served_counts()
+    if serving < total:
+        reasons.append(f"{total - serving} of {total} shards do not serve")
+    reasons += unwritable_groups(overview).values()
+    for gid in sorted(overview.config.groups):
+        leader = overview.leader(gid)
+        if leader and leader.config_num < overview.config.num:
+            reasons.append(f"group {gid} has not learned configuration {overview.config.num}")
+    return reasons
 
 
 def _command(logged: pb.LoggedEntry) -> bytes:
-    return unstamp(_entry(logged))[1]
+    _, command = unstamp(Entry(logged.index, logged.term, EntryKind(logged.kind), logged.data))
+    return command
+
+
+def _last_index(entries: Sequence[pb.LoggedEntry], group_backup: GroupBackup) -> int:
+    """The index of the last of these entries after a view, or that of the view if there are none."""
+    return entries[-1].index if entries else group_backup.index
 
 
 def _batches(entries: Sequence[pb.LoggedEntry]) -> Iterator[list[pb.LoggedEntry]]:
@@ -505,18 +561,21 @@ def confirm(gid: int, source: str, written: Digests, check: GroupCheck) -> Confi
     same = sorted(address for address, digests in by_replica.items() if digests == written)
     others = {address: digests for address, digests in by_replica.items() if digests != written}
     if not others:
-        return Confirmation(same, unconfirmed_reason=_unconfirmed_reason(check) if len(same) == 1 else "")
+        is_alone = len(same) == 1
+        return Confirmation(same, unconfirmed_reason=_unconfirmed_reason(check) if is_alone else "")
     if 2 * len(same) > len(by_replica):
-        return Confirmation(
-            same, {at: _describe_difference(gid, at, digests, written) for at, digests in others.items()}
-        )
+        differing = {at: _describe_difference(gid, at, digests, written) for at, digests in others.items()}
+        return Confirmation(same, differing)
+
+    # The written data has no majority. If other data has one, another replica can give a correct backup.
     votes = Counter(tuple(digests.values()) for digests in by_replica.values())
-    ((majority, count),) = votes.most_common(1)
-    agreed = next(digests for digests in by_replica.values() if tuple(digests.values()) == majority)
+    ((most_common, count),) = votes.most_common(1)
     if 2 * count > len(by_replica) and count > 1:
+        agreed = next(digests for digests in by_replica.values() if tuple(digests.values()) == most_common)
         raise SourceDiffers(source, _describe_difference(gid, source, written, agreed))
+    address, digests = next(iter(others.items()))
     raise BackupError(
-        f"{_describe_difference(gid, *next(iter(others.items())), written)}: no majority of "
+        f"{_describe_difference(gid, address, digests, written)}: no majority of "
         f"{', '.join(sorted(by_replica))} agrees, so no backup was made; `shardkv admin check` shows more"
     )
 

@@ -180,7 +180,8 @@ class BackupKey:
             raise WrongKey(f"{where}: {name} is not encrypted: run the command without --key-file")
         if key_id != self.id:
             raise WrongKey(f"{where}: {name} is encrypted with key {key_id}; --key-file has key {self.id}")
-        header, nonce = sealed[:HEADER_BYTES], sealed[HEADER_BYTES : HEADER_BYTES + NONCE_BYTES]
+        header = sealed[:HEADER_BYTES]
+        nonce = sealed[HEADER_BYTES : HEADER_BYTES + NONCE_BYTES]
         try:
             return self._cipher.decrypt(nonce, sealed[HEADER_BYTES + NONCE_BYTES :], header + name.encode())
         except InvalidTag:
@@ -239,17 +240,19 @@ def read_key_file(path: Path) -> BackupKey:
         entries = read_entries(path)
     except UnreadableText as error:
         raise BackupError(str(error)) from None
-    match = KEY_LINE.fullmatch(entries[0][1]) if len(entries) == 1 else None
+    lines = [line for _, line in entries]
+    match = KEY_LINE.fullmatch(lines[0]) if len(lines) == 1 else None
     if match is None:
         has = "" if entries else ": it is empty"
         raise BackupError(f"{path} is not a backup key{has}. `shardkv backup key FILE` creates one")
-    if match[1] != "1":
+    key_format, digits = match[1], match[2]
+    if key_format != "1":
         raise BackupError(
-            f"{path} is a backup key of format {match[1]}, but this version of shardkv reads only format 1"
+            f"{path} is a backup key of format {key_format}, but this version of shardkv reads only format 1"
         )
-    if len(match[2]) != 2 * KEY_BYTES:
-        raise BackupError(f"{path} is not a backup key: it has {len(match[2])} digits, not {2 * KEY_BYTES}")
-    return BackupKey(bytes.fromhex(match[2]))
+    if len(digits) != 2 * KEY_BYTES:
+        raise BackupError(f"{path} is not a backup key: it has {len(digits)} digits, not {2 * KEY_BYTES}")
+    return BackupKey(bytes.fromhex(digits))
 
 
 def _derive_key(secret: bytes, purpose: bytes, size: int) -> bytes:

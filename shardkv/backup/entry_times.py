@@ -1,23 +1,34 @@
 """Estimates the wall time at which each log entry was written, rejecting outliers from wrong clocks.
 
 Each entry has the group's time, which is monotonic and runs at the right speed, and the leader's wall clock,
-which may be wrong (`raft/protocol/clock.py`). Their difference, the *offset*, reveals wrong clocks. A sliding
-median filter removes single wrong entries of a leader. That leaves *plateaus*: sequences of one leader's
-entries with about the same offset. An offset may rise permanently, because the group's time stands still while
-there is no leader. So dynamic programming finds the longest chain of plateaus with the fewest changes. A
-plateau outside that chain has a wrong wall clock, and only the group's time counts for its entries.
+which may be wrong (`raft/protocol/clock.py`). Such a pair is a *sample*. Its *offset*, the wall clock minus the
+group's time, reveals wrong clocks. The estimate has four steps:
+
+1. A sliding median filter over the offsets removes single wrong entries of a leader.
+2. That leaves *plateaus*: sequences of one leader's entries with about the same offset.
+3. An offset may rise permanently, because the group's time stands still while there is no leader. So dynamic
+   programming finds the longest chain of plateaus with the fewest changes. A plateau outside that chain has a
+   wrong wall clock, and gets the offset of a neighbour in the chain.
+4. An entry's estimate is the group's time plus that offset. If its wall clock agrees with the estimate within
+   `TOLERANCE_MS`, or with the wall clock of an adjacent entry which does, the wall clock is used instead.
+
+For example, here the second leader's clock is an hour ahead, and a minute without a leader precedes the fourth:
+
+    term               1       2     3      4
+    offset             0  3600 s     0   60 s
+    in the best chain  yes    no   yes    yes
+    estimated offset   0       0     0   60 s
 
 After such an outage, the offset falls again: slowly, as the leader slews the group's time, or in a *jump*, when
 a client confirms the leader's wall clock. Neither is a wrong clock. If it were taken for one, the later entries
 would be dated too late by the length of the outage, and a restore of the latest time would lack them.
 
-If an entry's wall clock agrees with the estimate within `TOLERANCE_MS`, or with that of an adjacent entry which
-does, the wall clock is used. This module does no I/O.
-
 Limitations: a new leader whose clock is ahead looks like an outage of the group, until a later leader or the
 archive's watermark contradicts it. Conversely, an outage looks like such a leader if only one leader follows it
 before the next one's first entry jumps. That leader's entries are then dated too early, but none is lost.
 If a leader whose clock is ahead does outvote the watermark, a restore of the latest time lacks its last writes.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,6 +37,7 @@ from array import array
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Index, Term
@@ -40,27 +52,39 @@ CHANGE_COST = 0.6
 # An anchor scores more, because several clocks agree on it. Otherwise a leader whose clock is ahead would
 # outvote the watermark with the two plateaus around a jump, which together score 2 - CHANGE_COST.
 ANCHOR_SCORE = 1.5
+ANCHOR_INDEX = 0  # An anchor is a sample without an entry. No entry has this index.
 
 
 @dataclass(slots=True)
 class _Plateau:
     """Consecutive samples of one leader with about the same offset."""
 
-    first: int  # `first` and `last` are positions of samples.
+    first: int  # `first` and `last` are positions of samples, and both belong to the plateau.
     last: int
     term: Term
-    score: float = 1.0
-    entries: int = 0  # This counts the entries in the best chain that ends here.
-    previous: int = -1  # The index of the previous plateau in the best chain that ends here.
+
+
+class _Chain(NamedTuple):
+    """The best sequence of plateaus that ends with a given one, if all of them have correct clocks."""
+
+    score: float
+    samples: int  # Of two chains with the same score, the one with more samples is better.
+    previous: int | None  # The number of the last plateau but one, or None if the chain has only one.
 
 
 class EntryTimes:
-    """Estimates when each entry was written, from timestamps that are added in log order."""
+    """Estimates when each entry was written, from timestamps that are added in log order.
+
+    The samples are stored in four parallel arrays, because a log may have millions. A *position* is an index
+    into these arrays, whereas an *index* is always that of a log entry.
+    """
 
     def __init__(self) -> None:
-        self._index, self._term = array("q"), array("q")
-        self._clock, self._wall = array("q"), array("q")
-        self._anchors = 0
+        self._index = array("q")
+        self._term = array("q")
+        self._clock = array("q")  # The group's time in ms.
+        self._wall = array("q")  # The leader's wall clock in ms.
+        self._anchors = 0  # This counts the anchors, to give each a term of its own.
         self._cached_times: array[int] | None = None
 
     def add(self, index: Index, term: Term, clock_ms: int, wall_ms: int) -> None:
@@ -77,13 +101,14 @@ class EntryTimes:
         It comes from other clocks than the leader's, and counts somewhat more than one leader.
         """
         self._anchors += 1
-        self.add(0, -self._anchors, clock_ms, wall_ms)
+        # No other sample has this negative term, so the anchor forms a plateau by itself.
+        self.add(ANCHOR_INDEX, -self._anchors, clock_ms, wall_ms)
 
     def last_entry_at(self, until_ms: int) -> Index:
         """The last entry that was written at or before `until_ms`, or 0 if there is none."""
         times = self._times()
-        for position in range(len(times) - 1, -1, -1):
-            if self._index[position] and times[position] <= until_ms:
+        for position in reversed(range(len(times))):
+            if self._index[position] != ANCHOR_INDEX and times[position] <= until_ms:
                 return self._index[position]
         return 0
 
@@ -93,10 +118,12 @@ class EntryTimes:
 
     def last_ms(self) -> int:
         """When the newest entry was written, or 0 if there is none."""
-        return max((at_ms for index, at_ms in zip(self._index, self._times(), strict=True) if index), default=0)
+        samples = zip(self._index, self._times(), strict=True)
+        return max((at_ms for index, at_ms in samples if index != ANCHOR_INDEX), default=0)
 
     def time_of(self, index: Index) -> int:
-        return self._times()[self._index.index(index)]
+        position = self._index.index(index)
+        return self._times()[position]
 
     # ---- Estimation
 
@@ -115,11 +142,15 @@ class EntryTimes:
         return self._wall[position] - self._clock[position]
 
     def _estimated_offsets(self) -> array[int]:
+        """The offset that each sample would have with a correct wall clock (steps 1 to 3)."""
         offsets = array("q")
         for start, end in self._runs():
-            offsets.extend(_medians([self._offset(position) for position in range(start, end)]))
-        for start, end, offset in self._outliers(self._plateaus(offsets), offsets):
-            offsets[start : end + 1] = array("q", [offset]) * (end + 1 - start)
+            raw_offsets = [self._offset(position) for position in range(start, end)]
+            offsets.extend(_medians(raw_offsets))
+        plateaus = self._plateaus(offsets)
+        if plateaus:
+            best_chain = self._best_chain(plateaus, offsets)
+            self._correct_outliers(plateaus, best_chain, offsets)
         return offsets
 
     def _correct_wall_clocks(self, offsets: array[int]) -> bytearray:
@@ -149,9 +180,12 @@ class EntryTimes:
         for start, end in self._terms():
             for position in range(start + 1, end):
                 # A return to the run's first offset is no jump: it follows an entry whose clock was ahead.
-                fall = min(self._offset(start), self._offset(position - 1)) - self._offset(position)
+                offset_before = min(self._offset(start), self._offset(position - 1))
+                offset = self._offset(position)
+                has_fallen = offset_before - offset > TOLERANCE_MS
+                # A jump moves only the group's time. If the wall clock goes back, it was set.
                 wall_continues = self._wall[position] >= self._wall[position - 1]
-                if fall > TOLERANCE_MS and wall_continues and _can_follow_jump(self._offset(position)):
+                if has_fallen and wall_continues and _can_follow_jump(offset):
                     yield start, position
                     start = position
             yield start, end
@@ -169,75 +203,95 @@ class EntryTimes:
         return TOLERANCE_MS + SLEW * max(0, self._clock[other] - self._clock[one])
 
     def _plateaus(self, offsets: array[int]) -> list[_Plateau]:
+        """Divide the samples at each change of leader, and wherever the offset changes too much."""
         plateaus: list[_Plateau] = []
         for start, end in self._terms():
-            plateaus.append(_Plateau(start, start, self._term[start]))
-            for n in range(start + 1, end):
-                if abs(offsets[n] - offsets[n - 1]) > self._slack_ms(n - 1, n):
-                    plateaus.append(_Plateau(n, n, self._term[start]))
-                plateaus[-1].last = n
+            term = self._term[start]
+            plateaus.append(_Plateau(start, start, term))
+            for position in range(start + 1, end):
+                change = abs(offsets[position] - offsets[position - 1])
+                if change > self._slack_ms(position - 1, position):
+                    plateaus.append(_Plateau(position, position, term))
+                plateaus[-1].last = position
         return plateaus
 
-    def _outliers(self, plateaus: list[_Plateau], offsets: array[int]) -> Iterator[tuple[int, int, int]]:
-        """The plateaus outside the best chain: (first position, last position, correct offset)."""
-        for n, plateau in enumerate(plateaus):
-            size = plateau.entries = plateau.last - plateau.first + 1
-            own_score = plateau.score = 1.0 if self._index[plateau.first] else ANCHOR_SCORE
-            for k in range(max(0, n - MAX_LOOKBACK), n):
-                cost = self._cost(plateaus[k], plateau, k == n - 1, offsets)
+    def _best_chain(self, plateaus: list[_Plateau], offsets: array[int]) -> list[int]:
+        """The numbers of the plateaus whose wall clocks count as correct, in ascending order."""
+        # `chains[n]` is the best chain that ends with plateau n: that plateau alone, or after an earlier chain.
+        chains: list[_Chain] = []
+        for number, plateau in enumerate(plateaus):
+            own_score = ANCHOR_SCORE if self._index[plateau.first] == ANCHOR_INDEX else 1.0
+            own_samples = plateau.last - plateau.first + 1
+            best = _Chain(own_score, own_samples, previous=None)
+            for earlier in range(max(0, number - MAX_LOOKBACK), number):
+                is_adjacent = earlier == number - 1
+                cost = self._cost(plateaus[earlier], plateau, is_adjacent, offsets)
                 if cost is None:
                     continue
-                chain = plateaus[k].score + own_score - cost, plateaus[k].entries + size
-                if chain > (plateau.score, plateau.entries):
-                    plateau.score, plateau.entries = chain
-                    plateau.previous = k
-        if not plateaus:
-            return
-        at = max(range(len(plateaus)), key=lambda n: (plateaus[n].score, plateaus[n].entries, n))
-        best_chain: set[int] = set()
-        while at >= 0:
-            best_chain.add(at)
-            at = plateaus[at].previous
-        chain_order = sorted(best_chain)
-        offset = offsets[plateaus[chain_order[0]].first]
-        for n, plateau in enumerate(plateaus):
-            if n in best_chain or self._has_caught_up(plateau, offset, offsets):
-                offset = offsets[plateau.last]
-                continue
-            following = bisect_left(chain_order, n)
-            if following < len(chain_order):
-                next_correct = plateaus[chain_order[following]].first
-                next_ms = self._clock[next_correct] + offsets[next_correct]
-                if self._clock[plateau.last] + offset > next_ms + TOLERANCE_MS:
-                    offset = offsets[next_correct]  # The earlier offset is from before a jump.
-            yield plateau.first, plateau.last, offset
+                score = chains[earlier].score + own_score - cost
+                samples = chains[earlier].samples + own_samples
+                if (score, samples) > (best.score, best.samples):
+                    best = _Chain(score, samples, previous=earlier)
+            chains.append(best)
 
-    def _has_caught_up(self, plateau: _Plateau, lag_ms: int, offsets: array[int]) -> bool:
-        """Whether the plateau follows a jump that has ended the lag.
+        # Of equally good chains, the one that ends last wins. Follow it back to its start.
+        last = max(range(len(chains)), key=lambda n: (chains[n].score, chains[n].samples, n))
+        backwards = [last]
+        previous = chains[last].previous
+        while previous is not None:
+            backwards.append(previous)
+            previous = chains[previous].previous
+        return backwards[::-1]
+
+    def _correct_outliers(self, plateaus: list[_Plateau], best_chain: list[int], offsets: array[int]) -> None:
+        """Overwrite the offsets of the plateaus with wrong clocks, normally by the last correct offset."""
+        in_chain = set(best_chain)
+        # Outliers at the very start have no correct plateau before them, so they use the first one.
+        correct_offset = offsets[plateaus[best_chain[0]].first]
+        for number, plateau in enumerate(plateaus):
+            if number in in_chain or self._has_caught_up(plateau, correct_offset, offsets):
+                correct_offset = offsets[plateau.last]
+                continue
+            following = bisect_left(best_chain, number)
+            if following < len(best_chain):
+                next_correct = plateaus[best_chain[following]].first
+                next_correct_ms = self._clock[next_correct] + offsets[next_correct]
+                estimated_end_ms = self._clock[plateau.last] + correct_offset
+                # An offset that dates the outlier after the next correct sample is from before a jump.
+                if estimated_end_ms > next_correct_ms + TOLERANCE_MS:
+                    correct_offset = offsets[next_correct]
+            samples = plateau.last - plateau.first + 1
+            offsets[plateau.first : plateau.last + 1] = array("q", [correct_offset]) * samples
+
+    def _has_caught_up(self, plateau: _Plateau, offset_before: int, offsets: array[int]) -> bool:
+        """Whether the plateau follows a jump, with which the group's time has caught up with the wall clock.
 
         Between two outages of about the same length, such a plateau is outside the best chain.
         """
         first = plateau.first
         wall_continues = first > 0 and self._wall[first] >= self._wall[first - 1]
-        return wall_continues and abs(offsets[first]) <= TOLERANCE_MS < lag_ms
+        was_behind = offset_before > TOLERANCE_MS
+        is_on_time = abs(offsets[first]) <= TOLERANCE_MS
+        return wall_continues and was_behind and is_on_time
 
-    def _cost(self, one: _Plateau, other: _Plateau, adjacent: bool, offsets: array[int]) -> float | None:
+    def _cost(self, earlier: _Plateau, later: _Plateau, is_adjacent: bool, offsets: array[int]) -> float | None:
         """The cost of assuming that both plateaus are correct. None if that is impossible."""
-        change = offsets[other.first] - offsets[one.last]
+        change = offsets[later.first] - offsets[earlier.last]
         if abs(change) <= TOLERANCE_MS:
             return 0.0
-        if change < 0:
-            # Within a term, the group's time may have jumped forward while the wall clock ran normally.
-            estimate_continues = self._clock[other.first] + change >= self._clock[one.last] - TOLERANCE_MS
-            # During slewing, a run's median is below its first offset, so the samples themselves count too.
-            wall_continues = estimate_continues or self._wall[other.first] >= self._wall[one.last]
-            if adjacent and one.term == other.term and wall_continues:
-                return 0.0
-            # A later leader's first entry may have jumped too. But the earlier one may as well have been ahead.
-            may_have_jumped = wall_continues and _can_follow_jump(offsets[other.first])
-            if -change > self._slack_ms(one.last, other.first) and not may_have_jumped:
-                return None
-        return CHANGE_COST
+        if change > 0:
+            return CHANGE_COST  # An outage explains any rise.
+
+        # The offset has fallen. A jump explains that only if the wall clock has not gone back meanwhile.
+        estimate_continues = self._clock[later.first] + change >= self._clock[earlier.last] - TOLERANCE_MS
+        # During slewing, a run's median is below its first offset, so the samples themselves count too.
+        wall_continues = estimate_continues or self._wall[later.first] >= self._wall[earlier.last]
+        if is_adjacent and earlier.term == later.term and wall_continues:
+            return 0.0  # The group's time has jumped, while one leader's wall clock ran normally.
+        # A later leader's first entry may have jumped too. But the earlier one may as well have been ahead.
+        may_have_jumped = wall_continues and _can_follow_jump(offsets[later.first])
+        may_have_slewed = -change <= self._slack_ms(earlier.last, later.first)
+        return CHANGE_COST if may_have_jumped or may_have_slewed else None
 
 
 def _can_follow_jump(offset: int) -> bool:
@@ -251,10 +305,14 @@ def _medians(offsets: list[int]) -> list[int]:
     Near the ends, the first or the last full window is used.
     """
     width = min(MEDIAN_WINDOW, len(offsets))
+    middle = width // 2
     window = sorted(offsets[:width])
-    medians = [window[width // 2]] * (width // 2 + 1)
-    for n in range(width, len(offsets)):
-        window.pop(bisect_left(window, offsets[n - width]))
-        insort(window, offsets[n])
-        medians.append(window[width // 2])
-    return medians + [window[width // 2]] * (len(offsets) - len(medians))
+    # The first window serves all positions up to its own middle.
+    medians = [window[middle]] * (middle + 1)
+    for entering in range(width, len(offsets)):
+        leaving = entering - width
+        window.pop(bisect_left(window, offsets[leaving]))
+        insort(window, offsets[entering])
+        medians.append(window[middle])
+    remaining = len(offsets) - len(medians)
+    return medians + [window[middle]] * remaining

@@ -162,10 +162,11 @@ class GcLock:
     """The lease that lets one deletion remove objects that no backup needs. `acquire_gc_lock` returns it."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._run = store, secrets.token_hex(8)
+        self._store = store
+        self._run = secrets.token_hex(8)  # This tells our values of the lock object from those of other runs.
         self._renewals = 0
-        self._renewed_at = 0.0
-        self.value = b""
+        self._renewed_at = 0.0  # The time of the last renewal, by the event loop's clock.
+        self.value = b""  # The content of the lock object while this run holds it.
         # While the store has no space for the lock, these are the manifests that existed at the start.
         self._unlocked_manifests: set[str] | None = None
 
@@ -210,7 +211,7 @@ class GcLock:
                 self._unlocked_manifests = None
         # A backup writes its manifest before it removes its flag, so this order cannot miss both.
         is_running = await _is_any_pending(self._store, remove_old=False)
-        if is_running or await self._list_manifests() - known_manifests:
+        if is_running or not known_manifests.issuperset(await self._list_manifests()):
             raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
 
     async def _list_manifests(self) -> set[str]:

@@ -76,13 +76,14 @@ class Holds:
         """Update the records, and return the ids of the held ones among `backups`. Raises BackupError."""
         stored = await _read_records(self._store)
         by_name = {f"holds/{incident.name}.json": incident for incident in incidents}
-        if by_name.keys() - self._ends_at.keys():
-            self._intact.clear()
+        has_new_incident = any(name not in self._ends_at for name in by_name)
+        if has_new_incident:
+            self._intact.clear()  # A backup may have become corrupt since it was read for an earlier one.
         # A hold outlasts the evidence of its incident, which may be in a backup that has been pruned since.
         ids = {backup.id for backup in backups}
-        names = by_name.keys() | {name for name, hold in stored.items() if hold.backup in ids}
+        own_records = {name for name, hold in stored.items() if hold.backup in ids}
         held = set()
-        for name in sorted(names):
+        for name in sorted(by_name.keys() | own_records):
             before = stored.get(name) or Hold("", by_name[name].reason, HOLD_SECONDS)
             hold = replace(before, seconds_left=self._count_down(name, before.seconds_left))
             if hold.seconds_left:

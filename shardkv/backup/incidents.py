@@ -47,8 +47,10 @@ async def find_incidents(
     for join in joins:
         joins_of.setdefault(ArchivedGroup(join.gid, f"{join.incarnation:016x}"), []).append(join)
     incidents = []
-    for group in sorted({*backed_up, *joins_of, *(series.first_series for series in archived_terms)}):
-        gid, with_group, own_joins = group.gid, backed_up.get(group, []), joins_of.get(group, [])
+    archived_groups = {series.first_series for series in archived_terms}
+    for group in sorted({*backed_up, *joins_of, *archived_groups}):
+        with_group = backed_up.get(group, [])
+        own_joins = joins_of.get(group, [])
         # A backup from before the group joined restores its keys too, together with the archive.
         if with_group:
             before_join = backups[: backups.index(with_group[0])]
@@ -57,20 +59,40 @@ async def find_incidents(
             before_join = [backup for backup in backups if backup.config_num < joined]
         else:
             before_join = await _before_end_of_archive(store, backups, group)
-
-        terms = [backup.groups[gid].term for backup in with_group]
-        terms += [term for series, term in archived_terms.items() if series.first_series == group]
-        for number in range(1, count_recoveries(max(terms, default=0)) + 1):
-            earlier = [backup for backup in with_group if count_recoveries(backup.groups[gid].term) < number]
-            reason = f"group {gid} was recovered"
-            incidents.append(Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier]))
+        own_terms = [term for series, term in archived_terms.items() if series.first_series == group]
+        incidents += _recoveries(group, before_join, with_group, own_terms)
         if not own_joins or any(join.lost for join in own_joins):
-            reason = f"group {gid} was lost" if own_joins else f"group {gid} was lost, or had left"
-            # Recovered controllers may lack the join of a healthy group for a while. With the backup in the
-            # name, that does not use up the hold for a later, real loss.
-            name = f"{group}-loss-after-{with_group[-1].id}" if with_group else f"{group}-loss"
-            incidents.append(Incident(name, reason, [*before_join, *with_group]))
+            incidents.append(_loss(group, before_join, with_group, is_certain=bool(own_joins)))
     return [incident for incident in incidents if incident.earlier]
+
+
+def _recoveries(
+    group: ArchivedGroup,
+    before_join: Sequence[Manifest],
+    with_group: Sequence[Manifest],
+    archived_terms: Sequence[Term],
+) -> list[Incident]:
+    """One incident for each recovery that the group's highest known term shows."""
+    gid = group.gid
+    backed_up_terms = [backup.groups[gid].term for backup in with_group]
+    highest_term = max([*backed_up_terms, *archived_terms], default=0)
+    incidents = []
+    for number in range(1, count_recoveries(highest_term) + 1):
+        earlier = [backup for backup in with_group if count_recoveries(backup.groups[gid].term) < number]
+        reason = f"group {gid} was recovered"
+        incidents.append(Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier]))
+    return incidents
+
+
+def _loss(
+    group: ArchivedGroup, before_join: Sequence[Manifest], with_group: Sequence[Manifest], is_certain: bool
+) -> Incident:
+    """The loss of a group. It is not certain if the controllers have only forgotten the group."""
+    reason = f"group {group.gid} was lost" if is_certain else f"group {group.gid} was lost, or had left"
+    # Recovered controllers may lack the join of a healthy group for a while. With the backup in the name, that
+    # does not use up the hold for a later, real loss.
+    name = f"{group}-loss-after-{with_group[-1].id}" if with_group else f"{group}-loss"
+    return Incident(name, reason, [*before_join, *with_group])
 
 
 async def _before_end_of_archive(

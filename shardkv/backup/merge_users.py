@@ -17,33 +17,41 @@ async def merge_users(
     controller: ControllerClient, state: bytes, who: Login | Operator | None, timeout: float
 ) -> tuple[str, str]:
     """The arguments, results and errors are those of `ControllerClient.import_state`."""
-    saved, own = _accounts(state), _accounts(await controller.export_state(who, timeout))
-    rejected = list[str]()
+    saved = _accounts(state)
+    own = _accounts(await controller.export_state(who, timeout))
+    warnings: list[str] = []
 
     async def add(what: str, request: pb.AdminRequest) -> bool:
         try:
             await controller.admin(request, timeout)
         except AdminRefused as error:
-            rejected.append(f"{what} was not added: {error}")
+            warnings.append(f"{what} was not added: {error}")
             return False
         return True
 
-    names, users, quotas = {user.name for user in own.users}, 0, 0
+    own_names = {user.name for user in own.users}
+    added_users = 0
     for user in saved.users:
-        if user.name not in names:
-            change = pb.SetUser(name=user.name, create=True, role=user.role, prefixes=user.prefixes)
-            change.verifier = user.verifier and sealed_verifier(user.verifier, who)
-            users += await add(f"user {user.name!r}", pb.AdminRequest(set_user=change))
-    limited = {(quota.user, quota.prefix) for quota in own.quotas}
+        if user.name in own_names:
+            continue
+        change = pb.SetUser(name=user.name, create=True, role=user.role, prefixes=user.prefixes)
+        if user.verifier:  # A user without one logs in with a certificate.
+            change.verifier = sealed_verifier(user.verifier, who)
+        if await add(f"user {user.name!r}", pb.AdminRequest(set_user=change)):
+            added_users += 1
+
+    already_limited = {(quota.user, quota.prefix) for quota in own.quotas}
+    added_quotas = 0
     for quota in saved.quotas:
-        if (quota.user, quota.prefix) not in limited:
-            what = f"the quota of {quota.user or quota.prefix!r}"
-            quotas += await add(what, pb.AdminRequest(set_quota=quota))
-    left = list(rejected)
+        if (quota.user, quota.prefix) in already_limited:
+            continue
+        if await add(f"the quota of {quota.user or quota.prefix!r}", pb.AdminRequest(set_quota=quota)):
+            added_quotas += 1
+
     if saved.enabled and not own.enabled:
-        left.append("access control was on, and is OFF here: run `shardkv admin access enable`")
-    done = f"added {plural(users, 'user')} and {plural(quotas, 'quota')}; existing users are unchanged"
-    return done, "; ".join(left)
+        warnings.append("access control was on, and is OFF here: run `shardkv admin access enable`")
+    added = f"{plural(added_users, 'user')} and {plural(added_quotas, 'quota')}"
+    return f"added {added}; existing users are unchanged", "; ".join(warnings)
 
 
 def _accounts(state: bytes) -> pb.Accounts:

@@ -137,14 +137,17 @@ def cause_of(error: Exception) -> str:
     first = text.splitlines()[0]
     where = re.search(r"https?://[^/\s]+", first)
     at = f"{where[0]}: " if where else ""
-    if found := re.search(r"InvalidCertificate\(\s*(\w+)", text):
+    bad_certificate = re.search(r"InvalidCertificate\(\s*(\w+)", text)
+    if bad_certificate:
         return (
-            f"{at}the server's certificate is not trusted ({found[1]}): "
+            f"{at}the server's certificate is not trusted ({bad_certificate[1]}): "
             "SSL_CERT_FILE can name a file with its authority's certificate"
         )
-    if messages := re.findall(r'(?:message|error): "([^"]+)"', text):
+    messages = re.findall(r'(?:message|error): "([^"]+)"', text)
+    if messages:
         return at + messages[-1]
-    if s3_message := re.search(r"<Message>([^<]+)", text):  # S3's XML error document has this element.
+    s3_message = re.search(r"<Message>([^<]+)", text)  # S3's XML error document has this element.
+    if s3_message:
         return at + s3_message[1]
     if "TimedOut" in text:
         return f"{at}no reply in time"

@@ -8,14 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from shardkv.backup.archive import (
-    ArchivedGroup,
-    History,
-    Segment,
-    Series,
-    read_series,
-    wall_ms_of,
-)
+from shardkv.backup.archive import ArchivedGroup, Segment, Series, read_series, wall_ms_of
+from shardkv.backup.archive_history import History
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
 from shardkv.backup.store import Store
 
@@ -37,13 +31,18 @@ class RecoveryWindows:
         }
         if not group_backups.keys() <= archived.keys():
             return None
-        ends, ends_of_departed = list[int](), list[int]()
+        ends: list[int] = []
+        ends_of_departed: list[int] = []
         for group, all_series in archived.items():
             watermark = all_series[-1].watermark
             if group not in group_backups and watermark is not None and watermark.time_ms < manifest.time_ms:
                 continue  # The group had left before the backup, or is of another cluster with this name.
             end_ms = await self._checked_end_ms(all_series, group_backups.get(group))
-            (ends_of_departed if watermark is not None and watermark.has_left else ends).append(end_ms)
+            if watermark is not None and watermark.has_left:
+                ends_of_departed.append(end_ms)
+            else:
+                ends.append(end_ms)
+        # The archive of a departed group never advances, so it limits the window only if no group remains.
         until_ms = min(ends or ends_of_departed, default=0)
         return until_ms if manifest.time_ms < until_ms <= MAX_TIME_MS else None
 
@@ -88,37 +87,48 @@ class RecoveryWindows:
     async def _group_end_ms(self, all_series: Sequence[Series], group_backup: GroupBackup | None) -> int:
         """The time up to which a group's log continues the backup without a gap, or 0. Raises Damaged."""
         after = group_backup.last if group_backup is not None else 0
-        older = [segment for series in all_series for segment in series.segments]
-        for series in reversed(all_series):
-            group, of_series, watermark = series.group, series.segments, series.watermark
-            del older[len(older) - len(of_series) :]
-            # A series shares the entries before its first segment with the previous series.
-            shared = [segment for segment in older if of_series and segment.last < of_series[0].first]
-            log = sorted([*shared, *of_series], key=lambda segment: segment.first)
-            if watermark is None or (
-                group.series and group_backup is not None and not await self._continues(log, group_backup)
-            ):
+        for number, series in reversed(list(enumerate(all_series))):
+            group, watermark = series.group, series.watermark
+            if watermark is None:
+                continue
+            log = _whole_log(series, all_series[:number])
+            is_after_fork = group.series > 0
+            if is_after_fork and group_backup is not None and not await self._continues(log, group_backup):
                 continue
             history = History(group, after, log, watermark)
             if history.missing_end is not None:
                 return 0
             if not history.gaps:
                 return watermark.time_ms
-            before_gap = [segment for segment in history.segments if segment.last < history.gaps[0][0]]
+            first_missing, _ = history.gaps[0]
+            before_gap = [segment for segment in history.segments if segment.last < first_missing]
             entries = await before_gap[-1].entries(self._store) if before_gap else ()
-            # A restore needs an entry that is later than its time, as proof that the gap is later too.
-            return next(filter(None, map(wall_ms_of, reversed(entries))), 1) - 1
+            # A restore needs an entry that is later than its time, as proof that the gap is later too. So the
+            # window ends just before the last entry with a timestamp.
+            for entry in reversed(entries):
+                wall_ms = wall_ms_of(entry)
+                if wall_ms:
+                    return wall_ms - 1
+            return 0
         return 0
 
     async def _continues(self, log: Sequence[Segment], group_backup: GroupBackup) -> bool:
         """Whether the backup is of this log, and not of one that `shardkv recover` has replaced."""
         for segment in log:
             if segment.first <= group_backup.index <= segment.last:
-                return (await segment.entries(self._store))[
-                    group_backup.index - segment.first
-                ].term == group_backup.term
+                entries = await segment.entries(self._store)
+                return entries[group_backup.index - segment.first].term == group_backup.term
         return False
 
     def _record_error(self, error: Damaged) -> None:
         if str(error) not in map(str, self.damaged):
             self.damaged.append(error)
+
+
+def _whole_log(series: Series, earlier: Sequence[Series]) -> list[Segment]:
+    """The segments of a series, after those that it shares with the earlier series of its group."""
+    if not series.segments:
+        return []
+    start = series.segments[0].first
+    shared = [segment for each in earlier for segment in each.segments if segment.last < start]
+    return sorted([*shared, *series.segments], key=lambda segment: segment.first)

@@ -79,7 +79,8 @@ def _convert_entry(entry: pb.LoggedEntry) -> pb.LoggedEntry:
     (clock_ms,) = OLD_STAMP.unpack_from(entry.data)
     command = entry.data[OLD_STAMP.size :]
     if command[0] == commands.FRAME:
-        head, frame = command[: commands.FRAME_HEADER.size], command[commands.FRAME_HEADER.size :]
+        head = command[: commands.FRAME_HEADER.size]
+        frame = command[commands.FRAME_HEADER.size :]
         magic, _, kind, sections, _, issued_ms = OLD_FRAME.unpack_from(frame)
         header = frames.FRAME.pack(magic, frames.FIRST_VERSION, kind, sections, 0, 0, issued_ms, 0)
         command = head + header + frame[OLD_FRAME.size :]
@@ -250,7 +251,8 @@ def accounts_of(cluster: Path) -> ctl.Accounts:
 
 def read_log(directory: Path) -> RecoveredLog:
     """The log of a stopped replica, without a torn write at its end. Raises Damaged."""
-    recovered, following = RecoveredLog(), None
+    recovered = RecoveredLog()
+    expected_number = None  # The batches are numbered consecutively, but may begin at any number.
     paths = sorted(directory.glob("wal-*.log"))
     for path in paths:
         data = path.read_bytes()
@@ -259,20 +261,25 @@ def read_log(directory: Path) -> RecoveredLog:
         magic, version, salt = SEGMENT.unpack_from(data)
         if (magic, version) != (SEGMENT_MAGIC, SEGMENT_VERSION):
             raise Damaged(f"{path} is not a log of shardkv 0.1")
-        offset, end = SEGMENT.size, len(data.rstrip(b"\0"))
+        offset = SEGMENT.size
+        end = len(data.rstrip(b"\0"))
         while offset < end:
             batch = _read_batch(data, offset, salt)
-            if batch is None and path == paths[-1] and data.find(MARKER, offset + 1) < 0:
-                break  # A torn write was never acknowledged, so it is ignored.
-            if batch is None or batch[0] != (following or batch[0]):
+            if batch is None:
+                has_later_batch = path != paths[-1] or data.find(MARKER, offset + 1) >= 0
+                if not has_later_batch:
+                    break  # A torn write was never acknowledged, so it is ignored.
                 raise Damaged(f"{path} is corrupt at byte {offset}")
-            following = batch[0] + 1
-            for record in _records(batch[1]):
+            number, body = batch
+            if expected_number is not None and number != expected_number:
+                raise Damaged(f"{path} is corrupt at byte {offset}")
+            expected_number = number + 1
+            for record in _records(body):
                 if isinstance(record, Entry):
                     recovered.replay_entry(record)
                 else:
                     recovered.replay_base(*record)
-            offset += BATCH_HEADER.size + len(batch[1])
+            offset += BATCH_HEADER.size + len(body)
     if recovered.gap:
         raise Damaged(f"{directory}: entries before {recovered.base_index + 1} are missing")
     return recovered

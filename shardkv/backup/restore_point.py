@@ -103,7 +103,10 @@ async def _latest_point(
     """The latest time that any of these backups reaches. Warns if later writes are archived, but unusable."""
     windows = RecoveryWindows(store)
     # An older backup reaches further than one whose last writes were lost in `shardkv recover`.
-    points = [RestorePoint(cluster, each, await windows.end_ms(each) or each.time_ms) for each in backups]
+    points = []
+    for manifest in backups:
+        archived_until_ms = await windows.end_ms(manifest)
+        points.append(RestorePoint(cluster, manifest, archived_until_ms or manifest.time_ms))
     latest = max(points, key=lambda point: (point.time_ms, point.manifest.time_ms))
     for error in windows.damaged:
         warn(str(error))

@@ -1,5 +1,4 @@
-"""Coordinates one run of a restore: it takes a restore lock on every shard, writes the data, and reopens the
-shards.
+"""Coordinates one run of a restore: it locks every shard, writes the data, and reopens the shards.
 
 The restore locks are in the groups' logs (`shardkv/state/restore_steps.py`). The lock of the first shard in key
 order arbitrates between runs: only the run that holds it may take the others. That run sends a heartbeat to it
@@ -115,8 +114,10 @@ class RestoreRun:
 
     def __init__(self, controller: ControllerClient, dialer: Dialer, name: str) -> None:
         self._controller, self._dialer = controller, dialer
-        self._name, self._run, self._generation = name, secrets.token_hex(8), 1
-        self._targets: dict[int, GroupClient] = {}
+        self._name = name  # Other runs show this in their errors.
+        self._run = secrets.token_hex(8)  # This identifies the run in its locks and chunks.
+        self._generation = 1  # A run can take over only the locks of a lower generation.
+        self._targets: dict[int, GroupClient] = {}  # There is one client for each group, by its number.
         self.shards: list[LockedShard] = []  # The locked shards, in key order.
         # This bounds the fencing tokens of the original cluster. It is 0 if its feature level allowed none.
         self.max_fencing_token = 0
@@ -149,6 +150,7 @@ class RestoreRun:
             config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
             for gid, group in sorted(config.groups.items()):
                 await _require_versions(self._target(gid, group.addresses))
+        # An empty position is both the start and the end of the key space, so the first round always runs.
         position = b""
         try:
             while not self.shards or position:
@@ -225,9 +227,7 @@ class RestoreRun:
             await self._raise_generation(reply.fence.generation)
 
     async def _raise_generation(self, generation: int) -> None:
-        """Raise this run's generation above `generation`. Only the holder of the first shard's lock may do
-        so.
-        """
+        """Raise this run's generation above `generation`. Only the holder of the first shard's lock may."""
         if generation < self._generation:
             return
         self._generation = generation + 1
@@ -248,23 +248,18 @@ class RestoreRun:
         return self._targets[gid]
 
     async def _list_locks(self, config: Config) -> list[tuple[GroupClient, pb.FencedShard]]:
-        """List all restore locks, including those at departed groups that keep shards because of such a
-        lock.
-        """
+        """List all restore locks, including those that keep a shard at a departed group."""
         present = [self._target(gid, group.addresses) for gid, group in sorted(config.groups.items())]
-        replies = dict(
-            zip(present, await asyncio.gather(*(target.list_locks() for target in present)), strict=True)
-        )
+        present_replies = await asyncio.gather(*(target.list_locks() for target in present))
+        replies = dict(zip(present, present_replies, strict=True))
         while True:  # A shard may be migrating through several groups.
             sources = {source.gid: source.addresses for reply in replies.values() for source in reply.givers}
-            departed = [
-                self._target(gid, sources[gid]) for gid in sorted(sources.keys() - {one.gid for one in replies})
-            ]
-            if not departed:
+            unlisted = sources.keys() - {target.gid for target in replies}
+            if not unlisted:
                 break
-            replies |= zip(
-                departed, await asyncio.gather(*map(_list_locks_if_reachable, departed)), strict=True
-            )
+            departed = [self._target(gid, sources[gid]) for gid in sorted(unlisted)]
+            departed_replies = await asyncio.gather(*map(_list_locks_if_reachable, departed))
+            replies.update(zip(departed, departed_replies, strict=True))
         return [(target, found) for target, reply in replies.items() for found in reply.fenced]
 
     # ---- Holding the locks
@@ -321,16 +316,18 @@ class _HasData(Exception):
 async def _require_versions(target: GroupClient) -> None:
     """Raise BackupError unless the group has versions. A new group gets some time to reach its first level."""
     deadline = asyncio.get_running_loop().time() + OPTIONS.migration_timeout_seconds
-    while (reply := await target.list_locks()).level < Feature.VERSIONS.level:
-        if reply.level or not reply.HasField("level") or asyncio.get_running_loop().time() > deadline:
+    while True:
+        reply = await target.list_locks()
+        if reply.level >= Feature.VERSIONS.level:
+            return
+        is_new_group = reply.HasField("level") and reply.level == 0  # An older release reports no level.
+        if not is_new_group or asyncio.get_running_loop().time() > deadline:
             raise BackupError(f"the backup cannot be restored to {target}: {NO_VERSIONS_REASON}")
         await asyncio.sleep(OPTIONS.retry_seconds)
 
 
 async def _list_locks_if_reachable(departed: GroupClient) -> Reply:
-    """List the restore locks of a departed group. An unreachable one counts as having none, as it may be
-    gone.
-    """
+    """List the restore locks of a departed group. An unreachable one may be gone, and counts as having none."""
     try:
         async with asyncio.timeout(OPTIONS.departed_timeout_seconds):
             return await departed.list_locks()
@@ -421,10 +418,13 @@ def chunks_of(pairs: Iterable[Pair]) -> Iterator[Page]:  # Hot path: runs per pa
 
 def _take_table(pages: Iterator[Page]) -> tuple[list[Page], bool]:
     """Take the pages for one table. Also returns whether they fill it."""
-    taken, pairs, size = list[Page](), 0, 0
+    taken: list[Page] = []
+    pairs = size = 0
     for page in pages:
+        page_pairs, page_size = page
         taken.append(page)
-        pairs, size = pairs + len(page[0]), size + page[1]
+        pairs += len(page_pairs)
+        size += page_size
         if size >= OPTIONS.table_bytes or pairs >= OPTIONS.table_pairs:
             return taken, True
     return taken, False
@@ -465,7 +465,8 @@ async def _table_chunk(pages: list[Page]) -> Chunk:
             writer.add(dict(pairs))
         table = writer.finish()
     assert table is not None, "no page is empty"
-    count, size = sum(len(pairs) for pairs, _ in pages), sum(size for _, size in pages)
+    count = sum(len(pairs) for pairs, _ in pages)
+    size = sum(size for _, size in pages)
     headers = sum(_count_headers(pairs) for pairs, _ in pages)
     return Chunk(pb.RestoreChunk(table=table_to_pb(table)), count, size, headers, table.data, len(pages))
 
@@ -508,9 +509,8 @@ class Installer:
                     await self._throttle.take(chunk.size)
                     slots = table_slots if chunk.table_data else page_slots
                     await slots.acquire()
-                    if previous is not None and (
-                        locked.is_out_of_order or (follows_table and not chunk.table_data)
-                    ):
+                    is_first_page_after_tables = follows_table and not chunk.table_data
+                    if previous is not None and (locked.is_out_of_order or is_first_page_after_tables):
                         # This chunk would be too far ahead of the tables that have yet to be installed.
                         await previous
                         locked.is_out_of_order = False
@@ -528,7 +528,10 @@ class Installer:
         payload = commands.with_table(chunk.table_data, chunk.message.SerializeToString())
         timeout = OPTIONS.table_timeout_seconds if chunk.table_data else OPTIONS.call_timeout_seconds
         send = partial(locked.target.chunk, payload, timeout)
-        reply = await (locked.target.table_sizer.measure(chunk.pages, send) if chunk.table_data else send())
+        if chunk.table_data:
+            reply = await locked.target.table_sizer.measure(chunk.pages, send)
+        else:
+            reply = await send()
         if reply.outcome == Reply.TOO_FAR and chunk.table_data and previous is not None:
             locked.is_out_of_order = True
             await previous
@@ -551,9 +554,16 @@ class Installer:
 async def _chunks(locked: LockedShard, data_in: PairsIn, ttls_in: PairsIn) -> AsyncIterator[Chunk]:
     """The chunks of a shard: its data, either all as tables or all as pages, and then its TTL records."""
     pages = chunks_of(data_in(locked.start, locked.end))
-    taken, is_large = _take_table(pages) if locked.accepts_tables else ([], False)
-    pages = chain(taken, pages)
-    while is_large and (taken := _take_table(islice(pages, locked.target.table_sizer.pages))[0]):
+    is_large = False
+    if locked.accepts_tables:
+        # Look ahead to see whether the data fills a table, and put those pages back.
+        first_pages, is_large = _take_table(pages)
+        pages = chain(first_pages, pages)
+    while is_large:
+        max_pages = locked.target.table_sizer.pages  # This adapts to the speed of the group's commits.
+        taken, _ = _take_table(islice(pages, max_pages))
+        if not taken:
+            break
         yield await _table_chunk(taken)
     for page in pages:
         yield _page_chunk(*page)
@@ -575,8 +585,11 @@ class GroupClient:
 
     def __init__(self, dialer: Dialer, gid: Gid, addresses: Sequence[str]) -> None:
         assert addresses, "a group must have an address"
-        self.gid, self.table_sizer = gid, TableSizer()
-        self._caller, self._addresses, self._rng = ReplicaCaller(dialer), tuple(addresses), Random(gid)
+        self.gid = gid
+        self.table_sizer = TableSizer()
+        self._caller = ReplicaCaller(dialer)
+        self._addresses = tuple(addresses)
+        self._rng = Random(gid)
         self._leader = LeaderTracker(addresses[0], self._rng)
 
     def __str__(self) -> str:

@@ -30,9 +30,11 @@ class RestoredAccounts:
 
     def __init__(self, time_ms: int) -> None:
         self._time_ms = time_ms
-        self._base = self._newest = Accounts()
+        self._base = Accounts()  # The last version from before the restored time.
+        self._newest = self._base  # The last version of all.
         self._users: dict[str, User] = {}  # These are the base's users, restricted by all later records.
-        self._revoked: dict[bytes, pb.Revocation] = {}
+        self._revoked: dict[bytes, pb.Revocation] = {}  # The revocations of all versions, by their ids.
+        # The names and verifiers of the tokens that were replaced after the restored time.
         self._replaced_tokens: set[tuple[str, Verifier]] = set()
         self.is_archived = False  # Whether any record is from the archiver, and not from a backup.
 
@@ -59,6 +61,7 @@ class RestoredAccounts:
         return User(user.name, role, prefixes, self._next_verifier(user, later))
 
     def _next_verifier(self, user: User, later: User) -> Verifier | None:
+        """The verifier of the user's token, once the later version has been taken into account."""
         if user.verifier is None:
             return None  # A first token replaces nothing. It is a new way to log in.
         # A recovery of the controllers may bring back a replaced token.
@@ -90,7 +93,8 @@ class RestoredAccounts:
             if _has_more_permissions(before, than=user):
                 changes.append(f"user {name!r} is restricted to {_describe_permissions(user)}")
             if user.verifier != before.verifier:
-                changes.append(f"the token of user {name!r} is {'replaced' if user.verifier else 'removed'}")
+                fate = "replaced" if user.verifier else "removed"
+                changes.append(f"the token of user {name!r} is {fate}")
         for id in sorted(self._revoked.keys() - self._base.revoked.keys()):
             revocation = self._revoked[id]
             changes.append(

@@ -20,9 +20,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from itertools import chain
+from statistics import median_high
 
 from shardkv.backup import catalog
-from shardkv.backup.archive import QUERY_TIMEOUT_SECONDS, Archiver
+from shardkv.backup.archiver import QUERY_TIMEOUT_SECONDS, Archiver
+from shardkv.backup.clusters import groups_of
 from shardkv.backup.create import Backup
 from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.gc_lock import remove_abandoned_flags, schedule_lock
@@ -57,11 +60,14 @@ class Schedule:
     spared: Collection[str] = ()  # The backups with these ids are never deleted.
 
     def __post_init__(self) -> None:
-        self._own: list[Manifest] = []
+        self._own: list[Manifest] = []  # This cluster's backups, as of the last read of the store.
+        self._has_foreign = False  # Whether the store also has backups of other clusters.
         self._current: Manifest | None = None
         self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
-        self._verified, self._corrupt = "", set[str]()  # These are ids of backups.
-        self._must_rewrite = self._has_foreign = False
+        self._verified = ""  # The id of the last current backup that was read back, so that it is read once.
+        self._corrupt: set[str] = set()  # The ids of the backups that have failed their verification.
+        # The current backup was corrupt, so the next one must write its chunks again instead of reusing them.
+        self._must_rewrite = False
         self._has_garbage = self.keep is not None  # An earlier run may have ended before its collection.
         self._blocking_flags: list[str] = []  # These pending backups have postponed the last collection.
         self._holds = Holds(self.store, self._is_intact, self.on_note)
@@ -108,9 +114,10 @@ class Schedule:
     async def _prune_after(self, failure: BackupError) -> None:
         """Free what can be freed without a new backup. An error is only noted, so as not to hide `failure`."""
         try:
-            surplus = await self._find_surplus(self._current) if self._current else []
-            if self._current and surplus:
-                await self._verify(self._current)
+            current = self._current
+            surplus = await self._find_surplus(current) if current else []
+            if current and surplus:
+                await self._verify(current)
                 await self._delete(surplus)
             # The next attempt could reuse the failed backup's chunks, but the archive needs the space now.
             if surplus or isinstance(failure, StoreFull):
@@ -129,7 +136,8 @@ class Schedule:
         if not self._has_garbage:
             return
         flags = await remove_abandoned_flags(self.store)
-        self._has_garbage = await catalog.collect_garbage(self.store) is None
+        collected = await catalog.collect_garbage(self.store)
+        self._has_garbage = collected is None  # A running backup or a corrupt manifest has postponed it.
         blocking = flags if self._has_garbage else []
         if blocking and blocking != self._blocking_flags:
             self.on_note(
@@ -146,26 +154,30 @@ class Schedule:
         return age >= self.every or not self.archiver.continues(self._current)
 
     async def _read_store(self) -> None:
+        """Find this cluster's backups, and the current one among them."""
         manifests, errors = await catalog.scan(self.store)
         for error in errors:
             self.on_note(f"{error}. No space is freed until you remove it with `shardkv backup delete`")
         ours = await self.controller.incarnations(QUERY_TIMEOUT_SECONDS)
-        self._own = [
-            manifest
-            for manifest in manifests
-            if any((gid, int(part.incarnation, 16)) in ours for gid, part in manifest.groups.items())
-        ]
+        self._own = [manifest for manifest in manifests if not groups_of(manifest).isdisjoint(ours)]
         self._has_foreign = len(self._own) < len(manifests)
-        groups = (await self.controller.query(None, QUERY_TIMEOUT_SECONDS)).groups.values()
-        replies = await asyncio.gather(*(wall_clocks(self.dialer, group.addresses) for group in groups))
-        if not (clocks := sorted(clock for of_group in replies for clock in of_group)):
-            raise BackupError("no replica of any group replies: `shardkv status` shows why")
-        now_ms = clocks[len(clocks) // 2]
+        now_ms = await self._cluster_time_ms()
         self._current = None
-        for manifest in self._own:
-            if manifest.time_ms <= now_ms + TOLERANCE_MS and manifest.id not in self._corrupt:
+        for manifest in self._own:  # The oldest comes first, so the latest suitable one wins.
+            is_from_future = manifest.time_ms > now_ms + TOLERANCE_MS
+            if not is_from_future and manifest.id not in self._corrupt:
+                age_seconds = (now_ms - manifest.time_ms) / 1000
                 self._current = manifest
-                self._current_at = asyncio.get_running_loop().time() - (now_ms - manifest.time_ms) / 1000
+                self._current_at = asyncio.get_running_loop().time() - age_seconds
+
+    async def _cluster_time_ms(self) -> int:
+        """The median of the replicas' wall clocks. Raises BackupError."""
+        config = await self.controller.query(None, QUERY_TIMEOUT_SECONDS)
+        requests = [wall_clocks(self.dialer, group.addresses) for group in config.groups.values()]
+        clocks = list(chain.from_iterable(await asyncio.gather(*requests)))
+        if not clocks:
+            raise BackupError("no replica of any group replies: `shardkv status` shows why")
+        return median_high(clocks)
 
     async def _create(self) -> None:
         if self._has_foreign and not self._own and await self._is_cluster_empty():
@@ -174,13 +186,18 @@ class Schedule:
                 f"{self.store.url} has backups of another cluster, and this one is empty: restore one of them, "
                 "write a key, or use a separate URL"
             )
-        began_at, breaks = asyncio.get_running_loop().time(), dict(self.archiver.breaks)
+        began_at = asyncio.get_running_loop().time()
+        earlier_breaks = dict(self.archiver.breaks)
         work = self.new_backup()
         self._current = await work.create(self._must_rewrite)
         self._own.append(self._current)
-        self._current_at, self._must_rewrite = began_at, False
-        # Another backup could do no more about these breaks, even if the groups' logs were rolled back.
-        self.archiver.breaks = dict(self.archiver.breaks.items() - breaks.items())
+        self._current_at = began_at
+        self._must_rewrite = False
+        # Another backup could do no more about the earlier breaks, even if the groups' logs were rolled back.
+        # So only those remain that the archiver has found during this backup.
+        self.archiver.breaks = {
+            group: found for group, found in self.archiver.breaks.items() if found != earlier_breaks.get(group)
+        }
         for line in (f"{self._current.id} shows {format_time(self._current.time_ms)}", *work.warnings):
             self.on_note(line)
 
@@ -194,7 +211,8 @@ class Schedule:
                 await catalog.verify(self.store, manifest)
         except Damaged as error:
             self._corrupt.add(manifest.id)
-            self._must_rewrite |= manifest is self._current
+            if manifest is self._current:
+                self._must_rewrite = True
             raise Damaged(f"backup {manifest.id} cannot be restored, and does not count: {error}") from None
         if manifest is self._current:
             self._verified = manifest.id
@@ -213,18 +231,24 @@ class Schedule:
         # The joins are read after `current` was made, so they show every loss that precedes it.
         joins = await self.controller.joins(QUERY_TIMEOUT_SECONDS)
         incidents = await find_incidents(self.store, backups, joins, self.archiver.last_terms)
-        exempt = {*await self._holds.update(incidents, backups), *self.spared}
+        held = await self._holds.update(incidents, backups)
+        exempt = {*held, *self.spared}
         earlier = [each for each in backups if _position(each) < _position(current) and each.id not in exempt]
         if self.keep is None or len(earlier) < self.keep:
             return []
-        chunks, kept = {item.name async for item in self.store.list("chunks/")}, 1
+        stored_chunks = {item.name async for item in self.store.list("chunks/")}
+        kept = 1  # The current backup counts too.
         while earlier and kept < self.keep:
+            # The newest one stays. If it is unusable, it does not count, so that an older one stays as well.
             manifest = earlier.pop()
-            kept += manifest.id not in self._corrupt and chunks.issuperset(map(chunk_name, manifest.digests()))
+            has_all_chunks = stored_chunks.issuperset(map(chunk_name, manifest.digests()))
+            if has_all_chunks and manifest.id not in self._corrupt:
+                kept += 1
         return earlier
 
 
 def _position(manifest: Manifest) -> tuple[int, int, int, str]:
     """Orders the backups of one cluster. Terms come before indexes, which `shardkv recover` may lower."""
-    parts = manifest.groups.values()
-    return manifest.config_num, sum(part.term for part in parts), sum(part.index for part in parts), manifest.id
+    terms = sum(part.term for part in manifest.groups.values())
+    indexes = sum(part.index for part in manifest.groups.values())
+    return manifest.config_num, terms, indexes, manifest.id

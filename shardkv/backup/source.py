@@ -206,7 +206,8 @@ async def read_log(
     Raises BackupError, Compacted.
     """
     request = pb.LogRequest(after=after, wait_ms=int(wait * 1000), barrier=barrier).SerializeToString()
-    reason, bases = "no replica is known", list[int]()
+    reason = "no replica is known"
+    bases: list[int] = []  # The logs of the replicas that have compacted the entries begin after these.
     # A replica that is slow to connect may have the only log with these entries, so it must not be skipped.
     skippable = addresses if after == MAX_INDEX else ()
     for address in sort_by_rtt(dialer, addresses):

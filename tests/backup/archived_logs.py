@@ -9,7 +9,8 @@ from pathlib import Path
 from random import Random
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archive import ArchivedGroup, Archiver, Segment, Watermark, watermark_name
+from shardkv.backup.archive import ArchivedGroup, Segment, Watermark, watermark_name
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.manifest import Chunker, GroupBackup, Manifest, ShardDigest, manifest_name
 from shardkv.backup.restore import Restore
 from shardkv.backup.store import ZLIB_LEVEL, chunk_name

@@ -11,7 +11,7 @@ from bench.live import LiveCluster, attempt
 from shardkv.admin import revocations
 from shardkv.admin.errors import Failed
 from shardkv.backup.account_records import AccountRecorder, list_records, read_record
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.clusters import claimed_groups
 from shardkv.backup.encryption import BackupKey, EncryptedStore
 from shardkv.backup.manifest import BackupError, Damaged

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import catalog
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.manifest import manifest_name
 from shardkv.wire.calls import Code, ok_reply, reject
 from tests.backup.archived_logs import HOUR, Cluster, Log, made, puts, single_group_log

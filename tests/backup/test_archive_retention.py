@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import restore_run
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.create import Backup
 from shardkv.backup.leases import RENEW_SECONDS
 from shardkv.observe.migrations import stuck_migrations

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from shardkv.backup import catalog, gc_lock, schedule
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver, Break
 from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
 from shardkv.backup.schedule import Schedule
@@ -315,7 +315,7 @@ async def test_nothing_is_deleted_while_too_few_backups_are_complete(world, *_):
 @scenario
 async def test_a_gap_that_no_backup_can_close_causes_only_one(world, *_):
     running = await world.start()
-    running.archiver.breaks[world.log.name] = 1000, 0  # A recovery has since shortened the group's log.
+    running.archiver.breaks[world.log.name] = Break(1000)  # A recovery has since shortened the log.
     for _ in range(2):
         await running.run_once()
     assert await world.backups() == ["b1"]

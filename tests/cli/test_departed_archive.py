@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.source import wall_clocks
 from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS

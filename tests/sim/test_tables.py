@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archive import Archiver
+from shardkv.backup.archiver import Archiver
 from shardkv.backup.create import Backup
 from shardkv.observe.migrations import describe_migrations
 from shardkv.state.layout import data_key

@@ -13,7 +13,7 @@ from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, ArchiveRunner, retr
 from shardkv.admin.backups import create_store
 from shardkv.admin.session import Session
 from shardkv.backup import catalog
-from shardkv.backup.archive import RoundResult
+from shardkv.backup.archiver import RoundResult
 from shardkv.backup.create import Backup
 from shardkv.backup.manifest import first_error
 from shardkv.backup.schedule import Schedule
