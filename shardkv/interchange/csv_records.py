@@ -69,14 +69,16 @@ def read_csv(
     table = _find_header(lines, columns, separators)
     report.ignore(table.ignored)
     is_ambiguous = dialect is None and table.may_be_unquoted
+    texts = _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines)
     rows = csv.reader(
-        _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines),
+        texts,
         delimiter=table.separator,
         skipinitialspace=table.is_padded,
         strict=True,
         quoting=csv.QUOTE_MINIMAL if dialect in (None, "quoted") else csv.QUOTE_NONE,
     )
     while True:
+        # A quoted cell may span lines. The reader counts only the lines below the header.
         first_line = table.line + 1 + rows.line_num
         try:
             cells = next(rows, None)
@@ -88,6 +90,7 @@ def read_csv(
             return
         last_line = table.line + rows.line_num
         try:
+            # A cell with both a line break and a separator probably has swallowed rows of an unquoted file.
             if is_ambiguous and last_line > first_line and any(table.separator in cell for cell in cells):
                 raise ValueError(f"a quotation mark joins all rows up to line {last_line}: {DIALECT_HINT}")
             if dialect == "backslash":
@@ -159,24 +162,42 @@ class _Table:
             separator in UNQUOTED_SEPARATORS and '"' not in header and tuple(names) != COLUMNS
         )
         self._names, self._columns = names, columns
-        if not columns.are_chosen and (unknown := [name for name in names if name and name not in COLUMNS]):
-            advice = CHOOSE_COLUMNS_HINT + expiry_advice(unknown)
-            raise BadRecord(line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {advice}")
         used = (columns.key, columns.value, "ttl", "encoding")
-        if twice := [name for name in used if names.count(name) > 1]:
-            raise BadRecord(line, f"two columns have the name {twice[0]!r}")
-        self._key, self._value = names.index(columns.key), names.index(columns.value)
-        self._ttl, self._encoding = (
-            names.index(name) if name in names and name not in columns[:2] else None for name in used[2:]
-        )
+        self._check_names(used)
+        # These are the positions of the columns in a row.
+        self._key = names.index(columns.key)
+        self._value = names.index(columns.value)
+        self._ttl = self._optional_column("ttl")
+        self._encoding = self._optional_column("encoding")
+        # The number of columns up to the last named one. A spreadsheet may add empty ones after it.
         self._width = 1 + max(at for at, name in enumerate(names) if name)
-        self.ignored = [
-            name or f"column {at}"
-            for at, name in enumerate(names[: self._width], 1)
-            if columns.are_chosen and name not in used
-        ]
-        # Cells after the last named column are always checked: an unquoted separator pushes data there.
-        self._unnamed = [] if columns.are_chosen else [at for at in range(self._width) if not names[at]]
+        self.ignored: list[str] = []  # The names of the columns that the user has not chosen.
+        # The columns without a name must be empty, unless the user has chosen others. Cells after the last
+        # named column are always checked: an unquoted separator pushes data there.
+        self._unnamed: list[int] = []
+        for at, name in enumerate(names[: self._width]):
+            if columns.are_chosen and name not in used:
+                self.ignored.append(name or f"column {at + 1}")
+            elif not columns.are_chosen and not name:
+                self._unnamed.append(at)
+
+    def _check_names(self, used: tuple[str, ...]) -> None:
+        """Raise BadRecord if the header has an unknown column, or has one of the `used` names twice."""
+        unknown = [name for name in self._names if name and name not in COLUMNS]
+        if unknown and not self._columns.are_chosen:
+            advice = CHOOSE_COLUMNS_HINT + expiry_advice(unknown)
+            raise BadRecord(
+                self.line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {advice}"
+            )
+        for name in used:
+            if self._names.count(name) > 1:
+                raise BadRecord(self.line, f"two columns have the name {name!r}")
+
+    def _optional_column(self, name: str) -> int | None:
+        """The position of `ttl` or `encoding`, or None if it is absent, or holds the key or the value."""
+        if name not in self._names or name in (self._columns.key, self._columns.value):
+            return None
+        return self._names.index(name)
 
     def looks_like_data(self, line: str) -> bool:
         """Whether a line has a key and a value. A separator that is followed by a blank is taken for prose."""
@@ -192,12 +213,11 @@ class _Table:
         for at, name in ((self._key, self._columns.key), (self._value, self._columns.value)):
             if _optional(cells, at) == r"\N":
                 raise ValueError(f"its {name} is NULL: leave the row out")
-        return [
-            ""
-            if cell == r"\N" or (at == self._ttl and cell == "NULL")
-            else re.sub(r"\\(.)", lambda escape: BACKSLASH_ESCAPES.get(escape[1], escape[1]), cell)
-            for at, cell in enumerate(cells)
-        ]
+        unescaped = []
+        for at, cell in enumerate(cells):
+            is_null = cell == r"\N" or (at == self._ttl and cell == "NULL")
+            unescaped.append("" if is_null else re.sub(r"\\(.)", _escaped_character, cell))
+        return unescaped
 
     def record(self, number: int, cells: list[str]) -> Record | None:
         """The record in a row, or None if the row is blank or a repeated header. Raises ValueError."""
@@ -205,9 +225,8 @@ class _Table:
             return None
         self._check_unnamed(cells)
         if max(self._key, self._value) >= len(cells):
-            raise ValueError(
-                f"it has no {self._columns.key if self._key >= len(cells) else self._columns.value}"
-            )
+            missing = self._columns.key if self._key >= len(cells) else self._columns.value
+            raise ValueError(f"it has no {missing}")
         if self._is_repeated_header(cells):
             return None
         key, value = cells[self._key], cells[self._value]
@@ -215,9 +234,11 @@ class _Table:
         if encoding not in ENCODINGS:
             raise ValueError(f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}")
         if encoding.startswith("escaped"):
-            key, value = key.removeprefix("'"), value.removeprefix("'")
+            key = key.removeprefix("'")
+            value = value.removeprefix("'")
         decode = from_base64 if encoding.endswith("base64") else str.encode
-        return Record(number, decode(key), decode(value), parse_ttl(_optional(cells, self._ttl)))
+        ttl_text = _optional(cells, self._ttl)
+        return Record(number, decode(key), decode(value), parse_ttl(ttl_text))
 
     def _check_unnamed(self, cells: list[str]) -> None:
         """Raise ValueError if the row has data outside the named columns."""
@@ -232,21 +253,27 @@ class _Table:
     def _is_repeated_header(self, cells: list[str]) -> bool:
         """Whether the row repeats the header. Raises ValueError if it could be a header as well as a record."""
         columns = self._columns
-        if _names([cells[self._key]])[0] not in (*self._names, *COLUMNS):  # Most rows end here.
+        (key_as_name,) = _names([cells[self._key]])
+        if key_as_name not in self._names and key_as_name not in COLUMNS:  # Most rows end here.
             return False
         names = _names(cells)
         if columns.key not in names or columns.value not in names or columns.key == columns.value:
             return False
         named = [name for name in names if name]
         if len(named) > 2 and names[: self._width] == self._names[: self._width]:
-            return True
+            return True  # With only two names, the row could also be the key "key" with the value "value".
         if len(named) == 2 and self._encoding is not None and len(cells) >= self._width:
             return False  # A dump writes the key "key" with the value "value" like this.
         if not set(named) <= {*self._names, *COLUMNS}:
-            return False
+            return False  # A cell is not the name of a column, so the row is data.
         raise ValueError(
             "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
         )
+
+
+def _escaped_character(escape: re.Match[str]) -> str:
+    """The character for a backslash and a letter. Any other escaped character stands for itself."""
+    return BACKSLASH_ESCAPES.get(escape[1], escape[1])
 
 
 def _optional(cells: list[str], at: int | None) -> str:
@@ -270,11 +297,13 @@ def as_csv(key: bytes, value: bytes, ttl: float | None, separator: str = ",", ap
     try:
         cells = [key.decode(), value.decode()]
     except UnicodeDecodeError:
-        cells = []
-    encodings, text = [], "".join(cells)
+        cells = []  # This counts as blank below, so the row is written in base64.
+    encodings = []
+    text = "".join(cells)
     is_fragile = "\r" in text or "\0" in text or not text.strip()  # Readers change these, or see a blank line.
     if is_fragile or (not apostrophe and any(map(_is_formula, cells))):
-        cells, encodings = [to_base64(key), to_base64(value)], ["base64"]
+        cells = [to_base64(key), to_base64(value)]
+        encodings.append("base64")
     escaped = [f"'{cell}" if apostrophe and _is_formula(cell) else cell for cell in cells]
     if escaped != cells:
         encodings.insert(0, "escaped")

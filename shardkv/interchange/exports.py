@@ -37,20 +37,22 @@ def is_etcd_export(document: Any) -> bool:
 
 def etcd_records(documents: Iterable[Object], report: Report) -> Iterator[Record]:
     """The records of one or more exports, numbered consecutively. Raises BadRecord."""
-    number = remaining = 0
+    number = 0
+    remaining = 0  # The previous document is a page of a range, which has this many more keys.
     for document in documents:
         fields = dict(document.members)
         pairs = fields.get("kvs") or []
         if not isinstance(pairs, list):
             raise BadRecord(number + 1, 'the "kvs" of an etcd export must be an array', "record")
+        # The HTTP API writes the count as a string, and etcdctl as a number.
         count = serialize(fields.get("count", ZERO)).strip('"')
         in_range = int(count) if count.isdecimal() else 0
         # The next page of a range begins with the last key of the previous one, or directly after it.
         if remaining and in_range - remaining not in (0, 1):
             _report_truncation(report)
-        remaining = (
-            max(in_range - len(pairs), 1) if fields.get("more") is True or (in_range and not pairs) else 0
-        )
+        is_count_only = in_range > 0 and not pairs
+        has_more = fields.get("more") is True or is_count_only
+        remaining = max(in_range - len(pairs), 1) if has_more else 0
         has_values = False
         for pair in pairs:
             number += 1
@@ -58,9 +60,13 @@ def etcd_records(documents: Iterable[Object], report: Report) -> Iterator[Record
                 entry = _etcd_entry(fields_of(pair), report)
             except ValueError as error:
                 raise BadRecord(number, str(error), "record") from None
-            has_values = has_values or entry is None or bool(entry[1])
-            if entry is not None:
-                yield Record(number, *entry, None, "record")
+            if entry is None:
+                has_values = True  # Its key has a lease, which is reported already.
+                continue
+            key, value = entry
+            if value:
+                has_values = True
+            yield Record(number, key, value, None, "record")
         if pairs and not has_values:
             report.note("all values in the etcd export are empty, as they are with --keys-only")
     if remaining:
@@ -78,7 +84,8 @@ def _is_etcd_entry(fields: Mapping[str, Any]) -> bool:
 def _etcd_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, bytes] | None:
     """The key and the value of an entry, or None if it is left out. Raises ValueError."""
     try:
-        key, value = from_base64(fields.get("key")), from_base64(fields.get("value", ""))
+        key = from_base64(fields.get("key"))
+        value = from_base64(fields.get("value", ""))
     except ValueError:
         raise ValueError("an etcd export has its keys and values in base64") from None
     report.ignore(fields.keys() - {"key", "value", "lease"})
@@ -131,4 +138,8 @@ CONSUL = Store("Consul", CONSUL_ENTRY_FIELDS, _consul_entry)
 
 def store_of(fields: Mapping[str, Any]) -> Store | None:
     """The store that these fields identify. An entry with only a key and a value identifies none."""
-    return ETCD if _is_etcd_entry(fields) else CONSUL if _is_consul_entry(fields) else None
+    if _is_etcd_entry(fields):
+        return ETCD
+    if _is_consul_entry(fields):
+        return CONSUL
+    return None

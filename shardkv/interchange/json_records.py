@@ -61,7 +61,8 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
                 "or convert a map of keys to values with `jq -c 'to_entries[]'`"
             )
             raise BadRecord(number, reason) from None
-    objects = chain([(number, head)], ((at, _parse_line(at, text)) for at, text in lines if text.strip()))
+    later_objects = ((at, _parse_line(at, text)) for at, text in lines if text.strip())
+    objects = chain([(number, head)], later_objects)
     if exports.is_etcd_export(head):
         yield from exports.etcd_records(_etcd_exports(objects), report)
     else:
@@ -78,16 +79,17 @@ def _parse_line(number: int, line: str) -> Any:
 
 def _document(first: tuple[int, str], lines: Lines) -> Any:
     """Parse all lines as one document."""
+    first_number, _ = first
     text = io.StringIO()
     for _, line in chain([first], lines):
         if text.tell() + len(line) > MAX_BYTES:
             reason = "an array may have 64 MB: write one object a line instead (`jq -c '.[]'` does)"
-            raise BadRecord(first[0], reason)
+            raise BadRecord(first_number, reason)
         text.write(line)
     try:
         return parse(text.getvalue())
     except ValueError as error:
-        number = first[0] - 1 + getattr(error, "lineno", 1)
+        number = first_number - 1 + getattr(error, "lineno", 1)
         raise BadRecord(number, f"this is not JSON: {getattr(error, 'msg', error)}") from None
 
 
@@ -100,10 +102,11 @@ def _etcd_exports(objects: Iterable[tuple[int, Any]]) -> Iterator[Object]:
 
 def _find_store(items: Iterable[Any], columns: Columns) -> exports.Store | None:
     """The store of the first item that identifies one, or None if the items are plain records."""
-    if columns[:2] == ("key", "value"):
+    if columns.have_default_names:
         for item in items:
             with suppress(ValueError):  # `_records` reports a bad item, with its position.
-                if store := exports.store_of(fields_of(item)):
+                store = exports.store_of(fields_of(item))
+                if store is not None:
                     return store
     return None
 
@@ -112,45 +115,57 @@ def _records(
     items: Iterable[tuple[int, Any]], unit: str, store: exports.Store | None, columns: Columns, report: Report
 ) -> Iterator[Record]:
     """Read all numbered items in one format: as entries of `store`, or else as plain records."""
-    used, may_be_export = {columns.key, columns.value, "ttl"}, columns[:2] == ("key", "value")
+    used = {columns.key, columns.value, "ttl"}
     for number, item in items:
         try:
             fields = fields_of(item)
             if store is not None:
-                if (entry := _store_entry(fields, store, columns, report)) is not None:
+                entry = _store_entry(fields, store, columns, report)
+                if entry is not None:
                     yield Record(number, *entry, None, unit)
                 continue
-            if unknown := fields.keys() - used:
-                if may_be_export and (other := exports.store_of(fields)):
-                    raise ValueError(f"it is an entry of {other.name}, but the first line is not: {MIXED_HINT}")
-                if not columns.are_chosen and unknown != {"version"}:  # `scan -o json` prints versions.
-                    raise ValueError(
-                        f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
-                        "choose the fields with --key-column and --value-column. They are loaded as they are, "
-                        'so write one that is in base64 as {"base64": "…"}' + expiry_advice(unknown)
-                    )
+            unknown = fields.keys() - used
+            if unknown:
+                _check_unknown_fields(fields, unknown, columns)
                 report.ignore(unknown)
             yield Record(number, *_plain_entry(fields, columns), unit)
         except ValueError as error:
             raise BadRecord(number, str(error), unit) from None
 
 
+def _check_unknown_fields(fields: dict[str, Any], unknown: set[str], columns: Columns) -> None:
+    """Raise ValueError unless these fields of a plain record may be ignored."""
+    store = exports.store_of(fields) if columns.have_default_names else None
+    if store is not None:
+        raise ValueError(f"it is an entry of {store.name}, but the first line is not: {MIXED_HINT}")
+    if not columns.are_chosen and unknown != {"version"}:  # `scan -o json` prints versions.
+        raise ValueError(
+            f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
+            "choose the fields with --key-column and --value-column. They are loaded as they are, "
+            'so write one that is in base64 as {"base64": "…"}' + expiry_advice(unknown)
+        )
+
+
 def _store_entry(
     fields: dict[str, Any], store: exports.Store, columns: Columns, report: Report
 ) -> tuple[bytes, bytes] | None:
     """The key and the value of another store's entry, or None if it is left out. Raises ValueError."""
-    found, unknown = exports.store_of(fields), fields.keys() - store.fields
-    if unknown and (found is not None or "ttl" in unknown or not columns.are_chosen):
+    identifies_store = exports.store_of(fields) is not None
+    unknown = fields.keys() - store.fields
+    # Only an entry that names no store may have further fields, and only if the user has chosen the columns.
+    # Even then `ttl` is an error, because ignoring it would make the key permanent.
+    if unknown and (identifies_store or "ttl" in unknown or not columns.are_chosen):
         name = "ttl" if "ttl" in unknown else min(unknown)[:40]
         raise ValueError(f"the file has entries of {store.name}, which have no field {name!r}: {MIXED_HINT}")
-    if found is None:
+    if not identifies_store:
         report.note(f"the file has entries of {store.name}, so all of its records were decoded from base64")
     return store.decode(fields, report)
 
 
 def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes, float | None]:
     """The key, the value and the TTL of a plain record. Raises ValueError."""
-    key, value = fields.get(columns.key), fields.get(columns.value)
+    key = fields.get(columns.key)
+    value = fields.get(columns.value)
     if key is None or value is None:
         name = columns.key if key is None else columns.value
         if name in fields:
@@ -161,10 +176,13 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
             "the key is an object or an array, so this looks like a table stored by column: "
             'write one object a line (in pandas, to_json(orient="records", lines=True))'
         )
-    return _bytes(key), _bytes(value), _ttl(None if "ttl" in columns[:2] else fields.get("ttl"))
+    # A field named "ttl" that the user has chosen as the key or the value is no TTL.
+    ttl = None if "ttl" in (columns.key, columns.value) else fields.get("ttl")
+    return _bytes(key), _bytes(value), _ttl(ttl)
 
 
 def _is_base64(value: Any) -> bool:
+    """Whether the value has the form {"base64": …}."""
     return isinstance(value, Object) and len(value.members) == 1 and value.members[0][0] == "base64"
 
 
@@ -182,7 +200,8 @@ def _ttl(value: Any) -> float | None:
     """A TTL field in seconds, or None if it is absent or blank. Raises ValueError."""
     if value is None:
         return None
-    return parse_ttl(value if isinstance(value, str) else serialize(value), isinstance(value, Number))
+    text = value if isinstance(value, str) else serialize(value)
+    return parse_ttl(text, is_json_number=isinstance(value, Number))
 
 
 def as_json(key: bytes, value: bytes, ttl: float | None) -> str:

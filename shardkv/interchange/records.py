@@ -50,7 +50,13 @@ class Columns(NamedTuple):
     def chosen(cls, key: str | None, value: str | None) -> Columns:
         if key is None and value is None:
             return cls()
-        return cls((key or "key").strip().lower(), (value or "value").strip().lower(), True)
+        key_name = (key or "key").strip().lower()
+        value_name = (value or "value").strip().lower()
+        return cls(key_name, value_name, are_chosen=True)
+
+    @property
+    def have_default_names(self) -> bool:
+        return self.key == "key" and self.value == "value"
 
 
 class Report:
@@ -79,6 +85,7 @@ class Report:
         for name in names:
             if name not in self._ignored and name not in self._expiries:
                 kept = self._expiries if EXPIRY_NAME.search(name) else self._ignored
+                # One name more than is shown is kept, so that the note can end with "and more".
                 if len(kept) <= MAX_NAMED_FIELDS:
                     kept.add(name)
 
@@ -92,7 +99,8 @@ class Report:
                 f"warning: {source} may have an expiry in {_format_names(self._expiries)}, which was ignored. "
                 "Keys without `ttl` never expire: write the remaining seconds in `ttl`, and load the file again"
             )
-        self._ignored, self._expiries = set(), set()
+        self._ignored.clear()
+        self._expiries.clear()
         return notes
 
 
