@@ -66,7 +66,8 @@ async def _remove(session: Session, key: bytes, since: int, timeout: float) -> b
         config = overview.config
         if key not in await _automatic_boundaries(session, since, config, timeout):
             return True
-        lower, upper = config.lookup_below(key), config.lookup(key)
+        lower = config.lookup_below(key)
+        upper = config.lookup(key)
         if {lower.id, upper.id} & {shard.id for shard in overview.unserved()}:
             await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
             continue
@@ -88,6 +89,8 @@ async def _merged_owner(clerk: AsyncShardClerk, config: Config, lower: Shard, up
     """Return the group that gets the merged shard, or None if the boundary should stay."""
     for shard, gid in ((upper, lower.gid), (lower, upper.gid)):
         keys = [key async for key in clerk.scan(shard.start, shard.end, MAX_MIGRATED_KEYS + 1, keys_only=True)]
-        if len(keys) <= MAX_MIGRATED_KEYS and config.counts().get(shard.gid, 0) > 1:
+        is_small = len(keys) <= MAX_MIGRATED_KEYS
+        is_last_of_group = config.counts().get(shard.gid, 0) <= 1
+        if is_small and not is_last_of_group:
             return gid
     return None

@@ -41,13 +41,17 @@ class Issuers:
         """
         in_ca_file = authorities_of(tls.client())
         own, *intermediates = certificates_in(tls.cert.read_bytes())
-        known = {*in_ca_file, *intermediates, *(each for path in paths for each in _certificates_at(path))}
+        in_paths = [each for path in paths for each in _certificates_at(path)]
+        known = {*in_ca_file, *intermediates, *in_paths}
+        # Chains are built from these CAs, whether the cluster trusts them or not.
         self._known = [each for each in known if is_authority(each)]
-        # The caller's CA file may differ from the servers'. It counts only if they report none, as in 0.8.
+        # This has the names of the trusted CAs by their fingerprints. The caller's CA file may differ from the
+        # servers'. It counts only if they report none, as in 0.8.
         self._trusted = dict(reported or names_by_fingerprint(in_ca_file))
         # The servers have accepted the caller's certificate, so they trust its issuer.
         own_chain = build_chain(own, intermediates, in_ca_file)
-        self._trusted |= names_by_fingerprint(own_chain[1:2])
+        own_issuer = own_chain[1:2]  # This is empty if no file has the issuer's certificate.
+        self._trusted |= names_by_fingerprint(own_issuer)
         self._trusted_names = {*self._trusted.values(), own.issuer.rfc4514_string()}
 
     def trust_in(self, certificate: x509.Certificate) -> Trust:
@@ -57,7 +61,7 @@ class Issuers:
             return Trust.TRUSTED
         last = chain[-1]
         if is_issued_by(last, last):
-            return Trust.FOREIGN
+            return Trust.FOREIGN  # The chain is complete, and its root is not trusted.
         if any(each.subject == last.issuer for each in trusted):
             return Trust.UNKNOWN  # The issuer has the name of a trusted CA, but another key.
         # Without the issuer's certificate, only its name can be compared.
@@ -72,7 +76,8 @@ async def fetch_issuers(session: Session, tls: Tls, paths: Iterable[Path], timeo
 
 def _certificates_at(path: Path) -> list[x509.Certificate]:
     found = []
-    for file in (*path.glob("*.pem"), *path.glob("*/node.pem")) if path.is_dir() else [path]:
+    files = [*path.glob("*.pem"), *path.glob("*/node.pem")] if path.is_dir() else [path]
+    for file in files:
         with suppress(OSError):
             found += certificates_in(file.read_bytes())
     return found

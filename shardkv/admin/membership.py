@@ -219,7 +219,8 @@ async def _query_incarnation(
 
 def _check_quorum(gid: int, wanted: Mapping[str, str], replicas: Statuses, number: str | None) -> None:
     """Raise Failed unless a majority of `wanted` is reachable. The new replica `number` counts as such."""
-    up = sum(replicas.get(address) is not None or node == number for node, address in wanted.items())
+    replying = [node for node, address in wanted.items() if replicas.get(address) is not None or node == number]
+    up = len(replying)
     if up < majority(len(wanted)):
         raise Failed(
             f"{group_name(gid)} would have {plural(len(wanted), 'replica')}, of which "

@@ -18,7 +18,7 @@ def as_owner_of(directory: Path) -> Iterator[None]:
     New files then have the right owner from the start, so even SIGKILL leaves none to root.
     """
     owner = directory.stat()
-    if os.geteuid() or not owner.st_uid:
+    if os.geteuid() != 0 or owner.st_uid == 0:
         yield
         return
     own_gid = os.getegid()
@@ -41,6 +41,7 @@ def as_owner_of(directory: Path) -> Iterator[None]:
 
 
 def _take_from_root(directory: Path, owner: os.stat_result) -> None:
+    """Give `owner` everything below the directory that belongs to root."""
     for parent, names, files in os.walk(directory):
         for path in (Path(parent, name) for name in (*names, *files)):
             with suppress(FileNotFoundError):  # A running replica deletes files.

@@ -25,6 +25,7 @@ from shardkv.admin.stored_members import UnlockedDirectory, read_membership
 from shardkv.process.child import STOP_SECONDS
 from shardkv.process.file_names import IDENTITY, NODE_FILE
 from shardkv.process.identity import Identity, read_identity
+from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv.process.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
@@ -256,15 +257,19 @@ def _describe(survivor: _Survivor, index: Index, before: Membership) -> str:
     if survivor.is_of_node:
         return f"replica {replica} of {name_of(gid)} is the only voter from entry {index} on"
     lost = [str(node) for node in before.members() if node != replica]
-    others = f"replicas {', '.join(lost)}" if lost else "the others"
-    never = f"replica {lost[0]} again on its" if len(lost) == 1 else f"{others} again on their"
-    rebuild = (
-        "" if gid else ", then run `shardkv admin rebuild-map`: the groups may know newer changes of the map"
-    )
-    return (
+    if not lost:
+        never = "the others again on their old data"
+    elif len(lost) == 1:
+        never = f"replica {lost[0]} again on its old data"
+    else:
+        never = f"replicas {', '.join(lost)} again on their old data"
+    text = (
         f"replica {replica} of group {gid} is the group's only voter from entry {index} on. Never start "
-        f"{never} old data. Start this replica as before{rebuild}"
+        f"{never}. Start this replica as before"
     )
+    if gid == CONTROLLER_GROUP:
+        text += ", then run `shardkv admin rebuild-map`: the groups may know newer changes of the map"
+    return text
 
 
 def _next_steps_on_nodes(survivors: Sequence[_Survivor]) -> list[str]:

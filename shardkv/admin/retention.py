@@ -23,18 +23,8 @@ async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Over
     """Set the rule, and wait until every group follows it. Raises Failed, AdminRefused."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout
-    while rule.prefixes:
-        overview = await session.overview(timeout, with_sizes=False)
-        # Level 0 may be a new group, which reaches its level within moments.
-        levels = {gid: _newest(overview, gid).level for gid in overview.config.groups}
-        lowest = min(levels, key=levels.__getitem__, default=None)
-        if lowest is None or levels[lowest] >= Feature.VERSIONS.level:
-            break
-        if levels[lowest] or clock() >= deadline:
-            if not reachable(overview.replicas(lowest)):
-                raise Failed(f"the rule was not set: start group {lowest}, whose level is unknown", UNREACHABLE)
-            raise Failed(f"the rule was not set, because group {lowest} has no versions: {NO_VERSIONS_REASON}")
-        await asyncio.sleep(POLL_SECONDS)
+    if rule.prefixes:  # Clearing the rule works at any level.
+        await _require_versions(session, timeout, deadline)
     num = await session.controller.admin(pb.AdminRequest(retain=rule), timeout)
     while True:
         overview = await session.overview(timeout, with_sizes=False)
@@ -44,6 +34,23 @@ async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Over
         if clock() >= deadline:
             reason = f"group {late[0]} has not learned it yet: `shardkv status` shows why"
             raise Failed(f"the rule is set, but {reason}", UNREACHABLE)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _require_versions(session: Session, timeout: float, deadline: float) -> None:
+    """Raise Failed unless every group is at the feature level that a change log needs."""
+    while True:
+        overview = await session.overview(timeout, with_sizes=False)
+        levels = {gid: _newest(overview, gid).level for gid in overview.config.groups}
+        lowest = min(levels, key=lambda gid: levels[gid], default=None)
+        if lowest is None or levels[lowest] >= Feature.VERSIONS.level:
+            return
+        # Level 0 may be a new group, which reaches its level within moments.
+        may_be_new = levels[lowest] == 0
+        if not may_be_new or asyncio.get_running_loop().time() >= deadline:
+            if not reachable(overview.replicas(lowest)):
+                raise Failed(f"the rule was not set: start group {lowest}, whose level is unknown", UNREACHABLE)
+            raise Failed(f"the rule was not set, because group {lowest} has no versions: {NO_VERSIONS_REASON}")
         await asyncio.sleep(POLL_SECONDS)
 
 
@@ -91,23 +98,33 @@ async def repeat_rule(session: Session, timeout: float) -> None:
 
 async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout: float) -> list[str]:
     """A warning for each of these groups whose log may have changes that the rule still retains."""
-    rule = (await session.controller.query(None, timeout)).retention if leaving else None
+    if not leaving:
+        return []
+    rule = (await session.controller.query(None, timeout)).retention
     if rule is None or not rule.prefixes:
         return []
     overview = await session.overview(timeout, with_sizes=False)
     expired_ms = (time.time() - 60 * rule.minutes) * 1000
-    logs = {gid: change_log_of(overview, gid) for gid in leaving if gid in overview.config.groups}
-    deleter = "the planner deletes its data (`shardkv admin node pause` prevents that)"
-    until = deleter if overview.has_nodes else "you delete its data"
-    return [
-        f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack them, and "
-        f"watches that need them may be reset. Until {until}, "
-        f"`shardkv admin join {gid} {','.join(overview.config.groups[gid].addresses)}` brings them back. "
-        "A group loses none if it leaves a full retention time after its last shard"
-        for gid, log in logs.items()
+    if overview.has_nodes:
+        until = "the planner deletes its data (`shardkv admin node pause` prevents that)"
+    else:
+        until = "you delete its data"
+    warnings = []
+    for gid in dict.fromkeys(leaving):  # The command line may name a group twice.
+        group = overview.config.groups.get(gid)
+        if group is None:
+            continue
+        log = change_log_of(overview, gid)
         # An outage does not age a log, so it may have only expired changes.
-        if log is None or (log.size_bytes and log.newest_ms > expired_ms)
-    ]
+        may_have_changes = log is None or (log.size_bytes > 0 and log.newest_ms > expired_ms)
+        if may_have_changes:
+            warnings.append(
+                f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack "
+                f"them, and watches that need them may be reset. Until {until}, "
+                f"`shardkv admin join {gid} {','.join(group.addresses)}` brings them back. "
+                "A group loses none if it leaves a full retention time after its last shard"
+            )
+    return warnings
 
 
 def change_log_of(overview: Overview, gid: Gid) -> ChangeLogStatus | None:
@@ -116,10 +133,14 @@ def change_log_of(overview: Overview, gid: Gid) -> ChangeLogStatus | None:
 
 def describe_change_logs(overview: Overview) -> list[str]:
     """One line for each group that replies, if the cluster has a retention rule."""
-    rule, lines = overview.config.retention, list[str]()
-    for gid in sorted(overview.config.groups) if rule is not None and rule.prefixes else ():
+    rule = overview.config.retention
+    if rule is None or not rule.prefixes:
+        return []
+    lines = []
+    for gid in sorted(overview.config.groups):
         status = _newest(overview, gid)
-        if (log := status.change_log) is not None:
+        log = status.change_log
+        if log is not None:
             since = format_local_time(log.since_ms) if log.since_ms else "it joined"
             lines.append(f"group {gid} retains {log.size_bytes / 1e6:,.1f} MB of changes, since {since}")
         elif status.config_num >= overview.config.num:

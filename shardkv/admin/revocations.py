@@ -74,11 +74,12 @@ def _can_connect(certificate: x509.Certificate) -> bool:
 def read_given(file: Path) -> list[Issued]:
     """Like `read_certificates`, but the file must have one. Raises Failed, OSError."""
     try:
-        if found := read_certificates(file):
-            return found
+        found = read_certificates(file)
     except ValueError:
         raise Failed(f"{file} is not a certificate in PEM format, so nothing is revoked") from None
-    raise Failed(f"{file} is the certificate of a CA, which cannot be revoked: give one that it has signed")
+    if not found:
+        raise Failed(f"{file} is the certificate of a CA, which cannot be revoked: give one that it has signed")
+    return found
 
 
 def read_directory(directory: Path) -> list[Issued]:
@@ -87,7 +88,9 @@ def read_directory(directory: Path) -> list[Issued]:
     for file in (*directory.glob("*.pem"), *directory.glob("*/node.pem")):
         with suppress(ValueError):  # The file may be a revocation list.
             found += read_certificates(file)
-    return list({each.revocation.id: each for each in reversed(found)}.values())
+    # Of the copies of one certificate, the first that was found wins, because the last assignment does.
+    by_id = {each.revocation.id: each for each in reversed(found)}
+    return list(by_id.values())
 
 
 def keep_trusted(
@@ -121,21 +124,32 @@ def select(
     issued: Collection[Issued], nodes: Iterable[str], users: Iterable[str], keep_newest: bool
 ) -> list[Issued]:
     """The certificates of these nodes and users. Raises Failed if one of them has none."""
-    chosen = []
-    for field, name in [*(("host", node) for node in nodes), *(("user", user) for user in users)]:
-        spelling = _canonical_host if field == "host" else str
-        known = {getattr(each.revocation, field) for each in issued} - {""}
-        names = {each for each in known if spelling(each) == spelling(name)}
-        if not names:
-            raise Failed(
-                f"the directory has no certificate for the {field} {name!r}, so nothing is revoked. It has "
-                f"{', '.join(sorted(known)) or 'none for any ' + field}. You can also give a certificate's file"
-            )
-        chosen += [each for each in issued if getattr(each.revocation, field) in names]
-    newest = {each.holder: each for each in sorted(chosen, key=lambda each: each.created)}
+    chosen: list[Issued] = []
+    for node in nodes:
+        chosen += _with_name(issued, "host", node)
+    for user in users:
+        chosen += _with_name(issued, "user", user)
+    oldest_first = sorted(chosen, key=lambda each: each.created)
+    newest = {each.holder: each for each in oldest_first}
     # Two directories may have copies of one certificate, so the ids are compared.
     spared = {each.revocation.id for each in newest.values()} if keep_newest else set()
     return [each for each in chosen if each.revocation.id not in spared]
+
+
+def _with_name(issued: Collection[Issued], field: str, name: str) -> list[Issued]:
+    """The certificates whose `field`, "host" or "user", has this name. Raises Failed if there are none."""
+    known = {getattr(each.revocation, field) for each in issued} - {""}
+    if field == "host":  # A host has several spellings.
+        matching = {host for host in known if _canonical_host(host) == _canonical_host(name)}
+    else:
+        matching = known & {name}
+    if not matching:
+        listing = ", ".join(sorted(known)) or f"none for any {field}"
+        raise Failed(
+            f"the directory has no certificate for the {field} {name!r}, so nothing is revoked. It has "
+            f"{listing}. You can also give a certificate's file"
+        )
+    return [each for each in issued if getattr(each.revocation, field) in matching]
 
 
 @dataclass(frozen=True)
@@ -159,11 +173,12 @@ def choose(
     """Choose the certificates of the nodes and users in `directories`, and all in `files`. Raises Failed."""
     issued = [each for found in directories.values() for each in found]
     named = {each.revocation.id for each in select(issued, nodes, users, keep_newest=False)}
-    candidates, given, warnings = list[Issued](), list[Issued](), list[str]()
+    candidates: list[Issued] = []  # These are from the directories.
+    given: list[Issued] = []  # These are from the files.
+    warnings: list[str] = []
     for path, found in directories.items():
-        kept, warning = keep_trusted(
-            path, [each for each in found if each.revocation.id in named], issuers, force
-        )
+        wanted = [each for each in found if each.revocation.id in named]
+        kept, warning = keep_trusted(path, wanted, issuers, force)
         candidates += kept
         warnings.append(warning)
     for path, found in files.items():
@@ -174,6 +189,20 @@ def choose(
     chosen = select(candidates, nodes, users, keep_newest) + given
     recorded = [each for each in issued if issuers.trust_in(each.certificate) is Trust.TRUSTED]
     return Choice(chosen, recorded, [warning for warning in warnings if warning])
+
+
+def request_for(choice: Choice, already_revoked: set[str], force: bool) -> tuple[pb.Revoke, int]:
+    """The request for the chosen certificates that are not revoked yet, and the number of the others.
+
+    `already_revoked` has the ids of the cluster's revocations in hexadecimal.
+    """
+    chosen = {each.revocation.id.hex(): each.revocation for each in choice.chosen}
+    new = [revocation for id, revocation in chosen.items() if id not in already_revoked]
+    # The controllers refuse to lock out the last admin, so they must learn who keeps a usable certificate.
+    revoked_afterwards = already_revoked | chosen.keys()
+    usable = [each.revocation for each in choice.recorded if each.can_connect]
+    certified = {each.user for each in usable if each.user and each.id.hex() not in revoked_afterwards}
+    return pb.Revoke(certificates=new, force=force, certified=sorted(certified)), len(chosen) - len(new)
 
 
 def _canonical_host(host: str) -> str:
@@ -190,8 +219,9 @@ def _own_certificate(tls: Tls | None) -> bytes:
 async def send_revocations(
     controller: ControllerClient, request: pb.Revoke, tls: Tls | None, timeout: float
 ) -> str:
-    """Returns a warning, which may be empty. Raises AdminRefused, AccessDenied, BadQuery,
-    ControllerUnavailable.
+    """Send the request, and return the controllers' warning, which may be empty.
+
+    Raises AdminRefused, AccessDenied, BadQuery, ControllerUnavailable.
     """
     request.caller = _own_certificate(tls)
     # If the caller logs in with the secret or a token, the controllers do not learn whom its certificate names.

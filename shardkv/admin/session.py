@@ -47,7 +47,8 @@ class Session:
 
     async def diagnosis(self, timeout: float) -> Overview:
         """Like `overview`, but if the controllers fail, returns what the other processes report."""
-        fetching, status_timeout = self.overview(timeout), min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
+        status_timeout = min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
+        fetching = self.overview(timeout)
         return await overview_or_outage(fetching, self.controller, self.dialer, timeout, status_timeout)
 
     async def departed(self, gids: Collection[int], timeout: float) -> list[DepartedGroup]:
@@ -64,7 +65,8 @@ class Session:
     async def changes_between(self, before: int, after: int, timeout: float) -> list[Change]:
         """Return the changes that lead from configuration `before` to `after`. Raises ControllerUnavailable."""
         changes: list[Change] = []
-        while (since := before + len(changes)) < after:
+        while before + len(changes) < after:
+            since = before + len(changes)
             # A controller that lags behind replies as soon as it has applied the change.
             page = await self.controller.changes(since, timeout, timeout, limit=after - since)
             if not page:

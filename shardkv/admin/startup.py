@@ -81,7 +81,8 @@ async def reasons_to_keep(session: Session, gids: Collection[int], timeout: floa
         for gid in gids
         if gid in overview.config.groups or gid not in known
     }
-    if departed := [gid for gid in gids if gid not in reasons]:
+    departed = [gid for gid in gids if gid not in reasons]
+    if departed:
         found = await find_departed(overview, session.controller, session.dialer, timeout, departed)
         reasons |= {group.gid: str(group) for group in found if not group.can_stop}
     return {gid: reasons.get(gid, "") for gid in gids}
@@ -95,13 +96,16 @@ def _check_quorums(
     A group that has lost only some disks passes, because a survivor may continue alone (`shardkv recover`).
     Nothing is checked once all `total` shards are `serving`.
     """
+    if serving >= total:
+        return
     exited = [process for process in started if not process.running]
     halted = {(process.role, process.gid) for process in exited}
     empty = {(process.role, process.gid) for process in lost_replicas(cluster) if process.gid in joined}
-    for group in halted | empty if serving < total else ():
+    for group in halted | empty:
         members = [process for process in cluster.members if (process.role, process.gid) == group]
-        running = sum(process.running for process in members)
-        if not running or (group in halted and 2 * running <= len(members)):
+        running = [process for process in members if process.running]
+        has_majority = 2 * len(running) > len(members)
+        if not running or (group in halted and not has_majority):
             raise Failed("\n! ".join(["not every shard serves", *describe_exits(cluster, exited)]))
 
 
@@ -150,10 +154,12 @@ async def wait_ready(
         if interrupted():
             raise Interrupted
         overview = await session.overview(with_sizes=False)
-        if closed := restore_problems(overview):  # An interrupted restore does not end by itself.
+        closed = restore_problems(overview)
+        if closed:  # An interrupted restore does not end by itself.
             raise Failed("\n! ".join(["not every shard serves", *closed]))
         owners = {shard.gid for shard in overview.config.by_id.values()} & overview.groups.keys()
-        if dead := [gid for gid in sorted(owners) if has_lost_quorum(cluster, overview.groups[gid])]:
+        dead = [gid for gid in sorted(owners) if has_lost_quorum(cluster, overview.groups[gid])]
+        if dead:
             lines = [no_leader_problem(f"group {gid}", gid, overview.groups[gid]) for gid in dead]
             raise Failed("\n! ".join(["not every shard serves", *lines]))
         on_poll(overview)

@@ -36,18 +36,22 @@ def install_archiver(
     check: Callable[[], object],
 ) -> str:
     """Install the service, once `check` has tried the cluster and the store. Returns the service's name."""
-    service, url = systemd.Service("archive"), normalize_url(url)
+    service = systemd.Service("archive")
+    url = normalize_url(url)
     directory = Path(url.removeprefix("file://")) if url.startswith("file:///") else None
     systemd.check_machine(*([directory] if directory else []))
     _check_reachable(Path(sys.executable), "install shardkv elsewhere, such as with PIPX_HOME=/opt/pipx")
     if directory is not None:
         _check_reachable(directory, "choose another directory, such as /var/lib/shardkv-backups")
         # The service's user becomes the owner of the directory, which must not affect other files.
-        if {path.name for path in directory.glob("*")} - {*TOP_DIRECTORIES, KEY_ID_FILE, "lost+found"}:
+        expected = {*TOP_DIRECTORIES, KEY_ID_FILE, "lost+found"}
+        if any(path.name not in expected for path in directory.glob("*")):
             raise Failed(f"{directory} has other files: give the backups a directory of their own")
     check()
-    settings = {"url": url, "controllers": controllers} | {name: each for name, each in options.items() if each}
-    if (tls := find_tls()) is not None:
+    settings: dict[str, object] = {"url": url, "controllers": controllers}
+    settings |= {name: value for name, value in options.items() if value}
+    tls = find_tls()
+    if tls is not None:
         settings |= {f"tls-{name}": str(getattr(tls, name).absolute()) for name in tls.files()}
     match find_login():
         case Login(name, token):
@@ -60,7 +64,8 @@ def install_archiver(
     if key_file is not None:  # A new key must not replace what may be the last copy of an earlier one.
         name = f"{read_key_file(key_file).id}.key"
         settings["key-file"] = service.add_credential(name, key_file.read_bytes())
-    service.install(directory, settings, {} if directory else _s3_environment(service, endpoint, region))
+    environment = {} if directory else _s3_environment(service, endpoint, region)
+    service.install(directory, settings, environment)
     return service.name
 
 
@@ -76,7 +81,8 @@ def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dic
         found[f"AWS_{option.upper()}"] = value
     found["AWS_ENDPOINT_URL"] = aws_config.find_endpoint(endpoint, os.environ, Path.home())
     found["AWS_REGION"] = aws_config.find_region(region, os.environ, Path.home())
-    if os.path.isfile(authorities := os.environ.get("SSL_CERT_FILE", "")):
+    authorities = os.environ.get("SSL_CERT_FILE", "")
+    if os.path.isfile(authorities):
         found["SSL_CERT_FILE"] = service.add_credential("s3-ca.pem", Path(authorities).read_bytes())
     if found.get("AWS_SESSION_TOKEN"):
         warn("shardkv: these S3 credentials expire: repeat this command with permanent ones, or with a role")
@@ -86,6 +92,7 @@ def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dic
 def _check_reachable(path: Path, advice: str) -> None:
     """Raise Failed if the service's user may not enter a directory above `path`, such as /root."""
     user = next((each for each in pwd.getpwall() if each.pw_name == systemd.USER), None)
+    # With a symbolic link, the user must pass both the directories above the link and those above its target.
     for parent in filter(Path.exists, (*path.parents, *path.parent.resolve().parents)):
         found = parent.stat()
         is_ours = user is not None and (found.st_uid == user.pw_uid or found.st_gid == user.pw_gid)

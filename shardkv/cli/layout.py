@@ -35,8 +35,13 @@ def wrap_advice(text: str, width: int) -> list[str]:
     """Like `wrap`, for a screen that cannot show a longer line: a long command continues after a backslash."""
     lines = []
     for line in wrap(text, width):
-        parts = _fill(re.findall(r" *[^ ]+", line), width - 2) if cell_len(line) > width else [line]
-        lines += [*(f"{part} \\" for part in parts[:-1]), parts[-1]]
+        if cell_len(line) <= width:
+            lines.append(line)
+            continue
+        # Here a command breaks at any space. Two cells stay free for the space and the backslash.
+        *continued, last = _fill(re.findall(r" *[^ ]+", line), width - 2)
+        lines += [f"{part} \\" for part in continued]
+        lines.append(last)
     return lines
 
 
@@ -49,38 +54,62 @@ def lay_out_table(
     `may_split`, the row exceeds the width instead.
     """
     columns = list(zip_longest(*rows, fillvalue=""))
-    limit = max(1, width - len(GAP))
-    widths = [min(limit, max(map(cell_len, column))) for column in columns]
-    min_widths = [
-        min(
-            limit,
-            max((cell_len(word.lstrip(" ")) for cell in column for word in WORD.findall(cell)), default=0),
-        )
-        for column in columns
-    ]
-    bands: list[list[int]] = [[]]  # The columns that share a line.
-    if _total(min_widths) <= width:
-        for _ in range(_total(widths) - width):
-            widths[max(range(len(widths)), key=lambda at: widths[at] - min_widths[at])] -= 1
-    for at in range(len(columns)):
-        room = width if len(bands) == 1 else limit
-        if may_split and bands[-1] and _total([widths[each] for each in (*bands[-1], at)]) > room:
-            bands.append([])
-        bands[-1].append(at)
+    widths = _column_widths(columns, width)
+    bands = _split_into_bands(widths, width) if may_split else [list(range(len(columns)))]
 
     def pad(at: int, text: str) -> str:
         space = " " * (widths[at] - cell_len(text))
         return space + text if at in right else text + space
 
-    return [
-        [
-            (GAP * (band is not bands[0]) + GAP.join(map(pad, band, cells))).rstrip(" ")
-            for band in bands
-            for cells in zip_longest(*(wrap(row[at], widths[at]) for at in band), fillvalue="")
-            if band is bands[0] or any(cells)
-        ]
-        for row in zip(*columns, strict=True)
-    ]
+    def lines_of(row: Sequence[str]) -> list[str]:
+        lines = []
+        for number, band in enumerate(bands):
+            is_continuation = number > 0
+            indent = GAP if is_continuation else ""
+            wrapped_cells = [wrap(row[at], widths[at]) for at in band]
+            for texts in zip_longest(*wrapped_cells, fillvalue=""):
+                if is_continuation and not any(texts):
+                    continue
+                line = indent + GAP.join(map(pad, band, texts))
+                lines.append(line.rstrip(" "))
+        return lines
+
+    # These rows are those of `rows`, filled up to the same length.
+    return [lines_of(row) for row in zip(*columns, strict=True)]
+
+
+def _indented_width(width: int) -> int:
+    return max(1, width - len(GAP))
+
+
+def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
+    """Give each column the width of its longest cell, or less if wrapping cells makes the table fit."""
+    limit = _indented_width(width)  # Any column may end up on a continuation line.
+    widths = [min(limit, max(map(cell_len, column))) for column in columns]
+    min_widths = [min(limit, _longest_word(column)) for column in columns]
+    if _total(min_widths) <= width:
+        excess = _total(widths) - width
+        for _ in range(excess):
+            loosest = max(range(len(widths)), key=lambda at: widths[at] - min_widths[at])
+            widths[loosest] -= 1
+    return widths
+
+
+def _longest_word(column: Sequence[str]) -> int:
+    words = [word.lstrip(" ") for cell in column for word in WORD.findall(cell)]
+    return max(map(cell_len, words), default=0)
+
+
+def _split_into_bands(widths: Sequence[int], width: int) -> list[list[int]]:
+    """Divide the columns into *bands*, whose columns fit side by side. All but the first are indented."""
+    bands: list[list[int]] = [[]]
+    for at in range(len(widths)):
+        room = width if len(bands) == 1 else _indented_width(width)
+        needed = _total([widths[each] for each in (*bands[-1], at)])
+        if bands[-1] and needed > room:
+            bands.append([])
+        bands[-1].append(at)
+    return bands
 
 
 def _total(widths: Sequence[int]) -> int:

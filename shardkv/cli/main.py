@@ -146,12 +146,14 @@ class RootGroup(LazyGroup):
         """Move shared options that precede the command name behind it, where click parses them."""
         path: list[str] = []
         shared: list[str] = []
-        remaining, command = list(arguments), cast(click.Command | None, self)
+        remaining = list(arguments)
+        command: click.Command | None = self
         while remaining and isinstance(command, click.Group):
             option, has_value, _ = remaining[0].partition("=")
             if option in SHARED_OPTIONS or remaining[0] == "-ojson":
                 count = 1 if has_value or remaining[0] == "-ojson" else 2
-                shared, remaining = shared + remaining[:count], remaining[count:]
+                shared += remaining[:count]
+                del remaining[:count]
             elif remaining[0].startswith("-"):
                 return arguments  # This option belongs to the group itself.
             else:
@@ -231,7 +233,8 @@ def _format_usage_error(error: click.ClickException) -> str:
     )
     if isinstance(error, click.NoSuchOption):
         text = problem
-    if similar := getattr(error, "possibilities", None):
+    similar = getattr(error, "possibilities", None)
+    if similar:
         text = f"{problem} Did you mean {' or '.join(map(repr, sorted(similar)))}?"
     text = text if text.endswith("?") else text.rstrip(".") + "."
     unknown = re.match(r"No such command '([\w-]+)'", error.message)
@@ -271,7 +274,8 @@ def main() -> None:
     """
     set_private_umask()
     # The final error has the reason. Without a handler, Python would print a line for each connection attempt.
-    if not (wire_log := logging.getLogger("shardkv.wire")).handlers:
+    wire_log = logging.getLogger("shardkv.wire")
+    if not wire_log.handlers:
         wire_log.addHandler(logging.NullHandler())
     # Only a person gets the warning about slow calls. A script may parse stderr, or merge it with stdout.
     slow_calls_log = logging.getLogger("shardkv.client.transport.slow_calls")

@@ -71,7 +71,11 @@ def format_value(data: bytes) -> str:
     escaped.
     """
     shown = data.decode("utf-8", errors="backslashreplace")
-    return "\n".join("\t".join(map(escaped, line.split("\t"))) for line in shown.split("\n"))
+    lines = []
+    for line in shown.split("\n"):
+        fields = line.split("\t")
+        lines.append("\t".join(map(escaped, fields)))
+    return "\n".join(lines)
 
 
 def _escape(char: str) -> str:

@@ -49,6 +49,9 @@ MAX_FRAMES = 64  # A reply has two or three frames, so this many mean that the p
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, GOAWAY = 0, 1, 3, 4, 7
 END_STREAM, END_HEADERS, ACK, PADDED = 1, 4, 1, 8
+# A gRPC message begins with one byte that says whether it is compressed, and four with its length.
+MESSAGE_PREFIX_BYTES = 5
+STATUS_FIELD_TAG = 8  # In protobuf, this byte introduces field 1 as a varint.
 
 
 class NoReply(Exception):
@@ -159,7 +162,7 @@ def _encode_request(address: str, secured: bool) -> bytes:
         )
     )
     # An empty, uncompressed gRPC message. It names no service, so it checks the whole server.
-    message = bytes(5)
+    message = bytes(MESSAGE_PREFIX_BYTES)
     return b"".join(
         (
             PREFACE,
@@ -174,12 +177,14 @@ def _hpack_string(text: bytes) -> bytes:
     """Encode an HPACK string literal without Huffman coding."""
     if len(text) < 127:
         return bytes((len(text),)) + text
+    # The rest of a longer length follows in groups of 7 bits, lowest first. Bit 8 announces another group.
     more = len(text) - 127
     assert more < 1 << 14, "the address is too long for this encoding"
     return bytes((127, more & 127 | 128, more >> 7)) + text
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    # The length has three bytes, for which `struct` has no code.
     return struct.pack(">HBBBI", len(payload) >> 8, len(payload) & 255, kind, flags, stream) + payload
 
 
@@ -216,22 +221,33 @@ def _read_status(frames: Iterator[tuple[int, int, bytes]]) -> str:
     message = b""
     for kind, flags, payload in frames:
         if kind == DATA:
-            message += payload[1 : len(payload) - payload[0]] if flags & PADDED else payload
-            if len(message) >= 5 + int.from_bytes(message[1:5], "big"):
+            if flags & PADDED:  # The first byte is the length of the padding at the end.
+                padding = payload[0]
+                payload = payload[1 : len(payload) - padding]
+            message += payload
+            length = int.from_bytes(message[1:MESSAGE_PREFIX_BYTES], "big")
+            if len(message) >= MESSAGE_PREFIX_BYTES + length:
                 return _decode_status(message)
-        if kind == GOAWAY and (status := payload[8:].decode(errors="replace")) in (NO_REPLICAS, NOT_SERVING):
-            return status
-        if kind in (RST_STREAM, GOAWAY) or (kind in (DATA, HEADERS) and flags & END_STREAM):
+        if kind == GOAWAY:
+            # A node puts its status into the debug data, which follows a stream id and an error code.
+            debug_data = payload[8:].decode(errors="replace")
+            if debug_data in (NO_REPLICAS, NOT_SERVING):
+                return debug_data
+        ends_stream = kind in (DATA, HEADERS) and flags & END_STREAM
+        if kind in (RST_STREAM, GOAWAY) or ends_stream:
             raise ValueError("it refused the health check")
     raise ValueError("the reply is not that of a health check")
 
 
 def _decode_status(message: bytes) -> str:
     """Decode a HealthCheckResponse. Its only field, number 1, is a small enum that is omitted if it is 0."""
-    body = message[5:]
-    if message[0] or (body and (len(body) != 2 or body[0] != 8 or body[1] >= len(STATUS_NAMES))):
-        raise ValueError("the reply is not that of a health check")
-    return STATUS_NAMES[body[1] if body else 0]
+    is_compressed = message[0] != 0
+    body = message[MESSAGE_PREFIX_BYTES:] or bytes((STATUS_FIELD_TAG, 0))
+    if not is_compressed and len(body) == 2:
+        tag, status = body
+        if tag == STATUS_FIELD_TAG and status < len(STATUS_NAMES):
+            return STATUS_NAMES[status]
+    raise ValueError("the reply is not that of a health check")
 
 
 # ---- The command line of a probe
@@ -240,7 +256,9 @@ def _decode_status(message: bytes) -> str:
 def run(arguments: Sequence[str]) -> int | None:
     """Run `shardkv health ARGUMENTS`. Returns the exit status, or None if click must handle these arguments."""
     files = {name: os.environ.get(f"SHARDKV_TLS_{name.upper()}", "") for name in ("cert", "key", "ca", "crl")}
-    address, alive, ready, timeout = "", False, False, TIMEOUT
+    address = ""
+    alive = ready = False
+    timeout = TIMEOUT
     remaining = iter(arguments)
     for argument in remaining:
         if argument == "--alive":
@@ -264,12 +282,15 @@ def run(arguments: Sequence[str]) -> int | None:
     if alive and ready:
         return None
     given = [path for path in files.values() if path]
-    if given and not all((files["cert"], files["key"], files["ca"], *map(os.path.isfile, given))):
-        return None
-    if not given and _local_cluster_needs_tls():
+    if given:
+        is_complete = files["cert"] and files["key"] and files["ca"]
+        if not is_complete or not all(map(os.path.isfile, given)):
+            return None
+    elif _local_cluster_needs_tls():
         return None
     try:
-        status, failure = judge(address, timeout, _tls_context(given) if given else None, alive, ready)
+        tls = _tls_context(given) if given else None
+        status, failure = judge(address, timeout, tls, alive, ready)
     except ValueError:
         return None
     except NoReply as error:
@@ -288,7 +309,9 @@ def judge(address: str, timeout: float, tls: SSLContext | None, alive: bool, rea
         reason = check_ready(address, timeout, tls)
         return (NOT_READY, f"{address} is not ready: {reason}") if reason else (READY, "")
     status = check(address, timeout, tls)
-    return status, "" if alive or status in HEALTHY else f"{address} says {status}"
+    if alive or status in HEALTHY:
+        return status, ""
+    return status, f"{address} says {status}"
 
 
 def _local_cluster_needs_tls() -> bool:

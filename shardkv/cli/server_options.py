@@ -29,8 +29,10 @@ def _read_config(context: click.Context, parameter: click.Parameter, path: Path 
         raise click.BadParameter(f"{path} is not valid TOML: {error}") from None
     names = {option.lstrip("-"): param.name for param in context.command.params for option in param.opts}
     del names["config"]
-    if unknown := [name + _hint(name, settings[name], names) for name in sorted(settings.keys() - names)]:
-        raise click.BadParameter(f"{path}: no such option: {', '.join(unknown)}")
+    unknown = sorted(settings.keys() - names)
+    if unknown:
+        with_hints = [name + _hint(name, settings[name], names) for name in unknown]
+        raise click.BadParameter(f"{path}: no such option: {', '.join(with_hints)}")
     by_name = {param.name: param for param in context.command.params}
     context.default_map = {
         str(names[name]): _config_value(path, name, by_name[names[name]], value)

@@ -39,10 +39,13 @@ def parse_time(context: click.Context, parameter: click.Parameter, text: str | N
         return None
     typed = f"{parameter.opts[0]} {text!r}"
     try:
-        if text[-1:] in tuple("smhd") and parse_seconds(text) >= 0:
-            return TimeOption(typed, to_wall_ms(time.time() - parse_seconds(text)) / 1000)
+        if text.endswith(("s", "m", "h", "d")):
+            ago = parse_seconds(text)
+            if ago >= 0:
+                return TimeOption(typed, to_wall_ms(time.time() - ago) / 1000)
         when = datetime.fromisoformat(text)
-        seconds = to_wall_ms(when if when.tzinfo else when.replace(tzinfo=UTC)) / 1000
+        with_zone = when if when.tzinfo else when.replace(tzinfo=UTC)
+        seconds = to_wall_ms(with_zone) / 1000
     except (ValueError, OverflowError):
         raise click.BadParameter(
             f"{text!r} is neither a duration like 15m, nor a time like 2026-11-25T12:34:56Z"

@@ -120,12 +120,14 @@ def _with_watchdog(job: Job, on_interval: Callable[[int, Interval], None]) -> Ca
 
     This applies only to a run without a time limit, which would otherwise go on failing.
     """
-    last_success, first_error = time.monotonic(), ""
+    last_success = time.monotonic()
+    first_error = ""  # This is the first error since that success.
 
     def watch(index: int, interval: Interval) -> None:
         nonlocal last_success, first_error
         on_interval(index, interval)
-        now, first_error = time.monotonic(), first_error or interval.first_error
+        now = time.monotonic()
+        first_error = first_error or interval.first_error
         if interval.operations or job.plan.seconds is not None:
             last_success, first_error = now, ""
         elif first_error and now > last_success + job.timeout + ELECTION_SECONDS:

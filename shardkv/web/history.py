@@ -43,7 +43,8 @@ class History:
 
     def __init__(self, options: HistoryOptions) -> None:
         self._options = options
-        self._tracker, self._latest = LoadTracker(), dict[Gid, Load]()
+        self._tracker = LoadTracker()
+        self._latest: dict[Gid, Load] = {}  # The loads of the last point. Key 0 has the whole cluster's.
         self._points: deque[Point] = deque()
 
     def record(self, overview: Overview, now: float) -> None:
@@ -61,7 +62,9 @@ class History:
 
     def seconds_until_sample(self, now: float) -> float:
         """The time until the next background sample, unless a browser's request causes an earlier one."""
-        return self._points[-1].seconds + self._options.idle_interval_seconds - now if self._points else 0.0
+        if not self._points:
+            return 0.0
+        return self._points[-1].seconds + self._options.idle_interval_seconds - now
 
     def loads(self, overview: Overview) -> dict[Gid, Load]:
         """The sizes in this overview, with the rates and latencies of the latest point."""

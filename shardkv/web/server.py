@@ -115,19 +115,23 @@ class Page:
                 # The request arrived in time, so the browser may send more.
                 inbound.set_auth_state(AuthState.KNOWN)
             address = inbound.address if inbound is not None else "?"
-            login = _login_of(request)
-            if rejection := check_origin(request.method, request.headers, self._host_names):
-                response = _error_response(request, rejection.status, rejection.text)
-            elif closed := self._check_address(address):
-                response = _error_response(request, 403, closed)
-            else:
-                response = await self._reject_login(request, login, address)
-                if response is None:  # In aiohttp 3.11, a response object may be falsy.
-                    response = await handler(request)
+            response = await self._reject(request, address)
+            if response is None:  # In aiohttp 3.11, a response object may be falsy.
+                response = await handler(request)
             response.headers.update(SECURITY_HEADERS)
             return response
 
         return web.middleware(guard)
+
+    async def _reject(self, request: Any, address: str) -> Any:
+        """The response that rejects a request for its origin, its address or its login, or else None."""
+        rejection = check_origin(request.method, request.headers, self._host_names)
+        if rejection is not None:
+            return _error_response(request, rejection.status, rejection.text)
+        address_problem = self._check_address(address)
+        if address_problem:
+            return _error_response(request, 403, address_problem)
+        return await self._reject_login(request, _login_of(request), address)
 
     async def _reject_login(self, request: Any, login: Login | None, address: str) -> Any:
         """The response for a missing or wrong login, or None if the browser may see the page."""
@@ -146,8 +150,9 @@ class Page:
         return web.Response(body=self._html, content_type="text/html", charset="utf-8")
 
     async def _serve_data(self, request: Any) -> Any:
+        loop = asyncio.get_running_loop()
         # Look this up before waiting, so that a user who is removed meanwhile does not see more.
-        loop, visibility = asyncio.get_running_loop(), self._visibility(request)
+        visibility = self._visibility(request)
         async with self._fetch_lock:  # Requests that arrive meanwhile share the result.
             if loop.time() - self._cached_at >= CACHE_SECONDS:
                 try:
@@ -155,7 +160,8 @@ class Page:
                     self._history.record(self._overview, loop.time())
                 except (ControllerUnavailable, AccessDenied) as error:
                     return web.json_response({"error": str(error)}, status=503)
-                self._cache, self._cached_at = {}, loop.time()
+                self._cache = {}
+                self._cached_at = loop.time()
         failure = self._overview.failure
         if visibility not in self._cache:
             overview, loads = filter_for_user(self._overview, self._history.loads(self._overview), visibility)
@@ -186,7 +192,8 @@ class Page:
         """Record the load while no browser does, so that the charts have a history when the page opens."""
         loop = asyncio.get_running_loop()
         while True:
-            if (delay := self._history.seconds_until_sample(loop.time())) > 0:
+            delay = self._history.seconds_until_sample(loop.time())
+            if delay > 0:
                 await asyncio.sleep(delay)
                 continue
             try:
@@ -241,26 +248,27 @@ def filter_for_user(
         }
         return status | ReplicaStatus(shards=rows, undecided=visibility.redact_undecided(status.undecided))
 
-    controllers = {
-        address: status | ReplicaStatus(auto=visibility.redact_balancer(status.auto))
-        if status and status.auto
-        else status
-        for address, status in overview.controllers.items()
-    }
-    groups = {
-        gid: {address: filter_group(status) if status else None for address, status in replicas.items()}
-        for gid, replicas in overview.groups.items()
-    }
-    return replace(overview, controllers=controllers, groups=groups), {
-        gid: replace(
+    def filter_controller(status: ReplicaStatus | None) -> ReplicaStatus | None:
+        if not status or not status.auto:
+            return status
+        return status | ReplicaStatus(auto=visibility.redact_balancer(status.auto))
+
+    def filter_load(load: Load) -> Load:
+        return replace(
             load,
             keys=round_up(load.keys),
             size=round_up(load.size),
             reads=visible_rate(load.reads, visibility),
             writes=visible_rate(load.writes, visibility),
         )
-        for gid, load in loads.items()
+
+    controllers = {address: filter_controller(status) for address, status in overview.controllers.items()}
+    groups = {
+        gid: {address: filter_group(status) if status else None for address, status in replicas.items()}
+        for gid, replicas in overview.groups.items()
     }
+    visible_loads = {gid: filter_load(load) for gid, load in loads.items()}
+    return replace(overview, controllers=controllers, groups=groups), visible_loads
 
 
 def page_json(
@@ -357,22 +365,25 @@ def _at_owner(leader: ReplicaStatus | None, shard: int) -> dict[str, Any]:
 
 def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
     commit_index = max((status.commit_index for status in replicas.values() if status), default=0)
-    return [
-        {"address": address, "role": overview.role(address, None)}
-        if status is None
-        else {
-            "address": address,
-            "role": status.role,
-            "term": status.term,
-            "behind": commit_index - status.applied_index,
-            "space": status.space,
-            "room": status.room,  # Scripts may still use this older name of `space`.
-            "read_only": status.read_only,
-            "free_bytes": status.free_bytes,
-            "watchers": status.watchers,
-        }
-        for address, status in replicas.items()
-    ]
+    rows: list[dict[str, Any]] = []
+    for address, status in replicas.items():
+        if status is None:
+            rows.append({"address": address, "role": overview.role(address, None)})
+            continue
+        rows.append(
+            {
+                "address": address,
+                "role": status.role,
+                "term": status.term,
+                "behind": commit_index - status.applied_index,
+                "space": status.space,
+                "room": status.room,  # Scripts may still use this older name of `space`.
+                "read_only": status.read_only,
+                "free_bytes": status.free_bytes,
+                "watchers": status.watchers,
+            }
+        )
+    return rows
 
 
 logging.getLogger("aiohttp.server").addFilter(TracebackToWarning(HttpProcessingError))
@@ -461,11 +472,14 @@ def heat_routes(
     async def show(request: Any) -> Any:
         return web.Response(body=page, content_type="text/html", charset="utf-8")
 
-    lock, cached, cached_at = asyncio.Lock(), pb.HeatReply(), float("-inf")
+    lock = asyncio.Lock()  # Requests that arrive during a fetch share its result.
+    cached = pb.HeatReply()
+    cached_at = float("-inf")
 
     async def data(request: Any) -> Any:
         nonlocal cached, cached_at
-        loop, visibility = asyncio.get_running_loop(), visibility_of(request)
+        loop = asyncio.get_running_loop()
+        visibility = visibility_of(request)
         async with lock:
             if loop.time() - cached_at >= HEAT_CACHE_SECONDS:
                 try:
@@ -531,7 +545,10 @@ def check_origin(method: str, headers: Mapping[str, str], host_names: Collection
 
 
 def _is_our_host(host: str, host_names: Collection[str]) -> bool:
-    name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+    if host.startswith("["):  # An IPv6 address is in brackets, because it has colons itself.
+        name, _, _ = host.removeprefix("[").partition("]")
+    else:
+        name, _, _ = host.partition(":")
     name = name.lower().rstrip(".")
     try:
         ipaddress.ip_address(name)

@@ -41,10 +41,15 @@ def health_json(overview: Overview, problems: Sequence[Problem]) -> dict[str, An
     ]
     has_map = is_map_known(overview, problems)
     unavailable = _unavailable_shards(overview) if has_map else []
-    is_critical = not has_map or unavailable or any(problem["critical"] for problem in listed)
+    if not has_map or unavailable or any(problem["critical"] for problem in listed):
+        verdict = "critical"
+    elif listed:
+        verdict = "degraded"
+    else:
+        verdict = "healthy"
     groups = [overview.controllers, *overview.groups.values()]
     return {
-        "verdict": "critical" if is_critical else "degraded" if listed else "healthy",
+        "verdict": verdict,
         "problems": listed,
         "unavailable_shards": unavailable,
         "replicas": sum(map(len, groups)),
@@ -57,19 +62,21 @@ def _unavailable_shards(overview: Overview) -> list[int]:
 
     A shard that its owner does not report yet is not an outage: the owner is about to apply a split or a move.
     """
-    served, blocked = set[int](), set[int]()
+    served: set[int] = set()
+    blocked: set[int] = set()  # A group has these shards, but will not serve them within moments.
     for gid, shard, row in overview.all_shards():
         leader = overview.leader(gid)
-        if row.state in ("SERVING", "LENDING") and leader and leader.knows_users:
+        should_serve = row.state in ("SERVING", "LENDING")
+        if should_serve and leader and leader.knows_users:
             served.add(shard)
-        elif (
-            row.state in ("SERVING", "LENDING", "RESTORING")
-            or row.stuck_seconds
-            or (row.state == "PULLING" and row.peer in overview.groups and not overview.leader(row.peer))
-        ):
+            continue
+        lacks_source = row.state == "PULLING" and row.peer in overview.groups and not overview.leader(row.peer)
+        if should_serve or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
             blocked.add(shard)
-    return [
-        shard.id
-        for shard in overview.config.shards()
-        if shard.id not in served and (shard.id in blocked or not shard.gid or not overview.leader(shard.gid))
-    ]
+    unavailable = []
+    for assigned in overview.config.shards():
+        if assigned.id in served:
+            continue
+        if assigned.id in blocked or not assigned.gid or not overview.leader(assigned.gid):
+            unavailable.append(assigned.id)
+    return unavailable

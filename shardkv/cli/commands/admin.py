@@ -140,12 +140,13 @@ def _change_map(
     If `request` is None, nothing is changed, and the command only waits. The wait includes the snapshots and
     backups that read from the groups in `leaving`.
     """
+    # This gets the new configuration's number, so that a later failure can say that the change was made.
     made: list[int] = []
     is_limited = click.get_current_context().get_parameter_source("wait_timeout") != ParameterSource.DEFAULT
     operation = request.WhichOneof("op") if request is not None else None
 
     async def run(session: Session) -> None:
-        before = 0
+        before = 0  # The changes after this configuration are printed.
         if operation in (None, "rebalance"):  # These may not create a new configuration.
             before = num = (await session.controller.query(None, timeout)).num
         if request is not None:
@@ -171,29 +172,22 @@ def _change_map(
         changed = await session.changes_between(before, num, timeout)
         if output != "json":
             print_changes(changed)
-        served, reason, departed = None, "", list[DepartedGroup]()
+        outcome = _WaitOutcome()
         if wait:
-            moves = MoveProgress(asyncio.get_running_loop().time)
-            served = await _wait_until_served(session, moves, timeout, wait_timeout, is_limited, output)
-            if not served:
-                waited_for = f"{wait_timeout:g} s" + ("" if is_limited else " without progress")
-                reason = await _explain_unserved(session, timeout, waited_for)
-            elif leaving:
-                deadline = _wait_deadline(moves, wait_timeout, is_limited)
-                departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
-                if busy := [str(each) for each in departed if each.readers and not each.has_lost_archiver]:
-                    reason = f"the wait has ended: {'; '.join(busy)}"
+            outcome = await _wait_for_change(session, leaving, timeout, wait_timeout, is_limited, output)
         if output == "json":
-            waited: dict[str, object] = {} if served is None else {"served": served}
+            waited: dict[str, object] = {}
+            if wait:
+                waited["served"] = outcome.is_served
             if wait and leaving:
-                waited["left"] = {str(group.gid): group.as_json() for group in departed}
-            print_json({"ok": not reason, "num": num, **waited, **changes_json(changed)})
+                waited["left"] = {str(group.gid): group.as_json() for group in outcome.departed}
+            print_json({"ok": not outcome.failure, "num": num, **waited, **changes_json(changed)})
         else:
-            click.echo(f"configuration {num}" + (", every shard serves" if served else ""))
-        if reason:
-            raise Failed(f"configuration {num} is made, but {reason}", UNREACHABLE)
+            click.echo(f"configuration {num}" + (", every shard serves" if outcome.is_served else ""))
+        if outcome.failure:
+            raise Failed(f"configuration {num} is made, but {outcome.failure}", UNREACHABLE)
         if output != "json":
-            _print_departed(departed, controllers)
+            _print_departed(outcome.departed, controllers)
 
     try:
         with_session(controllers, run)
@@ -209,6 +203,42 @@ def _change_map(
         if not made:
             raise
         raise error.after(f"configuration {made[0]} is made") from None
+
+
+@dataclass(frozen=True, slots=True)
+class _WaitOutcome:
+    """What --wait has found. The default stands for a command without it."""
+
+    is_served: bool = False  # Whether every shard is served.
+    departed: Collection[DepartedGroup] = ()  # Those of the leaving groups that are running or still needed.
+    failure: str = ""  # This says what was still missing when the wait ended.
+
+
+async def _wait_for_change(
+    session: Session,
+    leaving: Collection[int],
+    timeout: float,
+    wait_timeout: float,
+    is_limited: bool,
+    output: str,
+) -> _WaitOutcome:
+    """Wait until every shard is served, and then until nothing reads from the groups in `leaving`."""
+    moves = MoveProgress(asyncio.get_running_loop().time)
+    if not await _wait_until_served(session, moves, timeout, wait_timeout, is_limited, output):
+        waited_for = f"{wait_timeout:g} s" + ("" if is_limited else " without progress")
+        return _WaitOutcome(failure=await _explain_unserved(session, timeout, waited_for))
+    if not leaving:
+        return _WaitOutcome(is_served=True)
+    deadline = _wait_deadline(moves, wait_timeout, is_limited)
+    departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
+    busy = _describe_busy(departed)
+    failure = f"the wait has ended: {busy}" if busy else ""
+    return _WaitOutcome(is_served=True, departed=departed, failure=failure)
+
+
+def _describe_busy(departed: Iterable[DepartedGroup]) -> str:
+    """Describe the departed groups whose readers are worth waiting for. Empty if there are none."""
+    return "; ".join(str(group) for group in departed if group.readers and not group.has_lost_archiver)
 
 
 async def _explain_unserved(session: Session, timeout: float, waited_for: str) -> str:
@@ -236,7 +266,8 @@ async def _wait_until_served(
     `timeout` applies to each request. Unless `is_limited`, `wait_timeout` counts from the latest progress. The
     wait outlasts an outage of the controllers, and raises ControllerUnavailable if it ends during one.
     """
-    clock, has_groups = asyncio.get_running_loop().time, True
+    clock = asyncio.get_running_loop().time
+    has_groups = True
     with ProgressLine(output) as progress:
 
         async def fetch() -> Overview:
@@ -279,11 +310,11 @@ async def _wait_for_departed(
     with ProgressLine(output) as progress:
         while True:
             departed = await session.departed(gids, timeout)
-            busy = [str(group) for group in departed if group.readers and not group.has_lost_archiver]
+            busy = _describe_busy(departed)
             if all(group.can_stop for group in departed) or clock() >= (deadline if busy else released_at):
                 return departed
             if busy:
-                progress.show(f"waiting: {'; '.join(busy)}")
+                progress.show(f"waiting: {busy}")
             await asyncio.sleep(POLL_INTERVAL_SECONDS[1 if busy else 0])
 
 
@@ -335,13 +366,12 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             "give each group its number and its addresses, as in `shardkv admin join 3 10.0.0.7:7400`"
         )
     request = pb.AdminRequest(join=pb.Join())
-    joined = (
-        with_session(
+    joined: Collection[int] = ()
+    if if_new:
+        config = with_session(
             options["controllers"], lambda session: session.controller.query(None, options["timeout"])
-        ).groups
-        if if_new
-        else ()
-    )
+        )
+        joined = config.groups
     for gid, addresses in zip(groups[::2], groups[1::2], strict=True):
         if not gid.isascii() or not gid.isdecimal() or not 0 < int(gid) <= MAX_NUMBER:
             raise click.UsageError(
@@ -351,7 +381,8 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             parsed = split_addresses(addresses)
         if int(gid) not in joined:
             request.join.groups.add(gid=int(gid), addresses=parsed)
-    if (cluster := find_local_cluster(options["controllers"])) is not None:
+    cluster = find_local_cluster(options["controllers"])
+    if cluster is not None:
         from shardkv.process.supervision import wait_listening
 
         for group in request.join.groups:
@@ -610,7 +641,8 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
             return overview, await find_departed(overview, session.controller, session.dialer, timeout)
         if overview.has_nodes:
             return overview, []
-        if (reason := diagnose_controllers(overview)) is None:
+        reason = diagnose_controllers(overview)
+        if reason is None:
             raise overview.failure
         raise Failed(f"{overview.failure}\n! {reason}", UNREACHABLE)
 
@@ -674,7 +706,8 @@ def _print_status(
         print_line(line)
     _print_departed(departed, controllers)
     for name, replicas in groups:
-        if line := _describe_read_snapshots(replicas):
+        line = _describe_read_snapshots(replicas)
+        if line:
             print_line(f"{name}: {line}")
     for entry in throttled_users(overview):
         print_line(describe_throttling(entry))
@@ -687,9 +720,11 @@ def _print_status(
 def _describe_read_snapshots(replicas: Statuses) -> str:
     """Summarize a group's open read snapshots, by the replica that has the most. Empty if there are none."""
     reports = [status.read_snapshots for status in replicas.values() if status]
-    if not (count := max((report.open for report in reports), default=0)):
+    count = max((report.open for report in reports), default=0)
+    if not count:
         return ""
-    seconds, size = max(each.oldest_seconds for each in reports), max(each.held_bytes for each in reports)
+    seconds = max(report.oldest_seconds for report in reports)
+    size = max(report.held_bytes for report in reports)
     return f"{plural(count, 'open snapshot')}, the oldest for {seconds} s, holding about {decimal(size)}"
 
 
@@ -710,8 +745,10 @@ def _size_cell(replica_status: ReplicaStatus | None) -> str:
     is_partial = any(shard.is_size_partial for shard in shards)
     if not known or (is_partial and not any(known)):
         return "unknown" if is_partial else ""
-    prefix = "at least " if is_partial else ""
-    return prefix + ("about " if any(shard.estimated for shard in shards) else "") + decimal(sum(known))
+    text = decimal(sum(known))
+    if any(shard.estimated for shard in shards):
+        text = f"about {text}"
+    return f"at least {text}" if is_partial else text
 
 
 def _shards_cell(replica_status: ReplicaStatus | None) -> str:
@@ -876,8 +913,9 @@ def history(last: int, controllers: str | None, timeout: float, output: str) -> 
     async def run(session: Session) -> list[_HistoryEntry]:
         num = (await session.controller.query(None, timeout)).num
         found: list[pb.Change] = []
-        while (since := max(0, num - last) + len(found)) < num:
-            page = await session.controller.history(since, timeout)
+        before_first = max(0, num - last)
+        while before_first + len(found) < num:
+            page = await session.controller.history(before_first + len(found), timeout)
             if not page:
                 break
             found += page
@@ -891,7 +929,9 @@ def history(last: int, controllers: str | None, timeout: float, output: str) -> 
             _HistoryEntry(None, each.at_ms, each.user, each.what, each.reason)
             for each in await node_history(session.controller, timeout)
         ]
-        return list(heapq.merge(steps, changes, key=lambda entry: entry.at_ms or 0))[-last:]
+        # Merging keeps the order within each list, even where a time is unknown or a clock was wrong.
+        merged = list(heapq.merge(steps, changes, key=lambda entry: entry.at_ms or 0))
+        return merged[-last:]
 
     entries = with_session(controllers, run)
     if output == "json":

@@ -42,7 +42,11 @@ def _check_file_name(context: click.Context, parameter: click.Parameter, value: 
 
 def _parse_hosts(values: Sequence[str]) -> tuple[str, ...]:
     """Validate host names, each of which may begin with the wildcard `*.`."""
-    return tuple(value[:2] * (value[:2] == "*.") + bare_host(value.removeprefix("*.")) for value in values)
+    hosts = []
+    for value in values:
+        wildcard = "*." if value.startswith("*.") else ""
+        hosts.append(wildcard + bare_host(value.removeprefix(wildcard)))
+    return tuple(hosts)
 
 
 def _renew_authority(authority: Authority, ca_days: int | None) -> None:
@@ -182,6 +186,7 @@ def certs(
             authority.for_process(node_name, hosts, directory / name)
     except ValueError as error:
         raise Failed(f"a certificate cannot contain that: {error}. Give --name and --host in ASCII") from None
+    # A name without a host suggests that a user's certificate was meant.
     source = click.get_current_context().get_parameter_source
     is_only_named = source("name") is not ParameterSource.DEFAULT and source("hosts") is ParameterSource.DEFAULT
     if is_only_named and not client and not redis and group is None:

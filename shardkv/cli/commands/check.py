@@ -91,11 +91,9 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
                 checks.append(controllers())
             await asyncio.gather(*checks)
         if failed:
-            failed |= {
-                gid: reason
-                for gid, reason in unwritable_groups(await session.overview(timeout)).items()
-                if gid in failed
-            }
+            # A check begins with an entry in the log. If a group accepts none, that is the better reason.
+            unwritable = unwritable_groups(await session.overview(timeout))
+            failed |= {gid: reason for gid, reason in unwritable.items() if gid in failed}
         return sorted(found, key=lambda group: group.gid), failed
 
     found, failed = with_session(controllers, run)
@@ -136,18 +134,15 @@ def _group_name(gid: int) -> str:
 
 def _rows(group: GroupCheck) -> list[tuple[object, ...]]:
     differences = list(group.differences())
-    return [
-        (address, group.started.index, "-", "-", f"NOT COMPARED: {report.failure}")
-        if report.failure
-        else (
-            address,
-            group.started.index,
-            f"{report.keys:,}" if group.gid != CONTROLLERS else "-",
-            report.combined.hex()[:16],
-            _verdict(group, address, differences),
-        )
-        for address, report in sorted(group.replicas.items())
-    ]
+    index = group.started.index
+    rows: list[tuple[object, ...]] = []
+    for address, report in sorted(group.replicas.items()):
+        if report.failure:
+            rows.append((address, index, "-", "-", f"NOT COMPARED: {report.failure}"))
+            continue
+        keys = "-" if group.gid == CONTROLLERS else f"{report.keys:,}"
+        rows.append((address, index, keys, report.combined.hex()[:16], _verdict(group, address, differences)))
+    return rows
 
 
 def _verdict(group: GroupCheck, address: str, differences: Sequence[Difference]) -> str:

@@ -238,18 +238,21 @@ def delete(
         reason = f"{key}: not deleted: the key is absent, or does not have version {if_version}"
         report_outcome(output, done, reason, ok=done, deleted=done)
         return
-    with open_clerk(controllers, timeout) as clerk:
-        if prefix is not None:
+    if prefix is not None:
+        with open_clerk(controllers, timeout) as clerk:
             with KeyCounter(*DELETED) as counter:
                 deleted = clerk.delete_prefix(key_bytes(prefix), on_progress=counter)
-        else:
-            existed = clerk.delete(key_bytes(key or ""))
-        if not (existed if prefix is None else deleted):
-            warn_about_escapes(key, prefix)
-            warn_about_wildcard(clerk, key if prefix is None else prefix, DELETE_ALL)
-    if prefix is not None:
+            if not deleted:
+                warn_about_escapes(prefix)
+                warn_about_wildcard(clerk, prefix, DELETE_ALL)
         print_result(output, {"ok": True, "deleted": deleted}, deleted)
         return
+    assert key is not None
+    with open_clerk(controllers, timeout) as clerk:
+        existed = clerk.delete(key_bytes(key))
+        if not existed:
+            warn_about_escapes(key)
+            warn_about_wildcard(clerk, key, DELETE_ALL)
     report_outcome(output, existed, f"{key}: no such key", ok=existed, existed=existed)
 
 
@@ -393,7 +396,8 @@ def ls(
 def _print_keys(keys: Iterable[bytes], output: str) -> int:
     """Print the keys, and return their number."""
     if output == "json":
-        print_json(listed := [json_bytes(key) for key in keys])
+        listed = [json_bytes(key) for key in keys]
+        print_json(listed)
         return len(listed)
     count = 0
     for key in keys:

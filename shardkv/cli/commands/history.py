@@ -141,7 +141,8 @@ def _warn_about_pattern(prefix: str) -> None:
     """Give a hint if a prefix looks like a wildcard or a list. Keys may contain both characters."""
     if "*" not in prefix and "," not in prefix:
         return
-    meant = [part.strip().partition("*")[0] for part in prefix.split(",") if part.strip()]
+    parts = [part.strip() for part in prefix.split(",")]
+    meant = [part.partition("*")[0] for part in parts if part]
     advice = f". You may mean: {shlex.join(meant)}" if meant else ""
     warn(f"shardkv: {prefix!r} is one literal prefix: stars and commas are ordinary characters{advice}")
 
@@ -172,7 +173,8 @@ def history(prefix: str, since: TimeOption, controllers: str | None, timeout: fl
     Example:
       shardkv history config/ --since 15m
     """
-    keys, has_printed = key_bytes(prefix), False
+    keys = key_bytes(prefix)
+    has_printed = False
     with open_clerk(controllers, timeout) as clerk:
         warn_about_wildcard(clerk, prefix, "'' stands for all keys")
         try:
@@ -180,8 +182,9 @@ def history(prefix: str, since: TimeOption, controllers: str | None, timeout: fl
                 _print_change(change, output)
                 has_printed = True
         except ChangesLost as gap:
-            for change in () if has_printed else clerk.history(keys, since=since.seconds, allow_gaps=True):
-                _print_change(change, output)
+            if not has_printed:  # Listing again after the first change would repeat lines.
+                for change in clerk.history(keys, since=since.seconds, allow_gaps=True):
+                    _print_change(change, output)
             raise Failed(str(gap), kind="ChangesLost") from None
     if not has_printed:  # Changes from the future would only show that this machine's clock is behind.
         since.reject_future()
@@ -202,7 +205,11 @@ def _print_change(change: PastChange, output: str) -> None:
             }
         )
         return
-    is_new = previous is None and change.is_previous_known
-    action = "deleted" if value is None else "created" if is_new else "changed"
+    if value is None:
+        action = "deleted"
+    elif previous is None and change.is_previous_known:
+        action = "created"
+    else:
+        action = "changed"
     values = [format_bytes(each) for each in (value, previous) if each is not None]
     click.echo("\t".join([when, str(change.version), action, format_key(change.key), *values]))

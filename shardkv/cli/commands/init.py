@@ -93,15 +93,18 @@ def init(
       shardkv init --controllers 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --admin root \\
         --secret-file data/secret
     """
-    if bool(admin) + no_access_control + recover > 1:
+    if [bool(admin), no_access_control, recover].count(True) > 1:
         raise click.UsageError("give only one of --admin, --no-access-control and --recover")
     if isinstance(replace_after, AmbiguousSeconds):
         warn(replace_after.warning("--replace-after", ", and even a reboot may cost a node its replicas"))
-    addresses, login = find_controllers(controllers), node_login()
-    if not isinstance(login, NodeLogin if find_tls() else Operator | None):
+    addresses = find_controllers(controllers)
+    login = node_login()
+    may_found = isinstance(login, NodeLogin) if find_tls() else isinstance(login, Operator | None)
+    if not may_found:
         raise click.UsageError("log in with a node's certificate or, without TLS, with --secret-file")
     cluster = login.member.cluster if isinstance(login, NodeLogin) else secrets.token_hex(8)
-    token, rng = new_token(), Random(SystemRandom().getrandbits(128))
+    token = new_token()
+    rng = Random(SystemRandom().getrandbits(128))
 
     @cache
     def make_verifier() -> bytes:
@@ -119,32 +122,33 @@ def init(
     async def run(session: Session) -> None:
         deadline = asyncio.get_running_loop().time() + timeout
         dialer = _LimitedDialer(session.dialer, timeout)
-        founding, is_new = await _retry(
-            lambda: (
-                recover_cluster(dialer, addresses)
-                if recover
-                else found_cluster(
-                    dialer,
-                    addresses,
-                    cluster,
-                    rng,
-                    admin or "",
-                    make_verifier,
-                    replace_after,
-                    on_exposed=on_exposed,
-                )
-            ),
-            deadline,
-            RECOVERY_ADVICE if recover else "Start it, and repeat the command",
-            output,
-        )
-        if make_verifier.cache_info().currsize and founding.verifier == make_verifier():
+
+        async def attempt() -> tuple[pb.Founding, bool]:
+            if recover:
+                return await recover_cluster(dialer, addresses)
+            return await found_cluster(
+                dialer,
+                addresses,
+                cluster,
+                rng,
+                admin or "",
+                make_verifier,
+                replace_after,
+                on_exposed=on_exposed,
+            )
+
+        advice = RECOVERY_ADVICE if recover else "Start it, and repeat the command"
+        founding, is_new = await _retry(attempt, deadline, advice, output)
+        has_made_verifier = make_verifier.cache_info().currsize > 0
+        if has_made_verifier and founding.verifier == make_verifier():
             is_new = True  # An earlier attempt of this command has begun the founding.
         shown = token if is_new and admin else None
         if output != "json":
             for line in _describe(founding, is_new, recover, shown):
                 print_line(line)
-        is_ready = (not is_new and not recover) or await _wait_until_ready(session, recover, deadline)
+        is_ready = True  # A repeated command has changed nothing, so it does not wait.
+        if is_new or recover:
+            is_ready = await _wait_until_ready(session, recover, deadline)
         if output == "json":
             print_json({"ok": is_ready, "cluster": founding.cluster, "is_new": is_new, "token": shown})
         if not is_ready:
@@ -183,8 +187,10 @@ def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | N
         ]
     if not is_new:
         return [f"cluster {founding.cluster} is already founded, and keeps its admins and settings"]
-    founded = f"founded cluster {founding.cluster} on {', '.join(node.address for node in founding.nodes)}"
-    return [founded, *([f"the token of {founding.admin} cannot be shown again: {token}"] if token else [])]
+    lines = [f"founded cluster {founding.cluster} on {', '.join(node.address for node in founding.nodes)}"]
+    if token:
+        lines.append(f"the token of {founding.admin} cannot be shown again: {token}")
+    return lines
 
 
 async def _wait_until_ready(session: Session, recover: bool, deadline: float) -> bool:

@@ -167,7 +167,9 @@ def load(
       shardkv load --controllers 10.0.0.7:7400 < all.jsonl
       shardkv load --from redis://127.0.0.1:6379/0 --under redis/0/
     """
-    columns, report, prefix = Columns.chosen(key_column, value_column), Report(), key_bytes(under)
+    columns = Columns.chosen(key_column, value_column)
+    report = Report()
+    prefix = key_bytes(under)
     if source is not None:
         if files or after:
             raise click.UsageError("--from takes neither FILE nor --after")
@@ -319,7 +321,8 @@ def dump(
         raise click.UsageError("-o json needs FILE, because the keys go to standard output")
     with convert_errors(UnsupportedFormat, click.UsageError):
         header, line_of = writer_for(form or format_for(name), apostrophe)
-    wanted, to_terminal = key_bytes(prefix), not name and sys.stdout.isatty()
+    wanted = key_bytes(prefix)
+    to_terminal = not name and sys.stdout.isatty()
     with (
         open_clerk(controllers, timeout) as clerk,
         KeyCounter("dumped", ": repeat the command to get a complete dump") as count,

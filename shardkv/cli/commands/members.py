@@ -85,22 +85,20 @@ def list_members(gid: int, timeout: float, controllers: str | None, output: str)
         rejections: dict[str, Rejection] = {}
         replicas = await query_replicas(session, gid, timeout, rejections)
         members = require_leader(gid, replicas).members
+
+        def role_of(address: str) -> str:
+            if address in rejections:
+                return role_if_rejected(rejections[address])
+            status = replicas.get(address)
+            return status.role if status else "no answer"
+
+        # During joint consensus, `outgoing` is the whole old configuration, including the voters that stay.
+        leaving = {node: address for node, address in members.outgoing.items() if node not in members.voters}
+        by_kind = {"voter": members.voters, "leaving": leaving, "learner": members.learners}
         return [
-            {
-                "replica": int(node),
-                "address": address,
-                "member": kind,
-                "role": role_if_rejected(rejections[address])
-                if address in rejections
-                else (status.role if (status := replicas.get(address)) else "no answer"),
-            }
-            for kind, nodes in (
-                ("voter", members.voters),
-                ("leaving", members.outgoing),
-                ("learner", members.learners),
-            )
+            {"replica": int(node), "address": address, "member": kind, "role": role_of(address)}
+            for kind, nodes in by_kind.items()
             for node, address in nodes.items()
-            if kind != "leaving" or node not in members.voters
         ]
 
     rows = with_session(controllers, run)
@@ -262,7 +260,8 @@ def _change_and_report(
             raise
         text = "interrupted: the change may still happen. Run the command again to complete it"
         raise Failed(f"{text}, or see `shardkv admin member list {gid}`", INTERRUPTED, "Interrupted") from None
-    if (cluster := find_local_cluster(controllers)) is not None:
+    cluster = find_local_cluster(controllers)
+    if cluster is not None:
         sync_members(cluster, {gid: {int(node): at for node, at in members.all_replicas().items()}})
         cluster.save()
     if output == "json":
@@ -295,7 +294,7 @@ async def _warn_of_placement(session: Session, gid: int, members: Members) -> No
 
 
 def _format_members(members: Mapping[str, str]) -> str:
-    return ", ".join(f"{node} at {at}" for node, at in sorted(members.items(), key=lambda item: int(item[0])))
+    return ", ".join(f"{node} at {members[node]}" for node in sorted(members, key=int))
 
 
 # ---- Leadership transfer

@@ -38,12 +38,17 @@ def monitoring(file: str, controllers: str | None, output: str) -> None:
     """
     text = (files("shardkv") / "deploy" / FILES[file]).read_text(encoding="utf-8")
     if file == "prometheus" and controllers is not None:
-        urls = "".join(
-            f"      - url: http://{address.rpartition(':')[0]}:{split_address(address)[1] + 1}/targets\n"
-            for address in find_controllers(controllers)
-        )
+        urls = "".join(map(_url_line, find_controllers(controllers)))
+        # Replace the block of example URLs. A function keeps `re` from interpreting backslashes in `urls`.
         text = re.sub(r"(?m)(^ +- url: .*\n)+", lambda _: urls, text)
     if output == "json":
         print_json({"ok": True, "text": text})
     else:
         click.echo(text, nl=False)
+
+
+def _url_line(address: str) -> str:
+    """The Prometheus configuration for a node, which lists its targets at the port after its own."""
+    host, _, _ = address.rpartition(":")  # Unlike `split_address`, this keeps the brackets of an IPv6 address.
+    _, port = split_address(address)
+    return f"      - url: http://{host}:{port + 1}/targets\n"

@@ -45,6 +45,13 @@ def _parse_listen(value: str) -> tuple[str, int]:
     return bare_host(value), 0
 
 
+def _check_listen(value: str | None) -> str | None:
+    """Validate --listen, but keep its text, which --install writes to the settings. Raises ValueError."""
+    if value:
+        _parse_listen(value)
+    return value
+
+
 @click.command(context_settings={"auto_envvar_prefix": "SHARDKV_NODE"})
 @click.option(
     "--address",
@@ -56,7 +63,7 @@ def _parse_listen(value: str) -> tuple[str, int]:
 )
 @click.option(
     "--listen",
-    callback=parsed_with(lambda value: value and _parse_listen(value) and value),
+    callback=parsed_with(_check_listen),
     metavar="HOST[:PORT]",
     help="Address to listen on, if it differs from --address, as behind NAT or in a container. It applies to "
     "all of the node's ports, which begin at PORT or else at --port.",
@@ -148,10 +155,14 @@ def node(install: bool, output: str, **given: Any) -> None:
     if sys.platform != "linux":
         raise Failed("`shardkv node` needs Linux: on this machine, use `shardkv up`")
     # The replicas would fail one by one, and the planner would try to replace them.
-    for package, extra in [("rocksdict", "server"), ("grpc", "server"), *[("aiohttp", "web")] * given["web"]]:
+    extra_by_package = {"rocksdict": "server", "grpc": "server"}
+    if given["web"]:
+        extra_by_package["aiohttp"] = "web"
+    for package, extra in extra_by_package.items():
         if find_spec(package) is None:
             raise Failed(f"this command needs the package {package}: {install_advice(extra)}")
-    settings, tls = _settings(given), given_tls()
+    settings = _settings(given)
+    tls = given_tls()
     files = {name: getattr(tls, name) for name in tls.files()} if tls is not None else {}
     slots = given["slots"] or default_slots()
     listen, listen_port = _parse_listen(given["listen"]) if given["listen"] else ("", 0)
@@ -159,7 +170,7 @@ def node(install: bool, output: str, **given: Any) -> None:
         host=given["address"],
         port=given["port"],
         listen=listen,
-        listen_offset=listen_port and listen_port - given["port"],
+        listen_offset=listen_port - given["port"] if listen_port else 0,
         join=given["join"],
         data=given["data"].absolute(),
         slots=slots,
@@ -183,7 +194,8 @@ def node(install: bool, output: str, **given: Any) -> None:
 
     try:
         if install:
-            if warning := asyncio.run(systemd.check_installation(options)):
+            warning = asyncio.run(systemd.check_installation(options))
+            if warning:
                 warn(f"shardkv: {warning}")
             systemd.NODE.install(options.data, settings | {f"tls-{name}": path for name, path in files.items()})
             ports = ports_of(options.describe(None))
@@ -201,19 +213,27 @@ def node(install: bool, output: str, **given: Any) -> None:
 def _settings(given: Mapping[str, Any]) -> dict[str, object]:
     """The options that do not have their default, as the file of --config would have them."""
     context = click.get_current_context()
-    return {
-        parameter.opts[0].removeprefix("--"): str(value.absolute()) if isinstance(value, Path) else value
-        for parameter in context.command.params
-        if (value := given.get(str(parameter.name))) is not None
-        and context.get_parameter_source(str(parameter.name)) != ParameterSource.DEFAULT
-    }
+    settings: dict[str, object] = {}
+    for parameter in context.command.params:
+        name = str(parameter.name)
+        value = given.get(name)
+        if value is None or context.get_parameter_source(name) == ParameterSource.DEFAULT:
+            continue
+        option = parameter.opts[0].removeprefix("--")
+        settings[option] = str(value.absolute()) if isinstance(value, Path) else value
+    return settings
 
 
 def _arguments(settings: Mapping[str, object], names: tuple[str, ...]) -> tuple[str, ...]:
-    """Format these options for `shardkv serve`."""
-    return tuple(
-        f"--{name}" if each is True else f"--{name}={each}"
-        for name, value in settings.items()
-        for each in (value if isinstance(value, tuple) else [value])
-        if name in names and each is not False
-    )
+    """Format those of the settings that are in `names` as options for `shardkv serve`."""
+    arguments = []
+    for name, value in settings.items():
+        if name not in names:
+            continue
+        values = value if isinstance(value, tuple) else (value,)  # A repeated option has a tuple.
+        for each in values:
+            if each is True:
+                arguments.append(f"--{name}")
+            elif each is not False:
+                arguments.append(f"--{name}={each}")
+    return tuple(arguments)

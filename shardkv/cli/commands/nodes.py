@@ -245,8 +245,10 @@ def can_stop(host: str, controllers: str | None, timeout: float, output: str) ->
     """
     listed = _listed(controllers, timeout)
     ids = _resolve(host, lambda: stopped_with(listed, host))
-    for name in [host, *(ids if len(ids) > 1 else ())]:
-        _request(controllers, timeout, can_stop=name)
+    _request(controllers, timeout, can_stop=host)
+    if len(ids) > 1:  # Controllers of 0.7 have judged only one of these nodes.
+        for id in ids:
+            _request(controllers, timeout, can_stop=id)
     print_result(output, {"ok": True}, f"node {host} can be stopped")
 
 
@@ -284,6 +286,5 @@ def groups(count: int, controllers: str | None, timeout: float, output: str) -> 
       shardkv admin node groups 4
     """
     _request(controllers, timeout, groups=count)
-    print_result(
-        output, {"ok": True}, f"the number of groups {f'is {count}' if count else 'follows the slots'}"
-    )
+    rule = f"is {count}" if count else "follows the slots"
+    print_result(output, {"ok": True}, f"the number of groups {rule}")

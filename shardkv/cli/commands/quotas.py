@@ -87,7 +87,9 @@ def set_quota(
     limits = _quota_for(name, prefix)
     if operations is None and size is None and connections is None:
         raise click.UsageError("give at least one of --operations, --bytes and --connections")
-    limits.operations, limits.bytes, limits.connections = operations or 0, size or 0, connections or 0
+    limits.operations = operations or 0  # 0 is no limit.
+    limits.bytes = size or 0
+    limits.connections = connections or 0
     _send_request(pb.AdminRequest(set_quota=limits), controllers, timeout, output, "the quota is set")
 
 

@@ -40,12 +40,13 @@ def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, 
       shardkv admin raise-level
       shardkv admin raise-level 1 2
     """
-    former: dict[int, int] = {}
+    former: dict[int, int] = {}  # The former level of each group whose request has succeeded.
     failed: dict[int, Failed] = {}
 
     async def run(session: Session) -> None:
         overview = await session.overview(timeout, with_sizes=False)
-        if unknown := set(gids) - set(overview.config.groups):
+        unknown = set(gids) - set(overview.config.groups)
+        if unknown:
             raise Failed(f"there is no group {min(unknown)}; `shardkv admin query` lists the groups")
 
         async def raise_one(gid: int) -> None:
@@ -55,6 +56,7 @@ def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, 
                 failed[gid] = error
 
         await asyncio.gather(*map(raise_one, set(gids or overview.config.groups)))
+        # A group without a change log has ignored the rule at its former level.
         if overview.config.retention and any(change_log_of(overview, gid) is None for gid in former):
             await repeat_rule(session, timeout)
 
@@ -79,7 +81,8 @@ def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, 
 
 async def _request_level(session: Session, gid: int, replicas: Statuses, timeout: float) -> int:
     """Request the newest level from a group's leader, and return the former level. Raises Failed."""
-    leader, unknown = require_leader(gid, replicas).leader, f"group {gid} has not confirmed its new level"
+    leader = require_leader(gid, replicas).leader
+    unknown = f"group {gid} has not confirmed its new level"
     try:
         code, body = parse_reply(await session.dialer.call(leader, "kv.raise_level", b"%d" % LEVEL, timeout))
     except Unreachable as error:

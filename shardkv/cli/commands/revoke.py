@@ -17,9 +17,8 @@ from shardkv.cli.common import (
     timeout_option,
 )
 from shardkv.cli.options import controllers_option, find_tls
-from shardkv.cli.output import print_fields, print_line, print_result
+from shardkv.cli.output import print_fields, print_json, print_line
 from shardkv.cli.session import with_session
-from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import describe_revocation
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.extras import install_advice
@@ -82,15 +81,23 @@ def revoke(
     """
     try:
         from shardkv.admin.issuers import fetch_issuers
-        from shardkv.admin.revocations import choose, read_directory, read_given, select, send_revocations
+        from shardkv.admin.revocations import (
+            choose,
+            read_directory,
+            read_given,
+            request_for,
+            select,
+            send_revocations,
+        )
     except ImportError:
         raise Failed(f"revoke needs the package cryptography: {install_advice('certs')}") from None
-    directories, tls = [path for path in paths if path.is_dir()], find_tls()
-    if (
-        is_listing == bool(paths)
-        or bool(directories) != bool(nodes or users)
-        or keep_newest > bool(directories)
-    ):
+    directories = [path for path in paths if path.is_dir()]
+    tls = find_tls()
+    has_one_task = is_listing != bool(paths)
+    # The options that select certificates need a directory, and a directory needs a name to select.
+    has_names = bool(nodes or users)
+    is_selection_valid = has_names if directories else not (has_names or keep_newest)
+    if not has_one_task or not is_selection_valid:
         raise click.UsageError(
             "give a DIRECTORY with --node or --for-user (and perhaps --keep-newest), or files, or only --list"
         )
@@ -115,23 +122,24 @@ def revoke(
         choice = choose(in_directories, in_files, nodes, users, keep_newest, issuers, force)
         for warning in choice.warnings:
             print_line(f"shardkv: {warning}", err=True)
-        wanted = {each.revocation.id.hex(): each.revocation for each in choice.chosen}
-        known = {each["id"] for each in accounts["revoked"]}
-        new = [revocation for id, revocation in wanted.items() if id not in known]
-        known |= wanted.keys()
-        kept = [each.revocation for each in choice.recorded if each.can_connect]
-        certified = {each.user for each in kept if each.user and each.id.hex() not in known}
-        request = pb.Revoke(certificates=new, force=force, certified=sorted(certified))
-        if warning := await send_revocations(session.controller, request, tls, timeout):
+        already_revoked = {each["id"] for each in accounts["revoked"]}
+        request, earlier = request_for(choice, already_revoked, force)
+        warning = await send_revocations(session.controller, request, tls, timeout)
+        if warning:
             print_line(f"shardkv: {warning}", err=True)
-        return [describe_revocation(each) for each in new], len(wanted) - len(new)
+        return [describe_revocation(each) for each in request.certificates], earlier
 
     revoked, earlier = with_session(controllers, run)
-    for each in revoked if output != "json" else ():
+    if output == "json":
+        print_json({"ok": True, "revoked": revoked})
+        return
+    for each in revoked:
         holder = f"user {each['user']}" if each["user"] else f"host {each['host']}"
         print_fields(holder, each["serial"], each["issuer"])
     count = plural(len(revoked), "certificate")
-    summary = f"revoked {count}" + f", and found {earlier} revoked already" * (earlier > 0)
-    print_result(
-        output, {"ok": True, "revoked": revoked}, f"the cluster has revoked {count}" if is_listing else summary
-    )
+    if is_listing:
+        print_line(f"the cluster has revoked {count}")
+    elif earlier:
+        print_line(f"revoked {count}, and found {earlier} revoked already")
+    else:
+        print_line(f"revoked {count}")

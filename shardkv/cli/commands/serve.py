@@ -177,7 +177,8 @@ def _process_options(given: dict[str, Any], **more: Any) -> ProcessOptions:
     if given.pop("replace_leader") == "hung":
         raft = keeping_slow_leaders(raft)
     given["secret_file"] = given["secret_file"] or local_cluster_secret_file(given["data"])
-    given["founding"], given["handoff"] = founding_from_node(), handoff_from_node()
+    given["founding"] = founding_from_node()
+    given["handoff"] = handoff_from_node()
     return ProcessOptions(**given, **more, reserve_bytes=reserve_mb << 20, raft=raft)
 
 

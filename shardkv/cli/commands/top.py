@@ -45,7 +45,9 @@ def format_number(number: float | None) -> str:
 
 
 def _format_ms(latency: float | None) -> str:
-    return "-" if latency is None else f"{latency:.1f}" if latency < 100 else f"{latency:.0f}"
+    if latency is None:
+        return "-"
+    return f"{latency:.1f}" if latency < 100 else f"{latency:.0f}"
 
 
 class Screen:
@@ -126,7 +128,9 @@ def _format_measured(number: int, load: Load) -> str:
 
 def _groups_table(overview: Overview, loads: Mapping[int, Load]) -> _Table:
     table = _Table("group", "shards", "keys", "locks", "bytes", "reads/s", "p99 ms", "writes/s", "p99 ms")
-    for gid, load in sorted(loads.items(), key=lambda item: item[0] or MAX_NUMBER):
+    # Number 0 has the totals of the cluster, which come last.
+    for gid in sorted(loads, key=lambda gid: gid or MAX_NUMBER):
+        load = loads[gid]
         table.add_row(
             str(gid or "all"),
             str(load.shards) if overview.config.groups or overview.leader(gid) else format_number(None),

@@ -116,7 +116,11 @@ def undo(
     if output == "json":
         print_json({"dry_run": not yes, "since": since_text, **_document(result)})
         return
-    totals = [f"{plural(result.counts[each], 'key')} {labels[each]}" for each in labels if result.counts[each]]
+    totals = []
+    for outcome, label in labels.items():
+        count = result.counts[outcome]
+        if count:
+            totals.append(f"{plural(count, 'key')} {label}")
     print_line(", ".join(totals) or "no retained key with this prefix has changed in the period")
     if not yes:
         print_line(f"this was a preview; to write, repeat the command with {period(result.until)} --yes")

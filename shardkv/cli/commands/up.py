@@ -394,7 +394,8 @@ def _note_departed(cluster: Cluster, gids: Sequence[int]) -> None:
     A group with a lost disk is skipped, because `up` must advise on its repair, or start it anew.
     """
     skipped = {process.gid for process in cluster.processes if process.is_lost}.union(cluster.left)
-    if gids := [gid for gid in gids if gid not in skipped]:
+    gids = [gid for gid in gids if gid not in skipped]
+    if gids:
         with suppress(*QUERY_ERRORS):
             reasons = with_session(
                 _controllers(cluster), lambda session: reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
@@ -450,7 +451,8 @@ def _prepare(
             print_line(
                 f"the processes that run already go on {now} `--read-lease` until they restart", err=True
             )
-    if (requested := controllers + groups * replicas) > max(MAX_PROCESSES, len(cluster.processes)):
+    requested = controllers + groups * replicas
+    if requested > max(MAX_PROCESSES, len(cluster.processes)):
         raise click.UsageError(
             f"{groups} groups of {replicas} and {controllers} controllers are {requested:,} processes: "
             f"on one machine, a cluster has at most {MAX_PROCESSES}"
@@ -483,9 +485,12 @@ def _check_options(
         return context.get_parameter_source(name) is not click.core.ParameterSource.DEFAULT
 
     sizes = {len(cluster.addresses("group", gid)) for gid in cluster.gids()}
-    has_controllers, has_groups = len(cluster.addresses("controller", 0)), len(cluster.gids())
+    has_controllers = len(cluster.addresses("controller", 0))
+    has_groups = len(cluster.gids())
     first = split_address(cluster.processes[0].address)[1] if cluster.processes else port
     grows = is_given("groups") and groups > has_groups
+    # Each option has its requested value, the cluster's value, and whether they are compatible. New groups may
+    # have a size and ports of their own.
     existing: dict[str, tuple[object, object, bool]] = {
         "controllers": (controllers, has_controllers, controllers == has_controllers),
         "groups": (groups, has_groups, groups >= has_groups),
@@ -517,7 +522,8 @@ def _switch_tls(cluster: Cluster) -> None:
 
     If the cluster uses TLS already, files from the environment are only for this command's own connections.
     """
-    tls, context = given_tls(), click.get_current_context()
+    tls = given_tls()
+    context = click.get_current_context()
     sources = {context.get_parameter_source(f"tls_{name}") for name in TLS_FILES}
     if tls is None or (cluster.tls and click.core.ParameterSource.COMMANDLINE not in sources):
         return
@@ -575,7 +581,8 @@ def _wait_ready(
     """
 
     changes: list[Change] = []
-    progress, quiet_until = ProgressLine(output), time.monotonic() + QUIET_SECONDS
+    progress = ProgressLine(output)
+    quiet_until = time.monotonic() + QUIET_SECONDS
 
     def on_poll(overview: Overview) -> None:
         if changes or time.monotonic() >= quiet_until:
@@ -589,10 +596,11 @@ def _wait_ready(
             print_changes(changes)
 
     with progress:
-        return with_session(
+        overview = with_session(
             _controllers(cluster),
             lambda session: wait_ready(session, cluster, started, interrupted, admitted, on_poll, on_join),
-        ), changes
+        )
+    return overview, changes
 
 
 def _controllers(cluster: Cluster) -> str:
@@ -623,10 +631,12 @@ def _print_cluster(cluster: Cluster, overview: Overview) -> None:
         click.echo(f"group {gid} has left: `shardkv admin join {gid} {addresses}` adds it again")
         if gid not in cluster.left:
             click.echo(f"`{cluster.stop_command(gid)}` stops it")
-    if found := _web_urls(cluster):
-        click.echo(f"web page: {' '.join(found)}")
-    if found := _redis_urls(cluster):
-        click.echo(f"Redis clients: {' '.join(found)}")
+    web_urls = _web_urls(cluster)
+    if web_urls:
+        click.echo(f"web page: {' '.join(web_urls)}")
+    redis_urls = _redis_urls(cluster)
+    if redis_urls:
+        click.echo(f"Redis clients: {' '.join(redis_urls)}")
     serving, total = overview.served_counts()
     summary = f"all {total} shards are assigned and serve" if total > 1 else "1 shard is assigned and serves"
     if serving < total:
