@@ -393,7 +393,8 @@ class _Round:
             return
         for number, site in list(group.voters.items()):
             if site in self._leaving and self._is_in_map(group):
-                self._must_move(group, number, f"node {site.address} is being decommissioned")
+                reason = f"node {site.address} is being decommissioned"
+                self._must_move(group, number, reason, names_group=False)
 
     def _make_safe(self, group: PlacedGroup) -> None:
         """Move a voter out of a host or zone that has too many. The one on the fullest node goes first."""
@@ -416,8 +417,11 @@ class _Round:
         """Whether a change that is not urgent may begin."""
         return not group.is_busy and group.is_well and self._is_in_map(group)
 
-    def _must_move(self, group: PlacedGroup, number: int, reason: str) -> None:
-        """Replace a voter, or add one if `number` is `NO_REPLICA`, even if that overcommits the target."""
+    def _must_move(self, group: PlacedGroup, number: int, reason: str, names_group: bool = True) -> None:
+        """Replace a voter, or add one if `number` is `NO_REPLICA`, even if that overcommits the target.
+
+        If the reason does not name the group, several groups may share one line about the wait.
+        """
         if group.is_busy:
             return
         others = group.others(number)
@@ -434,10 +438,10 @@ class _Round:
             self._move(group, number, target, reason)
         elif len(self._plan.waits) < MAX_WAITS:
             obstacle = self._targets.explain(others, group.wanted, group.size, outdated)
+            gids = [group.gid] if names_group else []
             # If no voter is replaced, the reason is the group's number of voters.
-            self._wait(
-                f"{reason}, but {obstacle}", [group.gid], short_text=obstacle if number == NO_REPLICA else ""
-            )
+            short_text = obstacle if number == NO_REPLICA else ""
+            self._wait(f"{reason}, but {obstacle}", gids, short_text)
 
     def _move(self, group: PlacedGroup, number: int, target: Site, reason: str) -> bool:
         """Begin to replace a voter by a replica on `target`. Returns False if a limit is reached."""

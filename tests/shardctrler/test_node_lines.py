@@ -62,6 +62,9 @@ def repairs():
     scene = cluster(3, 3, 3, 3, groups=3 * [(1, 2, 3)])  # It needs more copies than may run at once.
     scene.decommission(3)
     yield scene
+    scene = cluster(2, 2, 2, groups=2 * [(1, 2, 3)])  # One line says that neither group has a target.
+    scene.decommission(3)
+    yield scene
 
 
 def new_groups():
