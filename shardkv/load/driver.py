@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
 from shardkv.client.blocking_transactions import Transaction
+from shardkv.client.errors import reason_of
 from shardkv.client.operations import Consistency
 from shardkv.client.transactions import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
@@ -78,8 +79,11 @@ class Recorder:
         self.measured_from = 0.0
 
     def record_error(self, error: ShardKVError) -> None:
-        self._current.errors += 1
-        self._current.first_error = self._current.first_error or f"{type(error).__name__}: {error}"
+        interval = self._current  # Another thread may begin the next interval meanwhile.
+        interval.errors += 1
+        if not interval.first_error:
+            interval.first_error_reason = reason_of(error)
+            interval.first_error = f"{type(error).__name__}: {error}"
 
     def end_warm_up(self) -> None:
         """End the warm-up, and exclude the replies so far from the counts."""

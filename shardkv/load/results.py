@@ -13,6 +13,7 @@ from struct import Struct
 from typing import Any
 
 from shardkv.load.workload import KINDS
+from shardkv.wire.calls import Reason
 
 INTERVAL_SECONDS = 0.5
 
@@ -26,6 +27,7 @@ class Interval:
     by_group: Counter[int] = field(default_factory=Counter)
     errors: int = 0
     first_error: str = ""
+    first_error_reason: Reason = Reason.OTHER  # The advice for a failed run depends on this.
 
     @property
     def operations(self) -> int:
@@ -36,7 +38,9 @@ class Interval:
             own.merge(added)
         self.by_group.update(other.by_group)
         self.errors += other.errors
-        self.first_error = self.first_error or other.first_error
+        if not self.first_error:
+            self.first_error = other.first_error
+            self.first_error_reason = other.first_error_reason
 
     def all(self) -> Histogram:
         """The latencies of all kinds of operations."""
@@ -51,6 +55,7 @@ class Interval:
             "by_group": dict(self.by_group),
             "errors": self.errors,
             "first_error": self.first_error,
+            "first_error_reason": self.first_error_reason.name,
         }
 
     @classmethod
@@ -60,6 +65,7 @@ class Interval:
             Counter(data["by_group"]),
             data["errors"],
             data["first_error"],
+            Reason[data["first_error_reason"]],
         )
 
 

@@ -5,7 +5,7 @@ with these messages, in order:
 
     worker  ("loaded", n)…  ("ready",)
     parent  ("go",)
-    worker  ("interval", index, data)…  ("done", seconds), ("failed", text) or ("unreachable", text)
+    worker  ("interval", index, data)…  ("done", seconds), ("failed", text) or ("unreachable", text, reason)
 
 A worker ends when its parent ends, even if the parent is killed. If one worker fails, the parent ends the
 others.
@@ -30,6 +30,7 @@ from typing import Any
 import uvloop
 
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
+from shardkv.client.errors import reason_of, with_reason
 from shardkv.client.transport import slow_calls
 from shardkv.load import driver
 from shardkv.load.driver import LoadPlan, Recorder
@@ -121,17 +122,20 @@ def _with_watchdog(job: Job, on_interval: Callable[[int, Interval], None]) -> Ca
     This applies only to a run without a time limit, which would otherwise go on failing.
     """
     last_success = time.monotonic()
-    first_error = ""  # This is the first error since that success.
+    first_failed: Interval | None = None  # This has the first error since that success.
 
     def watch(index: int, interval: Interval) -> None:
-        nonlocal last_success, first_error
+        nonlocal last_success, first_failed
         on_interval(index, interval)
         now = time.monotonic()
-        first_error = first_error or interval.first_error
+        if first_failed is None and interval.first_error:
+            first_failed = interval
         if interval.operations or job.plan.seconds is not None:
-            last_success, first_error = now, ""
-        elif first_error and now > last_success + job.timeout + ELECTION_SECONDS:
-            raise Unavailable(f"no operation has succeeded for {now - last_success:.0f} s: {first_error}")
+            last_success = now
+            first_failed = None
+        elif first_failed is not None and now > last_success + job.timeout + ELECTION_SECONDS:
+            text = f"no operation has succeeded for {now - last_success:.0f} s: {first_failed.first_error}"
+            raise with_reason(Unavailable(text), first_failed.first_error_reason)
 
     return watch
 
@@ -168,8 +172,8 @@ def _collect(
                     running.remove(pipe)
                 case ("failed", text):
                     raise WorkerFailed(text)
-                case ("unreachable", text):
-                    raise Unavailable(text)
+                case ("unreachable", text, reason):
+                    raise with_reason(Unavailable(text), reason)
 
 
 # ---- The worker process
@@ -192,7 +196,7 @@ def _work(job: Job, number: int, pipe: Connection[Any, Any]) -> None:
     except (BrokenPipeError, KeyboardInterrupt):
         pass  # The parent is gone, or was interrupted and ends this worker, so there is no one to report to.
     except (Unavailable, DeadlineExceeded) as error:
-        pipe.send(("unreachable", str(error)))
+        pipe.send(("unreachable", str(error), reason_of(error)))
     except BaseException as error:
         # A ShardKVError is a reply of the cluster, such as a missing permission, and needs no traceback.
         if not isinstance(error, ShardKVError):
