@@ -275,9 +275,8 @@ class _Execution:
         routed: dict[Target, _Frame] = {}
         for operation in operations:  # Hot path: runs per operation.
             key = operation.key
-            is_end = (
-                operation.kind == RANGE_BACK
-            )  # The key of a backward scan is the exclusive end of its range.
+            # The key of a backward scan is the exclusive end of its range.
+            is_end = operation.kind == RANGE_BACK
             descriptor = None
             if own is not None:
                 descriptor = machine.ownership.find_below(key) if is_end else machine.served_descriptor(key)

@@ -131,9 +131,8 @@ def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it
     async def scenario(world: World) -> None:
         await world.controller.admin(policy(), 60.0)
         accounts = (await world.leader(CONTROLLER)).controller.machine.accounts
-        (
-            await world.leader(1)
-        ).server.host.users_copy = accounts.encode  # Simulated groups do not fetch the users.
+        # Simulated groups do not fetch the users.
+        (await world.leader(1)).server.host.users_copy = accounts.encode
         await asyncio.sleep(2)
         await world.lose_group(CONTROLLER)
         server = (await world.leader(CONTROLLER)).controller
