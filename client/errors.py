@@ -72,7 +72,10 @@ class ShardKVError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         cause = self.__cause__ if isinstance(self.__cause__, ShardKVError) else None
-        return _again, (type(self), self.args, dict(self.__dict__), cause)
+        attributes = dict(self.__dict__)
+        # A `Reason` is pickled as its number, which another release may lack, or use for another reason.
+        attributes.pop("_reason", None)
+        return _again, (type(self), self.args, attributes, cause)
 
 
 def _again(

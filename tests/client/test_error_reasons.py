@@ -1,9 +1,11 @@
 """A clerk's errors carry the reasons that commands and the gateway act on, whatever their texts say."""
 
+import pickle
+
 import pytest
 
 from shardkv import AsyncShardClerk, DeadlineExceeded, PermissionDenied
-from shardkv.client.errors import reason_of
+from shardkv.client.errors import reason_of, with_reason
 from shardkv.wire.calls import ASSERTION_REJECTED, CertificateRejected, Code, Reason, Unreachable, reject
 from tests.client.one_group import OneGroup
 from tests.sim.loop import run
@@ -60,3 +62,9 @@ def test_a_denial_says_whether_the_replica_has_rejected_an_assertion(call):
     rejected, denied = reject(Code.DENIED, ASSERTION_REJECTED), reject(Code.DENIED, "not allowed")
     assert reason_after(call, rejected, PermissionDenied) is Reason.ASSERTION_REJECTED
     assert reason_after(call, denied, PermissionDenied) is Reason.OTHER
+
+
+def test_a_pickled_error_has_no_reason_that_an_earlier_release_would_fail_to_load():
+    error = with_reason(DeadlineExceeded("late"), Reason.CERTIFICATE_REJECTED)
+    assert pickle.dumps(error) == pickle.dumps(DeadlineExceeded("late"))
+    assert reason_of(error) is Reason.CERTIFICATE_REJECTED
