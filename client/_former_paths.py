@@ -22,6 +22,14 @@ MOVED = {
     "coordination.watch_iterators": "watching",
 }
 
+# A pickle names the module of each class. These classes can be pickled, but earlier releases lack their present
+# modules. So they keep the former path as their `__module__`, under which both sides can find them.
+PICKLED_UNDER_FORMER_PATH = {
+    "_async.keys": ["AsyncBatch"],
+    "_async.namespaces": ["AsyncNamespace", "AsyncNamespaceAtomic"],
+    "_async.queues": ["AsyncQueue"],
+}
+
 
 def register_former_paths() -> None:
     """Make each former path importable. The present modules must have been imported."""
@@ -31,3 +39,5 @@ def register_former_paths() -> None:
         # An import makes a module an attribute of its package only if it loads the module.
         package, _, name = former.rpartition(".")
         setattr(sys.modules[f"shardkv.client.{package}"], name, module)
+        for class_name in PICKLED_UNDER_FORMER_PATH.get(former, ()):
+            getattr(module, class_name).__module__ = f"shardkv.client.{former}"

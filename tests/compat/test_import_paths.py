@@ -62,6 +62,16 @@ def test_a_pickle_finds_its_class_under_the_former_path():
     assert pickle.loads(b"cshardkv.client.coordination.locks\nHolder\n.") is shardkv.Holder
 
 
+def test_a_pickle_names_no_module_that_earlier_releases_lack():
+    clerk = shardkv.AsyncShardClerk(["c:1"])
+    namespace = clerk.namespace("a/")
+    views = [namespace, namespace.atomic(), clerk.queue("q"), clerk.batch()]
+    pickled = pickle.dumps(views)
+    for new_module in ("keys", "namespace_api", "queues.api"):
+        assert f"shardkv.client.{new_module}".encode() not in pickled
+    assert [type(view) for view in pickle.loads(pickled)] == [type(view) for view in views]
+
+
 @pytest.mark.parametrize(("former", "present"), MOVED.items())
 def test_a_moved_module_has_a_stub_for_type_checkers(former, present):
     stub = ROOT / "client" / f"{former.replace('.', '/')}.pyi"
