@@ -336,9 +336,8 @@ class LeaseKeepAlive:
         taken: set[bytes] = set()
         is_waiting = False  # Whether it is known that others hold the lock.
         outcome: Outcome | None = None  # The queue's last reply.
-        spare_turns = (
-            request.slots
-        )  # A semaphore's caller may lose this many turns before it counts as waiting.
+        # A semaphore's caller may lose this many turns before it counts as waiting.
+        spare_turns = request.slots
         try:
             while True:
                 last_error: ShardKVError | None = None

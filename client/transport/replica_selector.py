@@ -230,9 +230,8 @@ class ReplicaSelector:
     def on_leader_hint(self, address: str, by: str) -> None:
         """Record that the replica at `by` has rejected a frame, and named `address` as the leader."""
         self._served_by = ""
-        if (
-            by != self._presumed_leader
-        ):  # It was meant to serve reads in the leader's place, but it lags behind.
+        if by != self._presumed_leader:
+            # It was meant to serve reads in the leader's place, but it lags behind.
             self._near.avoid(by, self._now + UNREACHABLE_RETRY_SECONDS)
         if self._is_spread:  # A replica that cannot even serve such a read may name a former leader.
             self._excluded.add(by, False, self._now)
