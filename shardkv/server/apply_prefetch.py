@@ -29,12 +29,15 @@ MIN_SAMPLED_BYTES = TRIAL_KEYS * frames.WRITE_BYTES
 def prefetch_entries(  # Hot path: runs per batch of entries.
     machine: ShardMachine, entries: Sequence[Entry]
 ) -> tuple[int, asyncio.Future[None] | None]:
-    """Implements `raft.applier.Prepare`."""
+    """Return how many of the entries to apply next, and what to await before that, if anything. Implements
+    `raft.applier.Prepare`.
+    """
     prefetcher = machine.engine.prefetcher
     if _kind_of(entries[0]) == commands.TICK:
         return 1, _prefetch_tick(machine, entries[0])
     count = _run_length(entries) if len(entries) > 1 else 1
     if not prefetcher.is_active:
+        # Reads have been fast so far. Time a few of them, which activates the prefetcher if they are slow.
         size = len(entries[0].data) if count == 1 else sum([len(entry.data) for entry in entries[:count]])
         if size < MIN_SAMPLED_BYTES:
             return count, None
@@ -47,18 +50,25 @@ def prefetch_entries(  # Hot path: runs per batch of entries.
             count = at
             break
         if _kind_of(entry) == commands.FRAME:
-            for section in frames.unpack_sections(entry.data[FRAME_OFFSET:]):
-                items.append(layout.session_key(section.shard, section.session))
-                items += items_of_section(section, machine.expiry.any_ttls)
-                if retained := machine.change_log.held_prefixes:
-                    items += [layout.data_key(key) for key in section.keys if key.startswith(retained)]
+            _add_items_of_frame(machine, entry, items)
     loading = prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
     return count, _with_ranges(machine, entries[:count], loading)
+
+
+def _add_items_of_frame(machine: ShardMachine, entry: Entry, items: list[bytes]) -> None:
+    """Add the engine's keys that applying the entry will read."""
+    retained = machine.change_log.held_prefixes
+    for section in frames.unpack_sections(entry.data[FRAME_OFFSET:]):
+        items.append(layout.session_key(section.shard, section.session))
+        items += items_of_section(section, machine.expiry.any_ttls)
+        if retained:  # The change log records the previous value of each retained key.
+            items += [layout.data_key(key) for key in section.keys if key.startswith(retained)]
 
 
 def _with_ranges(
     machine: ShardMachine, entries: Sequence[Entry], loading: asyncio.Future[None] | None
 ) -> asyncio.Future[None] | None:
+    """Extend `loading` by the ranges that these entries will scan."""
     found = [
         entry.data[FRAME_OFFSET:]
         for entry in entries
@@ -88,11 +98,13 @@ def _run_length(entries: Sequence[Entry]) -> int:
 
 
 def _may_scan(entry: Entry, kinds: re.Pattern[bytes] = frames.SCANNING_KINDS) -> bool:
+    """Whether the entry's frame has one of these kinds. The first frame version has none of them."""
     version = entry.data[FRAME_OFFSET + len(frames.MAGIC)]
     return version != frames.FIRST_VERSION and frames.has_kind(entry.data[FRAME_OFFSET:], kinds)
 
 
 def _sample(entries: Sequence[Entry], any_ttls: bool, retained: tuple[bytes, ...]) -> Iterator[bytes]:
+    """A few of the keys that the entries will read."""
     sampler = WriteSampler()
     for entry in entries:
         if _kind_of(entry) == commands.FRAME:
@@ -101,11 +113,15 @@ def _sample(entries: Sequence[Entry], any_ttls: bool, retained: tuple[bytes, ...
 
 def _prefetch_tick(machine: ShardMachine, entry: Entry) -> asyncio.Future[None] | None:
     """Load the expiry entries of the keys that are due, and their values, whose sizes the engine samples."""
-    prefetcher, command = machine.engine.prefetcher, entry.data[STAMP.size :]
-    tick = pb.Tick.FromString(command[1:])
+    prefetcher = machine.engine.prefetcher
+    command = entry.data[STAMP.size :]
+    tick = pb.Tick.FromString(command[1:])  # The first byte is the command's kind.
     passed_ms = tick.passed_ms + (commands.elapsed_in(command) or 0)
     if not prefetcher.is_active:
-        for key in machine.expiry.keys_due(passed_ms, TRIAL_KEYS // 2)[TRIAL_KEYS // 2 - 1 :]:
+        # Each due key needs two reads. If there are enough for a trial, time those of the last one.
+        min_keys = TRIAL_KEYS // 2
+        due = machine.expiry.keys_due(passed_ms, min_keys)
+        for key in due[min_keys - 1 :]:
             prefetcher.sample((layout.expiry_key(key), layout.data_key(key)))
         if not prefetcher.is_active:
             return None
@@ -113,5 +129,5 @@ def _prefetch_tick(machine: ShardMachine, entry: Entry) -> asyncio.Future[None] 
     items = [*map(layout.expiry_key, keys), *map(layout.data_key, keys)]
     loading = prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
     if loading is not None:
-        machine.tick_began_ms = machine.now_ms()
+        machine.tick_began_ms = machine.now_ms()  # The wait counts towards the duration of the tick.
     return loading

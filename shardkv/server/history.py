@@ -48,35 +48,45 @@ async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, 
         return reject(Code.RETRY, f"it has not learned configuration {request.config_num} yet")
     if not machine.has_versions:
         return _reject_below_level(machine.gid, levels)
-    log, after, through = machine.change_log, request.after, request.through or machine.applied.index
-    is_trimmed = bool(request.through) and after < log.state.base
+    return ok_reply(_read_page(replica, machine, request).pack())
+
+
+def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest) -> HistoryPage:
+    log = machine.change_log
+    # The first page fixes the last entry of the listing. The caller sends it back for each later page.
+    is_first_page = not request.through
+    through = machine.applied.index if is_first_page else request.through
+    is_trimmed = not is_first_page and request.after < log.state.base
     with replica.guard_read():
-        if not request.through:
-            after = log.reader.index_before(request.since_ms)
+        after = log.reader.index_before(request.since_ms) if is_first_page else request.after
         rows, upto = log.reader.rows_after(min(after, machine.applied.index))
-    changes = [
-        LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl)
-        for index, row in rows
-        if index <= through and row.wall_ms >= request.since_ms
-        for key, value, version, previous, previous_ttl in zip(
-            row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), strict=True
-        )
-        if inside(key, *request.span)
-    ]
-    if request.through:  # The caller has already accounted for the keys that came from elsewhere.
-        covered_from_ms = log.reader.covered_from_ms(request.span)
-    else:
+
+    changes: list[LoggedChange] = []
+    for index, row in rows:
+        if index > through or row.wall_ms < request.since_ms:
+            continue
+        columns = zip(row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), strict=True)
+        for key, value, version, previous, previous_ttl in columns:
+            if inside(key, *request.span):
+                changes.append(LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl))
+
+    if is_first_page:
         covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
+    else:  # The caller has already accounted for the keys that came from elsewhere.
+        covered_from_ms = log.reader.covered_from_ms(request.span)
     first_join = machine.ownership.joins[0]
     page = HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join, replica.wall_ms())
-    if request.after == LAST_ENTRY:
+    wants_summary = request.after == LAST_ENTRY
+    if wants_summary:
         with replica.guard_read():
             page = page._replace(summary=_summarize(machine, request).pack())
-    return ok_reply(page.pack())
+    return page
 
 
 def _summarize(machine: ShardMachine, request: HistoryRequest) -> LogSummary:
-    log, participants = machine.change_log, machine.participants.by_shard
+    """What the log and the shards of this group cover of the requested range."""
+    log = machine.change_log
+    participants = machine.participants.by_shard
     serving = [each for each in machine.ownership.descriptors.values() if each.serves]
     all_served = KeyRanges.of((each.start, each.end) for each in serving)
     lock_tables = [participants[each.shard].lock_table for each in serving if each.shard in participants]
@@ -123,10 +133,13 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     the caller does not read, because it has left the cluster, or if they came from a restore.
     """
     times = [machine.change_log.reader.covered_from_ms(request.span)]
-    first_joins = dict(sorted(request.joins, reverse=True))  # An earlier join of that id was another group's.
+    # This maps each group whose log the caller reads to its earliest join, which the sort puts last. An even
+    # earlier join of that id was another group's.
+    first_joins = dict(sorted(request.joins, reverse=True))
     for arrival in _arrivals(machine, request.span):
-        if arrival.joined < first_joins.get(arrival.source, inf):
-            times.append(arrival.wall_ms or now_ms)
+        is_source_unread = arrival.joined < first_joins.get(arrival.source, inf)
+        if is_source_unread:
+            times.append(arrival.wall_ms or now_ms)  # An arrival that is not complete has no time yet.
     return max(times)
 
 

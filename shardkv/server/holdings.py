@@ -17,7 +17,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.codec import group_to_pb
 from shardkv.shardctrler.shard_map import Group, ShardId
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import Event, Ownership, QueuedEvent, State
+from shardkv.state.ownership import Event, Ownership, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import ok_reply
 
 ShardSpan = tuple[bytes, bytes, int]  # A shard's start, end and epoch.
@@ -54,82 +54,87 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
             addresses=this_group.addresses,
         )
     )
-    held: dict[ShardId, ShardSpan] = {}
+    replay = _Replay(this_group, reply)
+    for descriptor in ownership.descriptors.values():
+        reply.busy |= descriptor.restore_lock is not None
+        replay.add_present_state(descriptor)
+    replay.add_queued_events(ownership)
+    for shard, (start, end, epoch) in sorted(replay.held.items()):
+        reply.shards.add(id=shard, start=start, end=end, gid=this_group.gid, epoch=epoch, holder=this_group.gid)
+    return reply
 
-    def add_migration(
-        shard: ShardId,
-        epoch: int,
-        source: Group,
-        target: Group,
-        start: bytes,
-        end: bytes,
-        closed: bool = False,
+
+class _Replay:
+    """Follows the group's shards to the ends of their queues, and adds each migration on the way to `reply`."""
+
+    def __init__(self, group: Group, reply: ctl.Holdings) -> None:
+        self._group, self._reply = group, reply
+        self.held: dict[ShardId, ShardSpan] = {}  # The shards that are assigned to the group at this point.
+
+    def add_present_state(self, descriptor: ShardDescriptor) -> None:
+        shard, state, peer = descriptor.shard, descriptor.state, descriptor.peer
+        span = (descriptor.start, descriptor.end, descriptor.epoch)
+        if state in (State.SERVING, State.PULLING):
+            self.held[shard] = span
+        if peer is None:
+            return
+        if state is State.PULLING:
+            self._add_migration(shard, span, source=peer, target=self._group)
+        elif state in (State.LENDING, State.FROZEN):
+            self._add_migration(shard, span, source=self._group, target=peer, is_frozen=state is State.FROZEN)
+
+    def add_queued_events(self, ownership: Ownership) -> None:
+        queues = {each.shard: list(each.queue) for each in ownership.descriptors.values() if each.queue}
+        while True:
+            ready = [shard for shard, queue in queues.items() if queue and _is_next(shard, queue[0], queues)]
+            if not ready:
+                return
+            for shard in ready:
+                event = queues[shard].pop(0)
+                self._apply(shard, event)
+                if event.event in (Event.SPLIT, Event.MERGE):
+                    queues[event.other].pop(0)  # This is the partner's half of the same event.
+
+    def _apply(self, shard: ShardId, event: QueuedEvent) -> None:
+        held = self.held
+        match event.event:
+            case Event.CREATED | Event.GAINED:
+                held[shard] = (event.start, event.end, event.epoch)
+                if event.peer is not None:
+                    self._add_migration(shard, held[shard], source=event.peer, target=self._group)
+            case Event.LOST:
+                start, end, _ = held.pop(shard)
+                assert event.peer is not None
+                self._add_migration(shard, (start, end, event.epoch), source=self._group, target=event.peer)
+            case Event.SPLIT:
+                start, end, epoch = held[shard]
+                held[shard] = (start, event.key, epoch)
+                held[event.other] = (event.key, end, epoch)
+            case Event.MERGE:
+                start, _, left_epoch = held[shard]
+                _, end, right_epoch = held.pop(event.other)
+                held[shard] = (start, end, max(left_epoch, right_epoch))
+            case _:
+                raise AssertionError(f"{event.event} is never queued alone")
+
+    def _add_migration(
+        self, shard: ShardId, span: ShardSpan, source: Group, target: Group, is_frozen: bool = False
     ) -> None:
+        start, end, epoch = span
         move = ctl.Move(shard=shard, to=target.gid, start=start, end=end)
         move.source.CopyFrom(group_to_pb(source))
         move.target.CopyFrom(group_to_pb(target))
-        reply.hand_overs.add(epoch=epoch, move=move, closed=closed)
-
-    for descriptor in ownership.descriptors.values():
-        reply.busy |= descriptor.restore_lock is not None
-        if descriptor.state in (State.SERVING, State.PULLING):
-            held[descriptor.shard] = descriptor.start, descriptor.end, descriptor.epoch
-        if descriptor.state is State.PULLING and descriptor.peer is not None:
-            add_migration(
-                descriptor.shard,
-                descriptor.epoch,
-                descriptor.peer,
-                this_group,
-                descriptor.start,
-                descriptor.end,
-            )
-        elif descriptor.state in (State.LENDING, State.FROZEN) and descriptor.peer is not None:
-            add_migration(
-                descriptor.shard,
-                descriptor.epoch,
-                this_group,
-                descriptor.peer,
-                descriptor.start,
-                descriptor.end,
-                closed=descriptor.state is State.FROZEN,
-            )
-    queues = {
-        descriptor.shard: list(descriptor.queue)
-        for descriptor in ownership.descriptors.values()
-        if descriptor.queue
-    }
-    while ready := [shard for shard, queue in queues.items() if queue and _is_next(shard, queue[0], queues)]:
-        for shard in ready:
-            event = queues[shard].pop(0)
-            match event.event:
-                case Event.CREATED | Event.GAINED:
-                    held[shard] = event.start, event.end, event.epoch
-                    if event.peer is not None:
-                        add_migration(shard, event.epoch, event.peer, this_group, event.start, event.end)
-                case Event.LOST:
-                    start, end, _ = held.pop(shard)
-                    assert event.peer is not None
-                    add_migration(shard, event.epoch, this_group, event.peer, start, end)
-                case Event.SPLIT:
-                    start, end, epoch = held[shard]
-                    held[shard], held[event.other] = (start, event.key, epoch), (event.key, end, epoch)
-                    queues[event.other].pop(0)
-                case Event.MERGE:
-                    (start, _, epoch), (_, end, other) = held[shard], held.pop(event.other)
-                    held[shard] = start, end, max(epoch, other)
-                    queues[event.other].pop(0)
-                case _:
-                    raise AssertionError(f"{event.event} is never queued alone")
-    for shard, (start, end, epoch) in sorted(held.items()):
-        reply.shards.add(id=shard, start=start, end=end, gid=this_group.gid, epoch=epoch, holder=this_group.gid)
-    return reply
+        self._reply.hand_overs.add(epoch=epoch, move=move, closed=is_frozen)
 
 
 def _is_next(shard: ShardId, event: QueuedEvent, queues: dict[ShardId, list[QueuedEvent]]) -> bool:
     """Whether the event can be replayed now. A split or merge waits until its partner's event is next too."""
     if event.event in (Event.BORN, Event.MERGED):
-        return False
+        return False  # It is replayed together with the partner's SPLIT or MERGE.
     if event.event not in (Event.SPLIT, Event.MERGE):
         return True
-    partner = queues.get(event.other) or [event]
-    return partner[0].event in (Event.BORN, Event.MERGED) and partner[0].other == shard
+    partner_queue = queues.get(event.other)
+    if not partner_queue:
+        return False
+    partner_event = partner_queue[0]
+    return partner_event.event in (Event.BORN, Event.MERGED) and partner_event.other == shard

@@ -139,7 +139,8 @@ class LockQueues(Service):
         self._limits = limits
         self.queues: dict[tuple[bytes, int], LockQueue] = {}
         self._by_key: dict[bytes, list[LockQueue]] = {}
-        self._slots, self._key_bytes = FairSlots(options.max_waiters), 0
+        self._slots = FairSlots(options.max_waiters)
+        self._key_bytes = 0  # The sum of the queues' sizes.
         self._issued_tickets = 0
         # The Raft term, the value of `machine.steps` and the log index for which the queues are current.
         self._term = self._steps = self._index = 0
@@ -199,10 +200,13 @@ class LockQueues(Service):
     def _reply(queue: LockQueue, waiter: Waiter) -> QueueReply:
         if not queue.is_served:
             return QueueReply(Outcome.NOT_SERVED)
-        if (key := queue.ordinary_key) is not None:
-            return QueueReply(Outcome.NOT_A_LOCK, queue.keys.index(key))
+        ordinary_key = queue.ordinary_key
+        if ordinary_key is not None:
+            return QueueReply(Outcome.NOT_A_LOCK, queue.keys.index(ordinary_key))
         if waiter.turn is not None:
             return QueueReply(Outcome.TURN, queue.keys.index(waiter.turn), waiter.ticket)
+        # If other groups serve some of the keys, this leader cannot see which are free, and gives no turns. It
+        # only reports who is first, and who is among as many waiters as there are keys.
         front = queue.line[: len(queue.keys)] if queue.is_scattered and queue.pause is None else []
         if front[:1] == [waiter]:
             return QueueReply(Outcome.FIRST, 0, waiter.ticket)
@@ -268,7 +272,8 @@ class LockQueues(Service):
         # first, so it gets a new one.
         waiter.ticket = ticket if NO_TICKET < ticket < newest else newest
         insort(queue.line, waiter, key=attrgetter("ticket"))
-        if waiter.ticket[:2] != newest[:2] and not queue.was_rebuilt:
+        is_from_earlier_leader = waiter.ticket[:2] != newest[:2]  # These fields are the epoch and the term.
+        if is_from_earlier_leader and not queue.was_rebuilt:
             queue.was_rebuilt = True
             loop = asyncio.get_running_loop()
             queue.pause = loop.call_later(self._options.rebuild_seconds, self._resume, queue)
@@ -337,8 +342,10 @@ class LockQueues(Service):
             return
         free = (key for key in queue.keys if key not in queue.tokens or key == released)
         keys = [key for key in free if key not in queue.turns]
-        for key, waiter in zip(keys, (each for each in queue.line if each.turn is None), strict=False):
-            waiter.turn, queue.turns[key] = key, waiter
+        without_turn = (waiter for waiter in queue.line if waiter.turn is None)
+        for key, waiter in zip(keys, without_turn, strict=False):
+            waiter.turn = key
+            queue.turns[key] = waiter
             waiter.wake()
 
     @staticmethod
@@ -360,10 +367,13 @@ class LockQueues(Service):
                 for queue in self._by_key.get(key, ()):
                     turn = queue.turns.get(key)
                     if kind == HOLD and (turn is None or not turn.knows_turn):
+                        # No waiter was told to try this key, so the caller is an outsider.
                         self._schedule_outsiders(queue, self._options.seen_outsiders_interval_seconds)
                     elif kind == RELEASE and turn is None and value == pack_release(queue.tokens.get(key, 0)):
                         self._pass_on(queue, key)
-                        has_woken |= key in queue.turns and queue.turns[key].poll is not None
+                        successor = queue.turns.get(key)
+                        if successor is not None and successor.poll is not None:
+                            has_woken = True
         return has_woken
 
     def _pass_on(self, queue: LockQueue, key: bytes) -> None:
@@ -402,7 +412,8 @@ class LockQueues(Service):
         if not self._replica.is_leader or self._replica.term != self._term:
             self._drop_all_queues()
             return
-        machine, changed = self._machine, None
+        machine = self._machine
+        changed = None  # The queues' keys that have changed. If that stays unknown, all are read again.
         if (machine.steps, machine.change_buffer.last) == (self._steps, self._index):
             return
         if machine.steps == self._steps:  # Otherwise shards may have arrived or left.
@@ -432,7 +443,8 @@ class LockQueues(Service):
 
     def _read_all(self, queue: LockQueue) -> None:
         served = [key for key in queue.keys if self._machine.served_descriptor(key) is not None]
-        queue.is_served, queue.is_scattered = queue.keys[0] in served, len(served) < len(queue.keys)
+        queue.is_served = queue.keys[0] in served
+        queue.is_scattered = len(served) < len(queue.keys)
         queue.tokens.clear()
         self._read(queue, served)
 
@@ -454,4 +466,5 @@ def _epoch_of(descriptor: ShardDescriptor) -> int:
     The source of a migration already has the new epoch while it is LENDING. The last bit orders its tickets
     before those of the target.
     """
-    return 2 * descriptor.epoch + (descriptor.state is not State.LENDING)
+    last_bit = 0 if descriptor.state is State.LENDING else 1
+    return 2 * descriptor.epoch + last_bit

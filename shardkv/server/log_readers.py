@@ -17,12 +17,13 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.replica import Replica
 
-EXPECTED_READER = "expected"
+EXPECTED_READER = "expected"  # The holder of the lease that a migration's target takes out.
 
 
 def renew_lease(replica: Replica, request: pb.LogRequest, incarnation: int) -> None:
     """Keep the entries that the sender of this request still needs. `incarnation` is the group's."""
     if request.HasField("lease"):
+        # A position in the log of another incarnation means nothing here, so the whole log is kept then.
         after = request.lease.archived_index if request.lease.incarnation == incarnation else 0
         replica.backlog.leases.renew(("archiver", request.lease.archiver), after)
     else:

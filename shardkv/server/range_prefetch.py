@@ -34,9 +34,11 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.util.time_slice import TimeSlice
 
+# This matches the kinds of the operations that scan, and of the prepares, whose bodies may have ranges.
 KINDS_WITH_RANGES = re.compile(b"%s|[%s]" % (frames.SCANNING_KINDS.pattern, re.escape(bytes(sorted(PREPARES)))))
 # One range in this many is read as a sample. Unless the sample takes `SLOW_SAMPLE_MS`, no others are.
-SAMPLE_STRIDE, SLOW_SAMPLE_MS = 8, 2
+SAMPLE_STRIDE = 8
+SLOW_SAMPLE_MS = 2
 # A frame's work budget ends within this many ranges, even if they are empty. The clerk resends the others.
 MAX_FRAME_RANGES = FRAME_BYTES // RANGE_COST_BYTES + MAX_PART_KEYS
 
@@ -61,15 +63,21 @@ def _ranges_of(frame: bytes) -> Iterator[_Range]:
         for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
             with suppress(frames.MalformedFrame):
                 if kind == frames.DELETE_RANGE:
-                    yield key, frames.unpack_range(value)[0], DELETE_PAGE_KEYS
-                elif kind in KINDS_WITH_BODY and _has_ranges(body := packed_body_of(kind, value)):
-                    for start, end, expected in unpack(body).ranges:
-                        yield start, end, min(pair_count_of(expected), MAX_RANGE_PAIRS)
+                    end = frames.unpack_range(value)[0]
+                    yield key, end, DELETE_PAGE_KEYS
+                elif kind in KINDS_WITH_BODY:
+                    body = packed_body_of(kind, value)
+                    if _has_ranges(body):
+                        for start, end, expected in unpack(body).ranges:
+                            yield start, end, min(pair_count_of(expected), MAX_RANGE_PAIRS)
 
 
 def _has_ranges(body: bytes) -> bool:
     """Most transactions have none, and need not be unpacked."""
-    return len(body) >= HEADER.size and HEADER.unpack_from(body)[1] > 0
+    if len(body) < HEADER.size:
+        return False
+    range_count: int = HEADER.unpack_from(body)[1]
+    return range_count > 0
 
 
 async def _read_all(
@@ -77,7 +85,8 @@ async def _read_all(
 ) -> None:
     if earlier is not None:
         await earlier
-    size, time = 0, TimeSlice(machine.now_ms)
+    size = 0
+    time = TimeSlice(machine.now_ms)
     for each in ranges:
         size += _read(machine, *each)
         if size > MAX_RANGES_BYTES:

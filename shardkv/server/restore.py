@@ -67,9 +67,8 @@ async def restore_step(
         check_level()
     reply = await replica.propose(commands.restore(payload))
     # Concatenated messages are merged. The state machine cannot set this field, because engines may differ.
-    return (
-        reply + pb.RestoreReply(has_tables=step.kind == step.BEGIN and _has_tables(machine)).SerializeToString()
-    )
+    has_tables = step.kind == step.BEGIN and _has_tables(machine)
+    return reply + pb.RestoreReply(has_tables=has_tables).SerializeToString()
 
 
 async def restore_chunk(

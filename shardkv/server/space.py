@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from math import inf
 
@@ -26,6 +26,7 @@ from shardkv.wire.status import ReplicaStatus
 log = logging.getLogger(__name__)
 
 TIMEOUT_SECONDS = 1.0  # The timeout of a status request to another replica of the group.
+# The engine's keys from the start of the change log to the end of the clients' data.
 CHANGES_AND_DATA = layout.change_key(0), layout.data_range(b"", b"")[1]
 TRIM_SECONDS = 4 * SPACE_POLL_SECONDS  # The shortest interval between two polls, and between two trims.
 # A disk is short of space when less than this multiple of its reserve is free. The compaction after a trim
@@ -55,35 +56,48 @@ class ChangeLogTrimmer:
             self._replica.node.spawn(self._run())
 
     async def _run(self) -> None:
-        replica, machine, clock = self._replica, self._machine, asyncio.get_running_loop().time
-        down_since: dict[int, float] = {}
+        replica, machine = self._replica, self._machine
+        down_since: dict[int, float] = {}  # When each unreachable voter was first found so.
         try:
             while replica.is_leader and machine.change_log.size_bytes:
                 statuses = await _poll_followers(replica, self._dialer)
                 statuses[str(replica.id)] = replica.space_status
+                now = asyncio.get_running_loop().time()
+                unreachable = [int(node) for node, status in statuses.items() if status is None]
+                down_since = {node: down_since.get(node, now) for node in unreachable}
+                down = {node for node, since in down_since.items() if now - since >= DOWN_SECONDS}
                 margins = {int(node): _margin_bytes(status) for node, status in statuses.items()}
-                now, least = clock(), min(margins.values())
-                silent = [int(node) for node, status in statuses.items() if status is None]
-                down_since = {node: down_since.get(node, now) for node in silent}
-                can_write = {
-                    node: margin >= 0 and now - down_since.get(node, now) < DOWN_SECONDS
-                    for node, margin in margins.items()
-                }
-                if replica.has_space and (least >= 0 or replica.is_quorum(can_write)):
-                    if replica.now_ms() >= machine.change_log.state.minute_ms + MINUTE_MS:
-                        with suppress(RaftError):
-                            await replica.propose(commands.learn([]))
-                    seconds = min(least / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
-                    await asyncio.sleep(max(seconds, TRIM_SECONDS))
-                    continue
-                size = machine.change_log.size_bytes
-                log.warning("disk space is short: trimming the oldest of %d bytes of retained changes", size)
-                with suppress(RaftError):
-                    await replica.propose(commands.trim_changes(size // 2))
-                # The compaction takes a while. Trim again sooner only if writes are being rejected.
-                await asyncio.sleep(MAX_SPACE_POLL_SECONDS if replica.has_space else TRIM_SECONDS)
+                if self._has_enough_space(margins, down):
+                    await self._age_and_wait(min(margins.values()))
+                else:
+                    await self._trim_and_wait()
         finally:
             self._is_running = False
+
+    def _has_enough_space(self, margins: Mapping[int, float], down: Set[int]) -> bool:
+        """Whether the group can keep its retained changes. `margins` has the spare bytes of each voter."""
+        if not self._replica.has_space:
+            return False
+        if min(margins.values()) >= 0:
+            return True  # No disk is short of space, so a trim would not help even if voters are down.
+        can_write = {node: margin >= 0 and node not in down for node, margin in margins.items()}
+        return self._replica.is_quorum(can_write)
+
+    async def _age_and_wait(self, min_margin_bytes: float) -> None:
+        """Log the no-op if it is due, and sleep until the fullest disk could be short of space."""
+        if self._replica.now_ms() >= self._machine.change_log.state.minute_ms + MINUTE_MS:
+            with suppress(RaftError):
+                await self._replica.propose(commands.learn([]))
+        seconds = min(min_margin_bytes / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
+        await asyncio.sleep(max(seconds, TRIM_SECONDS))
+
+    async def _trim_and_wait(self) -> None:
+        size = self._machine.change_log.size_bytes
+        log.warning("disk space is short: trimming the oldest of %d bytes of retained changes", size)
+        with suppress(RaftError):
+            await self._replica.propose(commands.trim_changes(size // 2))
+        # The compaction takes a while. Trim again sooner only if writes are being rejected.
+        await asyncio.sleep(MAX_SPACE_POLL_SECONDS if self._replica.has_space else TRIM_SECONDS)
 
 
 class SpaceReclaimer:
@@ -105,18 +119,24 @@ class SpaceReclaimer:
             self._replica.node.spawn(self._run())
 
     async def _run(self) -> None:
-        node, clock = self._replica.node, asyncio.get_running_loop().time
+        node = self._replica.node
+        clock = asyncio.get_running_loop().time
         pending: list[Range] = []  # A stack: new deletes do not wait for a long pass over older ones.
         try:
             while not node.stopped:
                 is_low = node.space is not Space.ENOUGH
                 new = self._engine.take_deleted(*CHANGES_AND_DATA) if is_low else []
+                # A postponed range may fit after further deletes, or once the free space has doubled.
                 if is_low and (new or node.free_bytes > 2 * self._postponed_free_bytes):
-                    pending[:0], self._postponed = sorted(self._postponed), set()
-                pending = [step for step in pending if step not in new] + new[::-1]
+                    pending = sorted(self._postponed) + pending
+                    self._postponed = set()
+                older = [step for step in pending if step not in new]
+                pending = older + new[::-1]  # The first of the new ranges is on top.
                 if not pending:
                     return
-                step, began, free_bytes = pending.pop(), clock(), node.free_bytes
+                step = pending.pop()
+                began = clock()
+                free_bytes = node.free_bytes
                 # The compaction must leave some space for the log.
                 if not await self._engine.free_space(step, free_bytes - free_bytes // FULL_RESERVE_DIVISOR):
                     if not self._postponed:
@@ -149,8 +169,10 @@ class FullQuorumDetector:
         replica = self._replica
         try:
             while replica.has_low_follower:
-                members, statuses = replica.members, await _poll_followers(replica, self._dialer)
+                members = replica.members
+                statuses = await _poll_followers(replica, self._dialer)
                 spaces = {node: None if status is None else status.space for node, status in statuses.items()}
+                # During joint consensus, a commit needs a majority of the old voters and of the new ones.
                 is_blocked = any(_is_blocked(voters, spaces) for voters in (members.voters, members.outgoing))
                 if is_blocked and not self.blocks_commits:
                     # Fail the pending writes. A client sends nothing more while its frames await replies, so it
@@ -175,7 +197,8 @@ async def _poll_followers(replica: Replica, dialer: Dialer) -> dict[str, Replica
 
     others = replica.members.voters | replica.members.outgoing
     others.pop(str(replica.id), None)
-    return dict(zip(others, await asyncio.gather(*map(request, others.values())), strict=True))
+    statuses = await asyncio.gather(*map(request, others.values()))
+    return dict(zip(others, statuses, strict=True))
 
 
 def _margin_bytes(status: ReplicaStatus | None) -> float:
@@ -187,5 +210,7 @@ def _margin_bytes(status: ReplicaStatus | None) -> float:
 
 def _is_blocked(voters: Mapping[str, str], spaces: Mapping[str, str | None]) -> bool:
     """Whether some voters are FULL, and the other reachable ones are no majority. `spaces` omits the leader."""
-    unable = [spaces[node] for node in voters if spaces.get(node, "") in ("FULL", None)]
-    return "FULL" in unable and 2 * len(unable) >= len(voters)
+    follower_spaces = [spaces[node] for node in voters if node in spaces]
+    full = follower_spaces.count("FULL")
+    unreachable = follower_spaces.count(None)
+    return full > 0 and 2 * (full + unreachable) >= len(voters)

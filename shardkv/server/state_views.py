@@ -69,7 +69,8 @@ class SharedView:
 
     def __init__(self, machine: ShardMachine) -> None:
         self.view: View = machine.engine.view()
-        self.clock_ms, self.config_num = machine.clock_ms, machine.ownership.config_num
+        self.clock_ms = machine.clock_ms
+        self.config_num = machine.ownership.config_num
         self.incarnation = machine.incarnation
         self.ranges: list[ShardRange] = shard_ranges_of(machine.ownership.descriptors.values())
         self._references = 1
@@ -109,8 +110,8 @@ class Views:
 
     def __init__(self, machine: ShardMachine, checks: Checks) -> None:
         self._machine, self._checks = machine, checks
-        self._open: dict[int, _ViewHandle] = {}
-        self._next = 0
+        self._open: dict[int, _ViewHandle] = {}  # By the number that the caller got.
+        self._next = 0  # The last number that was given out.
 
     def __len__(self) -> int:
         return len(self._open)
@@ -146,7 +147,8 @@ class Views:
         return self._next
 
     def _close(self, number: int) -> None:
-        if (opened := self._open.pop(number, None)) is not None:
+        opened = self._open.pop(number, None)
+        if opened is not None:
             opened.end()
 
     def close(self) -> None:
@@ -217,7 +219,8 @@ class Checks:
             raise Busy(f"{OPTIONS.max_checks} checks are already open")
 
     def _forget(self, id: bytes) -> None:
-        if (check := self._checks.pop(id, None)) is not None:
+        check = self._checks.pop(id, None)
+        if check is not None:
             check.end()
 
     def acquire_view(self, id: bytes) -> SharedView:
@@ -261,26 +264,30 @@ class Checks:
         return reply
 
     async def _compute(self, check: _Check) -> None:
-        view, cursor = check.shared.view, b""
+        cursor = b""
         try:
-            while True:
-                pairs: list[tuple[bytes, bytes]] = []
-                size, time = 0, TimeSlice(self._machine.now_ms)
-                for key, value in islice(view.scan(cursor), OPTIONS.step_pairs):
-                    pairs.append((key, value))
-                    size += len(key) + len(value)
-                    if size >= OPTIONS.step_bytes or time.is_up():
-                        break
-                if not pairs:
-                    check.complete = True
-                    return
+            while pairs := self._read_step(check.shared.view, cursor):
                 check.digester.add(pairs)
-                cursor = pairs[-1][0] + b"\0"
+                last_key, _ = pairs[-1]
+                cursor = last_key + b"\0"  # This is the smallest key after it.
                 await asyncio.sleep(OPTIONS.step_sleep_seconds)
+            check.complete = True
         except ViewGone as error:
             check.failure = str(error)
         except (StorageError, OSError) as error:  # The engine has reported the error, and the replica stops.
             check.failure = f"the replica's state cannot be read: {error}"
+
+    def _read_step(self, view: View, cursor: bytes) -> list[tuple[bytes, bytes]]:
+        """The pairs of one step, from `cursor` on. There is at least one, unless the view ends there."""
+        pairs: list[tuple[bytes, bytes]] = []
+        size = 0
+        time = TimeSlice(self._machine.now_ms)
+        for key, value in islice(view.scan(cursor), OPTIONS.step_pairs):
+            pairs.append((key, value))
+            size += len(key) + len(value)
+            if size >= OPTIONS.step_bytes or time.is_up():
+                break
+        return pairs
 
     async def stop(self) -> None:
         tasks = [check.task for check in self._checks.values() if check.task is not None]
@@ -298,7 +305,8 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
     assert isinstance(replica.machine, ShardMachine)
     renew_lease(replica, request, replica.machine.incarnation)
     # Read the time of the call before the barrier.
-    now_ms, clock_ms = replica.wall_ms(), replica.now_ms()
+    now_ms = replica.wall_ms()
+    clock_ms = replica.now_ms()
     if request.barrier:
         await replica.read_barrier()
     loop = asyncio.get_running_loop()

@@ -70,6 +70,8 @@ class RecoveryOptions:
     prepared_seconds: float = 0.5
     # The timeout for a prepared participant never grows beyond this.
     max_prepared_seconds: float = 5.0
+    # Each scan multiplies the time of the slowest clerk by this, so that the timeout shrinks again.
+    slowest_decay: float = 0.96
     # After this long, the status reports a prepared transaction as stuck.
     stuck_seconds: float = 10.0
     # A live clerk acknowledges a committed participant within this time.
@@ -94,6 +96,10 @@ OPTIONS = RecoveryOptions()
 
 # The shard, the session, the participant's number and its state.
 ParticipantKey = tuple[int, bytes, int, ParticipantState]
+
+
+def _is_prepared(key: ParticipantKey) -> bool:
+    return key[3] is ParticipantState.PREPARED
 
 
 class _GroupUnreachable(Exception):
@@ -136,7 +142,7 @@ class TransactionResolver(Service):
         self._due: list[ParticipantKey] = []  # The overdue participants, as a stack: the last one is next.
         self._tried_at: dict[ParticipantKey, float] = {}  # When the last task for each participant started.
         self._findings: dict[ParticipantKey, Findings] = {}
-        self._config: Config | None = None
+        self._config: Config | None = None  # The cached shard map, which routes the queries.
         self._is_arriving = is_arriving
         self.decided = Counter[str]()  # Counts the COMMIT and ABORT decisions of recovery since the start.
 
@@ -160,7 +166,7 @@ class TransactionResolver(Service):
         overdue = [
             (since, key)
             for key, since in self._first_seen_at.items()
-            if key[3] is ParticipantState.PREPARED and now - since >= OPTIONS.stuck_seconds
+            if _is_prepared(key) and now - since >= OPTIONS.stuck_seconds
         ]
         if not overdue:
             return Undecided()
@@ -200,52 +206,69 @@ class TransactionResolver(Service):
 
     async def _scan(self) -> None:
         """Start tasks for overdue participants, while there are participants and this replica leads."""
-        loop = asyncio.get_running_loop()
         try:
             while self._replica.is_leader and self._machine.participants.by_shard:
-                now, seen, due = loop.time(), dict[ParticipantKey, float](), list[ParticipantKey]()
-                prepared_seconds = min(
-                    max(OPTIONS.prepared_seconds, 2 * self._slowest_seconds), OPTIONS.max_prepared_seconds
-                )
-                min_seconds = min(prepared_seconds, OPTIONS.committed_seconds)
-                visited = set[tuple[bytes, int, ParticipantState]]()
-                descriptors = self._machine.ownership.descriptors
-                participants = [
-                    (shard, *each)
-                    for shard, participants in self._machine.participants.by_shard.items()
-                    if (descriptor := descriptors.get(shard)) is not None and descriptor.serves
-                    for each in participants.states()
-                ]
-                for scanned, key in enumerate(participants, 1):  # Hot path: there are thousands under load.
-                    if scanned % OPTIONS.participants_per_iteration == 0:
-                        await asyncio.sleep(0)
-                    if key[1:] in visited:
-                        continue
-                    visited.add(key[1:])
-                    since = seen[key] = self._first_seen_at.get(key, now)
-                    if now - since < min_seconds or self._is_arriving(key[1], key[2]):
-                        continue
-                    timeout = (
-                        prepared_seconds if key[3] is ParticipantState.PREPARED else OPTIONS.committed_seconds
-                    )
-                    is_cooling_down = now - self._tried_at.get(key, -inf) < OPTIONS.retry_seconds
-                    if now - since >= timeout and not is_cooling_down and key not in self._tasks:
-                        due.append(key)
-                gone = self._first_seen_at.keys() - seen.keys() - self._tried_at.keys()
-                waited = [now - self._first_seen_at[key] for key in gone if key[3] is ParticipantState.PREPARED]
-                self._slowest_seconds = max([*waited, 0.96 * self._slowest_seconds])
-                self._first_seen_at = seen
-                self._tried_at = {key: at for key, at in self._tried_at.items() if key in seen}
-                self._findings = {key: findings for key, findings in self._findings.items() if key in seen}
+                now = asyncio.get_running_loop().time()
+                participants = self._served_participants()
+                first_seen_at, overdue = await self._find_overdue(participants, now)
+                self._record_scan(first_seen_at, now)
                 # Recently tried participants come last, because thousands may be waiting for a dead group.
-                self._due = sorted(due, key=lambda key: self._tried_at.get(key, -inf), reverse=True)
+                self._due = sorted(overdue, key=lambda key: self._tried_at.get(key, -inf), reverse=True)
                 self._start_due()
-                await asyncio.sleep(
-                    OPTIONS.scan_seconds * (1 + len(participants) // OPTIONS.participants_per_interval)
-                )
+                intervals = 1 + len(participants) // OPTIONS.participants_per_interval
+                await asyncio.sleep(OPTIONS.scan_seconds * intervals)
         finally:
-            self._first_seen_at, self._due, self._scan_task = {}, [], None
+            self._first_seen_at = {}
+            self._due = []
+            self._scan_task = None
             cancel(*self._tasks.values())
+
+    def _served_participants(self) -> list[ParticipantKey]:
+        found: list[ParticipantKey] = []
+        for shard, participants in self._machine.participants.by_shard.items():
+            descriptor = self._machine.ownership.descriptors.get(shard)
+            if descriptor is not None and descriptor.serves:
+                found += [(shard, *each) for each in participants.states()]
+        return found
+
+    async def _find_overdue(
+        self, participants: list[ParticipantKey], now: float
+    ) -> tuple[dict[ParticipantKey, float], list[ParticipantKey]]:
+        """Return when each participant was first seen, and those that need a task now."""
+        prepared_seconds = max(OPTIONS.prepared_seconds, 2 * self._slowest_seconds)
+        prepared_seconds = min(prepared_seconds, OPTIONS.max_prepared_seconds)
+        min_seconds = min(prepared_seconds, OPTIONS.committed_seconds)
+        first_seen_at: dict[ParticipantKey, float] = {}
+        overdue: list[ParticipantKey] = []
+        visited: set[tuple[bytes, int, ParticipantState]] = set()
+        for scanned, key in enumerate(participants, 1):  # Hot path: there are thousands under load.
+            if scanned % OPTIONS.participants_per_iteration == 0:
+                await asyncio.sleep(0)
+            # A participant that spans several shards is tracked only under the first of them.
+            without_shard = key[1:]
+            if without_shard in visited:
+                continue
+            visited.add(without_shard)
+            session, number, state = without_shard
+            since = first_seen_at[key] = self._first_seen_at.get(key, now)
+            age = now - since
+            if age < min_seconds or self._is_arriving(session, number):
+                continue
+            timeout = prepared_seconds if state is ParticipantState.PREPARED else OPTIONS.committed_seconds
+            is_cooling_down = now - self._tried_at.get(key, -inf) < OPTIONS.retry_seconds
+            if age >= timeout and not is_cooling_down and key not in self._tasks:
+                overdue.append(key)
+        return first_seen_at, overdue
+
+    def _record_scan(self, first_seen_at: dict[ParticipantKey, float], now: float) -> None:
+        """Measure how long clerks took for the participants that are gone now, and forget those."""
+        # If recovery has tried a participant, its age says nothing about the speed of live clerks.
+        ended_by_clerks = self._first_seen_at.keys() - first_seen_at.keys() - self._tried_at.keys()
+        waited = [now - self._first_seen_at[key] for key in ended_by_clerks if _is_prepared(key)]
+        self._slowest_seconds = max([*waited, OPTIONS.slowest_decay * self._slowest_seconds])
+        self._first_seen_at = first_seen_at
+        self._tried_at = {key: at for key, at in self._tried_at.items() if key in first_seen_at}
+        self._findings = {key: findings for key, findings in self._findings.items() if key in first_seen_at}
 
     def _start_due(self) -> None:
         while self._due and len(self._tasks) < OPTIONS.max_tasks:
@@ -268,9 +291,10 @@ class TransactionResolver(Service):
     async def _run(self, key: ParticipantKey) -> ResolveAction | None:
         """Resolve or garbage-collect a participant. Returns the decision, if one was made."""
         try:
-            return await (
-                self._resolve(key) if key[3] is ParticipantState.PREPARED else self._garbage_collect(key)
-            )
+            if _is_prepared(key):
+                return await self._resolve(key)
+            await self._garbage_collect(key)
+            return None
         except (
             RaftError,
             ControllerUnavailable,
@@ -280,7 +304,8 @@ class TransactionResolver(Service):
             _GroupUnreachable,
         ) as error:
             # The next scan tries again.
-            log.debug("cannot resolve participant %d of a transaction in shard %d: %s", key[2], key[0], error)
+            shard, _, number, _ = key
+            log.debug("cannot resolve participant %d of a transaction in shard %d: %s", number, shard, error)
             return None
 
     async def _resolve(self, key: ParticipantKey) -> ResolveAction | None:
@@ -288,29 +313,25 @@ class TransactionResolver(Service):
         participant = self._find(*key)
         if participant is None:
             return None
-        statuses, unreachable = self._findings.setdefault(key, Findings()).statuses, None
+        statuses = self._findings.setdefault(key, Findings()).statuses
+        unreachable: _GroupUnreachable | None = None
         for number in participant.participant_list.numbers:
-            if number != participant.number:
-                try:
-                    statuses[number], _ = await self._query(
-                        key,
-                        participant,
-                        number,
-                        participant.participant_list.span(number)[0],
-                        ResolveAction.QUERY_OR_ABORT,
-                    )
-                except _GroupUnreachable as error:
-                    unreachable = error
+            if number == participant.number:
+                continue
+            start, _ = participant.participant_list.span(number)
+            try:
+                status, _ = await self._query(key, participant, number, start, ResolveAction.QUERY_OR_ABORT)
+                statuses[number] = status
+            except _GroupUnreachable as error:
+                unreachable = error
         action = decide(statuses.values())
-        if (
-            unreachable is not None
-            and action is ResolveAction.COMMIT
-            and ParticipantStatus.COMMITTED not in statuses.values()
-        ):
+        has_committed_elsewhere = ParticipantStatus.COMMITTED in statuses.values()
+        if unreachable is not None and action is ResolveAction.COMMIT and not has_committed_elsewhere:
             # The unreachable participant may have voted no. A commit is only certain without its vote if
             # another participant has already committed. An abort needs just one no.
             raise unreachable
-        if (participant := self._find(*key)) is None:
+        participant = self._find(*key)  # It may have been decided or migrated during the queries.
+        if participant is None:
             return None
         log.info(
             "recovered an abandoned transaction: %s, participant %d in shard %d",
@@ -337,24 +358,18 @@ class TransactionResolver(Service):
                 if status is not ParticipantStatus.SETTLED:
                     return  # Another shard still waits for the decision.
                 next_key = unresolved_start(decided_until, end)
-        if (participant := self._find(*key)) is not None:
+        participant = self._find(*key)  # It may have been deleted or migrated during the queries.
+        if participant is not None:
             await self._resolve_in_all_shards(participant, ResolveAction.FORGET)
 
     def _find(self, shard: int, session: bytes, number: int, state: ParticipantState) -> Participant | None:
         """The participant, if it is still in that state and this group serves its shard."""
-        descriptor, participants = (
-            self._machine.ownership.descriptors.get(shard),
-            self._machine.participants.by_shard.get(shard),
-        )
-        participant = participants.find(session, number) if participants is not None else None
-        return (
-            participant
-            if descriptor is not None
-            and descriptor.serves
-            and participant is not None
-            and participant.state is state
-            else None
-        )
+        descriptor = self._machine.ownership.descriptors.get(shard)
+        participants = self._machine.participants.by_shard.get(shard)
+        if descriptor is None or not descriptor.serves or participants is None:
+            return None
+        participant = participants.find(session, number)
+        return participant if participant is not None and participant.state is state else None
 
     async def _query(
         self,
@@ -367,7 +382,9 @@ class TransactionResolver(Service):
         """Query the status of participant `number` at the shard that holds `key`, whichever group serves it.
         Raises _GroupUnreachable.
         """
-        backoff, hint, failures = OPTIONS.backoff_seconds[0], None, 0
+        backoff = OPTIONS.backoff_seconds[0]
+        failures = 0
+        hint = None  # The group and addresses to which the last reply has redirected.
         while True:
             if self._config is None or failures > 1:
                 self._config = await self._controller.query(None, CALL_SECONDS)
@@ -407,10 +424,10 @@ class TransactionResolver(Service):
         """Apply a resolve action to a participant in all shards of this group that hold keys of it."""
         for shard, participants in list(self._machine.participants.by_shard.items()):
             piece = participants.find(participant.session, participant.number)
-            if (
-                piece is not None
-                and self._find(shard, participant.session, participant.number, piece.state) is piece
-            ):
+            if piece is None:
+                continue
+            # The list of shards is from before the earlier proposals, so check that this one is still served.
+            if self._find(shard, participant.session, participant.number, piece.state) is piece:
                 await self._propose_action(shard, piece, piece.number, piece.first_key, action)
 
     async def _propose_action(

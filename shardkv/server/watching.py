@@ -80,7 +80,7 @@ class WaitingPoll:
     woken: asyncio.Future[bool]
     queued_at: float | None  # When it joined its lock queue, or None for an ordinary watcher.
     is_due: bool = False  # Whether there are updates for it.
-    is_its_turn: bool = False
+    is_its_turn: bool = False  # Whether it was chosen as the head of its lock queue.
 
     def wake(self, may_wait: bool) -> None:
         """Wake the poll. With `may_wait`, it may wait again if there turns out to be nothing new for it."""
@@ -96,17 +96,19 @@ class WatchService(Service):
         self.polls: dict[bytes, WaitingPoll] = {}  # The waiting polls, by watcher id.
         self._due: deque[WaitingPoll] = deque()  # The polls that have updates and are queued for their replies.
         # The buffer, and the index up to which it was last scanned.
-        self._buffer, self._scanned_index = machine.change_buffer, 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._queue_timer: asyncio.TimerHandle | None = None
+        self._buffer = machine.change_buffer
+        self._scanned_index = 0
+        self._timer: asyncio.TimerHandle | None = None  # It wakes the next batch of polls.
+        self._queue_timer: asyncio.TimerHandle | None = None  # It checks the lock queues again.
         # For each lock queue: when a waiter was last notified, and up to which index. A waiter that has seen
         # that index is waiting for a newer deletion.
         self._last_notified: dict[tuple[Span, ...], tuple[float, Index]] = {}
+        # The cached replies, by their segments and by whether they have previous values.
         self._replies: dict[tuple[tuple[WatchSegment, ...], bool], SharedReply] = {}
         # The buffer and the index for which the cached replies are valid.
         self._replies_valid_for: tuple[ChangeBuffer, Index] = self._buffer, 0
-        self._replies_bytes = 0
-        self._next_at = 0.0
+        self._replies_bytes = 0  # The size of the cached replies and of their requests.
+        self._next_at = 0.0  # The earliest time for the next batch, by the loop's clock.
         self.resets = 0  # A metric: the pages of current pairs that were sent to watchers.
 
     @property
@@ -140,28 +142,31 @@ class WatchService(Service):
         clock = asyncio.get_running_loop().time
         deadline = clock() + min(wait_ms, MAX_WAIT_MS) / 1000
         queued_at = None if queued_ms is None else clock() - queued_ms / 1000
-        is_its_turn = queued_at is None
+        is_its_turn = queued_at is None  # An ordinary watcher never waits for a turn.
         self._replica.check_serving()
         if self._replica.is_stalled:
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
-        if (earlier := self.polls.get(watcher)) is not None:
-            earlier.wake(False)
+        earlier = self.polls.get(watcher)
+        if earlier is not None:
+            earlier.wake(False)  # The watcher has given up on that poll.
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
             is_new = reply.has_changes if queued_at is None else reply.has_deletion
             if reply.is_final or (is_new and is_its_turn):
                 return reply.encoded
             if clock() >= deadline:
-                return reply.encoded if not is_new else ok_reply(pack_updates([WatchUpdate()] * len(segments)))
+                if is_new:  # It is not this waiter's turn, so withhold the deletion, and keep its cursors.
+                    return ok_reply(pack_updates([WatchUpdate()] * len(segments)))
+                return reply.encoded
             if not is_new:
-                segments = reply.segments
+                segments = reply.segments  # Advance the cursors past the changes that do not matter.
             position, may_wait, is_its_turn = await self._wait(
                 watcher, segments, deadline - clock(), queued_at, is_new
             )
             if position is not None:
                 segments = tuple([replace(segment, cursor=position) for segment in segments])
             if not may_wait:
-                deadline = 0.0
+                deadline = 0.0  # The next iteration replies.
 
     # ---- Waiting
 
@@ -181,11 +186,14 @@ class WatchService(Service):
         """
         if len(self.polls) >= MAX_WAITING_POLLS:
             raise Busy(busy_text(f"{MAX_WAITING_POLLS:,} watchers wait at this replica", 1.0))
-        buffer, loop = self._machine.change_buffer, asyncio.get_running_loop()
-        if not self.polls:
+        buffer = self._machine.change_buffer
+        loop = asyncio.get_running_loop()
+        if not self.polls:  # Nothing was scanned while nobody waited, and the past needs no scan.
             self._buffer, self._scanned_index = buffer, buffer.last
         ranges = tuple([span for segment in segments for span in segment.ranges])
-        since = min([segment.cursor.entry for segment in segments if segment.cursor]) if is_due else buffer.last
+        since = buffer.last
+        if is_due:
+            since = min([segment.cursor.entry for segment in segments if segment.cursor])
         waiting = WaitingPoll(ranges, since, loop.create_future(), queued_at, is_due)
         self.polls[watcher] = waiting
         if is_due:
@@ -214,7 +222,8 @@ class WatchService(Service):
 
     def _wake_batch(self) -> None:
         """Wake the next batch of due polls. If none are due, scan for new changes first."""
-        loop, self._timer = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        self._timer = None
         if not self._due:
             self._scan()
         may_wait = not self._replica.is_stalled
@@ -223,6 +232,7 @@ class WatchService(Service):
             waiting = self._due.popleft()
             waiting.wake(may_wait)
             work += 1 + len(waiting.ranges) / RANGES_PER_POLL_COST
+        # A batch that exceeded its share, because of a poll with many ranges, delays the next one accordingly.
         self._next_at = loop.time() + SCAN_SECONDS * max(1.0, work / POLLS_PER_BATCH)
         if self._due:
             self._timer = loop.call_at(self._next_at, self._wake_batch)
@@ -231,24 +241,27 @@ class WatchService(Service):
 
     def _scan(self) -> None:
         """Mark the polls whose ranges have changed since the last scan as due."""
-        buffer, touched = self._machine.change_buffer, None
+        buffer = self._machine.change_buffer
+        touched = None  # It stays None if the changes are unknown, and then every poll is due.
         if buffer is self._buffer and not self._replica.is_stalled:
             with suppress(ChangesGone):
                 touched = buffer.summary_after(self._scanned_index)
         for waiting in self.polls.values():
             if touched is None or touched.affects(waiting.ranges):
                 if not waiting.is_due:
-                    waiting.since, waiting.is_due = max(waiting.since, self._scanned_index), True
+                    waiting.since = max(waiting.since, self._scanned_index)
+                    waiting.is_due = True
                 if touched is None or touched.events or waiting.queued_at is None:
                     self._due.append(waiting)
-                else:
+                else:  # Only the keys of a lock queue have changed, so its head gets a turn at once.
                     self._last_notified.pop(waiting.ranges, None)
         self._buffer, self._scanned_index = buffer, buffer.last
         self._notify_queues()
 
     def _notify_queues(self) -> None:
         """Notify the head of each lock queue whose keys just changed, or whose last turn began a second ago."""
-        loop, heads = asyncio.get_running_loop(), dict[tuple[Span, ...], WaitingPoll]()
+        loop = asyncio.get_running_loop()
+        heads: dict[tuple[Span, ...], WaitingPoll] = {}  # The longest-waiting due poll of each queue.
         for waiting in self.polls.values():
             if waiting.is_due and waiting.queued_at is not None and not waiting.woken.done():
                 other = heads.setdefault(waiting.ranges, waiting)
@@ -258,8 +271,11 @@ class WatchService(Service):
         self._last_notified = {ranges: self._last_notified.get(ranges, (0.0, 0)) for ranges in heads}
         for ranges, waiting in heads.items():
             notified_at, upto = self._last_notified[ranges]
-            if notified_at <= now - NEXT_WAITER_SECONDS + SCAN_SECONDS or waiting.since >= upto:
-                self._last_notified[ranges], waiting.is_its_turn = (now, self._scanned_index), True
+            has_turn_expired = notified_at <= now - NEXT_WAITER_SECONDS + SCAN_SECONDS
+            has_newer_change = waiting.since >= upto
+            if has_turn_expired or has_newer_change:
+                self._last_notified[ranges] = (now, self._scanned_index)
+                waiting.is_its_turn = True
                 self._due.append(waiting)
         if heads and self._queue_timer is None:
             self._queue_timer = loop.call_later(NEXT_WAITER_SECONDS, self._schedule_queue_check)
@@ -284,17 +300,20 @@ class WatchService(Service):
         """The reply for these segments, from the cache if possible. `size` is the size of the request."""
         buffer = self._machine.change_buffer
         if self._replies_valid_for != (buffer, buffer.last) or self._replies_bytes > REPLY_BYTES:
-            self._replies, self._replies_valid_for, self._replies_bytes = {}, (buffer, buffer.last), 0
-        if (reply := self._replies.get((segments, with_previous))) is not None:
+            self._replies = {}
+            self._replies_bytes = 0
+            self._replies_valid_for = (buffer, buffer.last)
+        reply = self._replies.get((segments, with_previous))
+        if reply is not None:
             return reply
         if all(segment.cursor is not None for segment in segments):
             with suppress(ChangesGone):
-                updates = self._collect_updates(segments, with_previous, False)
+                updates = self._collect_updates(segments, with_previous, is_current=False)
                 reply = self._replies[segments, with_previous] = _build_reply(segments, updates)
                 self._replies_bytes += size + len(reply.encoded)
                 return reply
         await self._replica.read_barrier()
-        return _build_reply(segments, self._collect_updates(segments, with_previous, True))
+        return _build_reply(segments, self._collect_updates(segments, with_previous, is_current=True))
 
     def _collect_updates(
         self, segments: Sequence[WatchSegment], with_previous: bool, is_current: bool
@@ -302,7 +321,8 @@ class WatchService(Service):
         """Collect the updates for each segment. `is_current` means that this replica has applied everything
         that a watcher may have seen. Without it, this may raise ChangesGone.
         """
-        updates, remaining_bytes = list[WatchUpdate](), REPLY_BYTES
+        updates: list[WatchUpdate] = []
+        remaining_bytes = REPLY_BYTES
         for segment in segments:
             if segment.is_denied:
                 updates.append(WatchUpdate(is_denied=True))
@@ -329,6 +349,7 @@ class WatchService(Service):
     ) -> tuple[WatchUpdate, int]:
         """The changes after a position, and the bytes read from the change log. Raises ChangesGone."""
         buffer, log = self._machine.change_buffer, self._machine.change_log
+        # A cursor with an epoch comes from a migration's source, and stands for the shard's arrival here.
         if position.incarnation != self._machine.incarnation and not position.epoch:
             raise ChangesGone
         after, delivered = position.entry, position.delivered_changes
@@ -337,9 +358,12 @@ class WatchService(Service):
                 after, delivered = buffer.arrival_index(position.shard, position.epoch), 0
             except ChangesGone:
                 after, delivered = log.reader.arrival_index(position.shard, position.epoch), 0
-        if is_stored := 0 <= after - bool(delivered) < buffer.base:
+        # If the watcher has only some changes of the entry `after`, that entry must be read again.
+        last_complete = after - 1 if delivered else after
+        is_stored = 0 <= last_complete < buffer.base  # Then only the change log can have the changes.
+        if is_stored:
             with self._replica.guard_read():
-                buffer = log.reader.page_after(segment.ranges, after - bool(delivered))
+                buffer = log.reader.page_after(segment.ranges, last_complete)
         if not position.epoch:
             buffer.check(after, position.term)
         found = buffer.changes_after(segment.ranges, after, delivered, max_bytes, with_previous)
@@ -364,15 +388,13 @@ class WatchService(Service):
         """The first page of a segment's current pairs, or a redirect to the group that may have them. Call this
         after a read barrier.
         """
-        machine, ((start, end), *others) = self._machine, segment.ranges
+        machine = self._machine
+        (start, end), *others = segment.ranges
         descriptor = machine.served_descriptor(start)
         if descriptor is None:
-            holders = (
-                descriptor.peer
-                for descriptor in machine.ownership.descriptors.values()
-                if descriptor.contains(start)
-            )
-            holder = next(filter(None, holders), None)
+            # If the key's shard is migrating, the other group may serve it.
+            containing = [each for each in machine.ownership.descriptors.values() if each.contains(start)]
+            holder = next((each.peer for each in containing if each.peer), None)
             if holder is None:
                 return WatchUpdate(segments=_redirect(segment, machine.gid))
             return WatchUpdate(segments=_redirect(segment, machine.gid, holder.gid, holder.addresses))
@@ -384,7 +406,7 @@ class WatchService(Service):
         except TooManyTombstones:
             return WatchUpdate()  # The scan met too many tombstones. The next poll resumes after them.
         is_last, next_key, pairs = frames.unpack_page(page)
-        read = start, end if is_last else next_key
+        read = (start, end) if is_last else (start, next_key)
         remaining = others if is_last else [(next_key, end), *others]
         segments = [WatchSegment((read,), self._position(machine.applied.index), machine.gid)]
         if remaining:
@@ -416,13 +438,17 @@ def _validate(segments: Sequence[WatchSegment]) -> None:
 
 
 def _build_reply(segments: Sequence[WatchSegment], updates: Sequence[WatchUpdate]) -> SharedReply:
-    is_over = any(each.segments or each.is_lost or each.is_denied or not each.cursor for each in updates)
-    after = (
-        ()
-        if is_over
-        else [replace(segment, cursor=each.cursor) for segment, each in zip(segments, updates, strict=True)]
-    )
-    values = {key: value for each in updates for _, key, value in each.changes}  # The last value of each key.
+    is_final = any(each.segments or each.is_lost or each.is_denied or not each.cursor for each in updates)
+    advanced: list[WatchSegment] = []
+    if not is_final:
+        advanced = [
+            replace(segment, cursor=each.cursor) for segment, each in zip(segments, updates, strict=True)
+        ]
+    last_values = {key: value for each in updates for _, key, value in each.changes}
     return SharedReply(
-        ok_reply(pack_updates(updates)), bool(values), None in values.values(), is_over, tuple(after)
+        encoded=ok_reply(pack_updates(updates)),
+        has_changes=bool(last_values),
+        has_deletion=None in last_values.values(),
+        is_final=is_final,
+        segments=tuple(advanced),
     )

@@ -64,7 +64,8 @@ class ExpiryTicker(Service):
 
     async def _tick(self, term: int) -> None:
         clock = asyncio.get_running_loop().time
-        counted, backlog_sleep = clock(), None
+        counted = clock()  # Below feature level 3, the ticks so far cover the time up to this reading.
+        backlog_sleep = None  # It is set while expired keys are left over.
         try:
             while True:
                 if backlog_sleep is not None:
@@ -89,7 +90,8 @@ class ExpiryTicker(Service):
         """Sleep until the next tick is due, following changes of the earliest deadline."""
         clock = asyncio.get_running_loop().time
         while True:
-            expiry, tick_at = self._machine.expiry, self._ticked_at + TICK_SECONDS
+            expiry = self._machine.expiry
+            tick_at = self._ticked_at + TICK_SECONDS
             due_ms = self._scheduled_ms = expiry.next_tick_ms
             if due_ms is not None and expiry.uncounted_ms is not None:
                 # The margin makes sure that the tick's time, which is rounded down, reaches the deadline.

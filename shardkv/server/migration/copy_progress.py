@@ -17,9 +17,11 @@ class CopyProgress:
     """The bytes of one copy: those that have arrived, and an estimate of the others."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self._now, self._started_at, self._copied_bytes = now, now(), 0
-        self.remaining_bytes = 0  # The source's estimate, in bytes on its disk.
-        self._first_estimate = 0
+        self._now = now
+        self._started_at = now()
+        self._copied_bytes = 0  # The bytes that have arrived, before compression.
+        self.remaining_bytes = 0  # The source's latest estimate, in bytes on its disk.
+        self._first_estimate = 0  # The first such estimate that was not 0.
         self._baseline = 0, 0  # The copied and the remaining bytes from which the estimate's scale is measured.
         self.total_bytes = 0  # The estimated size of the whole copy, before compression.
         self._is_guess = False  # Whether the source's estimate has proved useless so far.
@@ -32,16 +34,21 @@ class CopyProgress:
         for each byte that it has fallen. That is measured only once it has fallen by 5 %, because it may hardly
         fall while the copy is in a table that also has another shard's keys.
         """
-        copied, first = self._copied_bytes, self._first_estimate or remaining_bytes
-        self.remaining_bytes, self._first_estimate = remaining_bytes, first
-        self._is_guess = copied > first and remaining_bytes > first - first / 20
-        if remaining_bytes > first - first / 20:
-            self._baseline = copied, remaining_bytes
-            # If more has arrived than the whole estimate, it is far too low, so assume that 5 % is copied.
-            scale = copied / (first / 20) if copied > first else 1
-        else:
-            arrived, fallen = copied - self._baseline[0], self._baseline[1] - remaining_bytes
+        self.remaining_bytes = remaining_bytes
+        self._first_estimate = self._first_estimate or remaining_bytes
+        copied, first = self._copied_bytes, self._first_estimate
+        five_percent = first / 20
+        has_fallen = remaining_bytes <= first - five_percent
+        # If more has arrived than the whole estimate, and that has hardly fallen, it is far too low.
+        self._is_guess = copied > first and not has_fallen
+        if has_fallen:
+            copied_before, remaining_before = self._baseline
+            arrived = copied - copied_before
+            fallen = remaining_before - remaining_bytes
             scale = arrived / fallen if arrived > 0 and fallen > 0 else 1
+        else:
+            self._baseline = copied, remaining_bytes
+            scale = copied / five_percent if self._is_guess else 1  # A guess assumes that 5 % is copied.
         self.total_bytes = copied + int(remaining_bytes * scale)
 
     def record_chunk(self, size: int) -> None:
@@ -63,11 +70,12 @@ class CopyProgress:
 
     def status(self) -> ShardStatus:
         """The progress fields for the shard's status. The remaining time assumes the recent rate."""
-        elapsed, copied = self._now() - self._started_at, self._copied_bytes
-        left, rate = 0 if self._is_guess else max(0, self.total_bytes - copied), self._bytes_per_second()
+        elapsed = self._now() - self._started_at
+        left = 0 if self._is_guess else max(0, self.total_bytes - self._copied_bytes)
+        rate = self._bytes_per_second()
         return ShardStatus(
             copied_seconds=round(elapsed, 1),
-            copied_bytes=copied,
+            copied_bytes=self._copied_bytes,
             left_bytes=left,
             bytes_per_second=rate,
             seconds_left=round(left / rate, 1) if rate and not self._is_guess else None,

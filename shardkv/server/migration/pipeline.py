@@ -16,16 +16,21 @@ class ChunkPipeline:
 
     def __init__(self) -> None:
         self.commit_seconds = 0.0  # How long the latest commit took.
+        # The request that was sent ahead of time, and the call that returns its reply.
         self._prefetch: tuple[pb.PullRequest, asyncio.Task[bytes | None]] | None = None
         self._in_flight = deque[tuple[Cursor, asyncio.Task[bytes]]]()  # Each chunk's end and its proposal.
 
     def cursor(self, installed: Cursor) -> Cursor:
         """Where the next chunk starts: after the chunks in flight, or else after the installed ones."""
-        return self._in_flight[-1][0] if self._in_flight else installed
+        if not self._in_flight:
+            return installed
+        end, _ = self._in_flight[-1]
+        return end
 
     def propose(self, end: Cursor, proposal: Coroutine[Any, Any, bytes]) -> None:
         """Start committing a chunk. Under load a commit is slow, but several at once take no longer."""
-        clock, task = asyncio.get_running_loop().time, asyncio.create_task(proposal)
+        clock = asyncio.get_running_loop().time
+        task = asyncio.create_task(proposal)
         began = clock()
 
         def measure(_: object) -> None:
@@ -37,7 +42,9 @@ class ChunkPipeline:
     async def wait_installed(self, max_in_flight: int = 0) -> None:
         """Wait until at most `max_in_flight` chunks are not yet installed. Raises RaftError."""
         while len(self._in_flight) > max_in_flight:
-            if not await self._in_flight.popleft()[1]:
+            _, proposal = self._in_flight.popleft()
+            is_installed = await proposal
+            if not is_installed:
                 # The chunk did not start at the descriptor's cursor, so the later chunks have no effect either.
                 max_in_flight = 0
 
@@ -61,7 +68,8 @@ class ChunkPipeline:
 
     def _cancel_prefetch(self) -> None:
         if self._prefetch is not None:
-            self._prefetch[1].cancel()
+            _, call = self._prefetch
+            call.cancel()
             self._prefetch = None
 
     def stop(self) -> None:

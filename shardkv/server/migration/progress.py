@@ -84,10 +84,10 @@ class StallTracker:
 
     def record(self, shard: int, epoch: int, reason: StallReason, message: str) -> None:
         """Record that a migration makes no progress. Log it once it is stuck, and each time its age doubles."""
-        now, stall = asyncio.get_running_loop().time(), self.stalls.get((shard, epoch))
-        since, log_after = (
-            (stall.since, stall.log_after_seconds) if stall else (now, self._options.stuck_seconds)
-        )
+        now = asyncio.get_running_loop().time()
+        stall = self.stalls.get((shard, epoch))
+        since = stall.since if stall else now
+        log_after = stall.log_after_seconds if stall else self._options.stuck_seconds
         if now - since >= log_after:
             log.warning(
                 "shard %d (configuration %d) has been stuck for %.0f s: %s", shard, epoch, now - since, message
@@ -118,7 +118,8 @@ class StallTracker:
 
     def status(self, shard: int, epoch: int) -> ShardStatus:
         """The fields that a stuck migration adds to the status of its shard. Empty if it is not stuck."""
-        stall, seconds = self.stalls.get((shard, epoch)), self.seconds(shard, epoch)
+        stall = self.stalls.get((shard, epoch))
+        seconds = self.seconds(shard, epoch)
         if stall is None or not stall.message or seconds < self._options.stuck_seconds:
             return ShardStatus()
         return ShardStatus(stuck_seconds=seconds, why=stall.message, reason=stall.reason.value)
@@ -129,7 +130,8 @@ class StallTracker:
         All tasks share one cached result, because the controllers send it with the whole shard map.
         """
         assert descriptor.peer is not None
-        now, join = asyncio.get_running_loop().time(), (descriptor.peer.gid, descriptor.peer.joined)
+        now = asyncio.get_running_loop().time()
+        join = (descriptor.peer.gid, descriptor.peer.joined)
         is_due = self.seconds(descriptor.shard, descriptor.epoch) >= self._options.lost_poll_seconds
         if is_due and join not in self._lost_joins and now >= self._next_lost_poll_at:
             self._next_lost_poll_at = now + self._options.lost_poll_seconds
@@ -172,12 +174,10 @@ class MigrationLog:
 def _outcome(is_incoming: bool, peer: str, duration: str, descriptor: ShardDescriptor | None) -> str:
     """Describe how a migration ended, in words that follow the shard's name."""
     serves = descriptor is not None and descriptor.state is State.SERVING
+    if is_incoming and serves:
+        return f"arrived from {peer} after {duration}"
     if is_incoming:
-        return (
-            f"arrived from {peer} after {duration}"
-            if serves
-            else f"did not arrive from {peer}, because the map has changed"
-        )
+        return f"did not arrive from {peer}, because the map has changed"
     if serves:
         return f"stays here and does not move to {peer}"
     return f"moved to {peer} after {duration}; its copy here is deleted"

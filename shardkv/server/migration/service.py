@@ -25,6 +25,7 @@ class MigrationService(Service):
     ) -> None:
         self._replica, self._machine, self._tasks, self._options = replica, machine, tasks, options
         self._freeze_policy = source.FreezePolicy(options, replica.wall_ms)
+        # The proposals of freezes that are in flight, by shard, epoch and attempt.
         self._freezes: dict[tuple[int, int, int], asyncio.Task[bytes]] = {}
 
     def handlers(self) -> dict[str, CallHandler]:

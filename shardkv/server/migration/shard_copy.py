@@ -20,8 +20,9 @@ class ShardCopy:
     """The state of one incoming copy."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self.progress, self.pipeline = CopyProgress(now), ChunkPipeline()
-        self.table_sizer = TableSizer()
+        self.progress = CopyProgress(now)
+        self.pipeline = ChunkPipeline()
+        self.table_sizer = TableSizer()  # It limits the size of tables by how long their commits take.
         self.received_at = now()  # When the latest reply of the source arrived.
         self.pull_seconds = 0.0  # How long the latest pull took.
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
@@ -31,7 +32,9 @@ class ShardCopy:
     def status(self) -> ShardStatus:
         """The fields that the copy adds to the status of its shard."""
         status = self.progress.status()
-        return status | ShardStatus(copying="waiting for its turn") if self.awaits_tables else status
+        if self.awaits_tables:
+            status.copying = "waiting for its turn"
+        return status
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,8 @@ class Chunk:
         table_data, packed = split_table(body)
         reply = pb.PullReply.FromString(packed)
         keys = [*items_of(reply), *reply.table.timed]
-        return cls(source, request, reply, table_data, keys, reply.table_bytes or len(body), received_at)
+        size = reply.table_bytes or len(body)  # Only a table is compressed.
+        return cls(source, request, reply, table_data, keys, size, received_at)
 
     @property
     def start(self) -> Cursor:

@@ -61,7 +61,10 @@ class TableReceiver:
         if self.turn != (copy, descriptor.attempt):
             return 0
         options = self._options
-        by_pull = copy.pulled_pages * options.table_seconds / copy.pull_seconds if copy.pull_seconds else inf
+        # A table should take about `table_seconds`: at the speed of the last pull, and at the rate limit.
+        by_pull = inf
+        if copy.pull_seconds:
+            by_pull = copy.pulled_pages * options.table_seconds / copy.pull_seconds
         by_limit = self._pacer.max_bytes(options.table_seconds) / options.chunk_bytes
         pages = int(min(options.table_pages, by_pull, by_limit))
         # If only the commits are slow, even a single page comes as a table, because that is compressed.
@@ -76,7 +79,10 @@ class TableReceiver:
             await engine.wait_for_ingest(self._options.stuck_seconds)
         table = table_from_pb(reply.table, chunk.table_data)
         low, high = layout.data_range(descriptor.start, descriptor.end)
-        if not max(low, chunk.start.key) <= table.first <= table.last < min(high, chunk.end.key or high):
+        # The table must lie within the shard, and between the chunk's cursors. The last chunk has no end key.
+        low = max(low, chunk.start.key)
+        high = min(high, chunk.end.key or high)
+        if not low <= table.first <= table.last < high:
             return False
         with self._replica.guard_read():
             reply.table.hash = await engine.check_table(table) or b""

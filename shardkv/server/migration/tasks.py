@@ -106,7 +106,9 @@ class LeaderTasks:
         """The fields that a migration adds to the status of its shard: the copy's progress, and any stall."""
         copy = self._fetcher.copies.get((descriptor.shard, descriptor.epoch))
         stall = self._tracker.status(descriptor.shard, descriptor.epoch)
-        return copy.status() | stall if copy and descriptor.state is State.PULLING else stall
+        if copy is None or descriptor.state is not State.PULLING:
+            return stall
+        return copy.status() | stall
 
     async def stop(self) -> None:
         tasks = list(self._tasks.values())
@@ -167,10 +169,8 @@ class LeaderTasks:
         try:
             num = await self._controller.claim(gid, incarnation, joined, CALL_SECONDS)
         except AdminRefused as error:
-            if (
-                error.kind == RejectionCode.OTHER_INCARNATION
-                and error.num > self._machine.ownership.foreign_joins_through
-            ):
+            is_unrecorded = error.num > self._machine.ownership.foreign_joins_through
+            if error.kind == RejectionCode.OTHER_INCARNATION and is_unrecorded:
                 log.error("the controllers reject this group: %s", error)
                 await self._replica.propose(commands.claimed(incarnation, 0, error.num))
             await self._controller.changes(error.num, self._options.config_poll_seconds, CALL_SECONDS, limit=1)
@@ -183,12 +183,14 @@ class LeaderTasks:
         The map is outdated after a membership change, or if `join` was given a wrong list. The group's own log
         is authoritative.
         """
-        registered, actual = self._machine.ownership.addresses, committed_voters(self._replica)
+        registered = self._machine.ownership.addresses
+        actual = committed_voters(self._replica)
         return actual if registered and set(actual) != set(registered) else ()
 
     async def _register_addresses(self) -> None:
         """Update the group's addresses in the shard map for its clients, until the group learns the update."""
-        backoff, last_error = self._options.backoff_seconds[0], ""
+        backoff = self._options.backoff_seconds[0]
+        last_error = ""  # A repeated rejection is logged only once.
         while addresses := self._unregistered_addresses():
             group = ctl.Group(gid=self._machine.gid, addresses=addresses)
             try:
@@ -210,9 +212,10 @@ class LeaderTasks:
     async def _copy_sessions(self, shard: int) -> None:
         """Copy the session entries after a split or merge, in steps that use at most about half of the time."""
         loop = asyncio.get_running_loop()
-        while (
-            descriptor := self._machine.ownership.descriptors.get(shard)
-        ) is not None and descriptor.session_source:
+        while True:
+            descriptor = self._machine.ownership.descriptors.get(shard)
+            if descriptor is None or not descriptor.session_source:
+                return
             started_at = loop.time()
             await self._replica.propose(commands.copy_sessions(shard, descriptor.session_cursor))
             self._tracker.stalls.pop((shard, descriptor.epoch), None)

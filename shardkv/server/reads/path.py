@@ -52,7 +52,8 @@ class ReadPath(Service):
         """`reply_with_latency` is `WritePath.ok_reply`, which adds the base latency to a frame's reply."""
         self._reply_with_latency = reply_with_latency
         self._replica, self._machine, self._limits = replica, machine, limits
-        self._waiters, self._snapshots, self._read_slots = waiters, snapshots, FairSlots(MAX_READS)
+        self._waiters, self._snapshots = waiters, snapshots
+        self._read_slots = FairSlots(MAX_READS)
         self._reader = Reader(
             machine, replica.guard_read, replica.wall_ms, self._log_after, levels.will_upgrade_soon
         )
@@ -97,7 +98,8 @@ class ReadPath(Service):
         """The entries applied after `index`, or None if there are too many or some have been compacted."""
         _, entries = self._replica.log_after(index, TAIL_BYTES)
         applied = self._machine.applied.index
-        return entries if index == applied or (entries and entries[-1].index == applied) else None
+        is_complete = index == applied or (entries and entries[-1].index == applied)
+        return entries if is_complete else None
 
     async def read(self, frame: bytes) -> bytes:
         """Serve a read frame linearizably on any replica, by ReadIndex. Raises MalformedFrame, RaftError."""
@@ -105,7 +107,8 @@ class ReadPath(Service):
         if self.batched_gets.submit(frame, OWNER.get(), partial(resolve_future, batched)):
             return await batched
         header = frames.check_frame(frame, frames.READ, self._limits)
-        owner, deadline = self._begin_read(), _deadline(header)
+        owner = self._begin_read()
+        deadline = _deadline(header)
         try:
             await self._replica.read_barrier()
             return await self._read(frame, header, deadline)
@@ -131,7 +134,8 @@ class ReadPath(Service):
 
     async def read_snapshot(self, frame: bytes) -> bytes:
         """Serve a read frame from an open read snapshot. Raises MalformedFrame, RaftError, ViewGone."""
-        header, owner = frames.check_frame(frame, frames.READ, self._limits), self._begin_read()
+        header = frames.check_frame(frame, frames.READ, self._limits)
+        owner = self._begin_read()
         try:
             if header.plain:
                 return await self._snapshots.read(frame)
@@ -152,11 +156,11 @@ class ReadPath(Service):
         if header.plain:
             return await self._read_admitted(frame, header, deadline, is_stale)
         admission = Admission(frame, header, self._limits, True)
-        accepted = admission.frame
-        applied_reply = (
-            await self._read_admitted(accepted, header, deadline, is_stale) if accepted is not None else None
-        )
-        return admission.reply(self._machine.clock_ms, applied_reply, partial(not_served, self._machine))
+        accepted = admission.frame  # It is None if every operation was rejected.
+        reply = None
+        if accepted is not None:
+            reply = await self._read_admitted(accepted, header, deadline, is_stale)
+        return admission.reply(self._machine.clock_ms, reply, partial(not_served, self._machine))
 
     async def _read_admitted(self, frame: bytes, header: FrameHeader, deadline: float, is_stale: bool) -> bytes:
         reply = await self._reader.read(frame, is_stale, deadline)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from math import inf
 
 from shardkv.raft.replica import Replica
@@ -41,17 +40,20 @@ class DiskSurvey:
         statuses = await asyncio.gather(
             *(fetch_status(self._dialer, at, "kv.status", TIMEOUT_SECONDS, WITHOUT_SIZES) for at in others)
         )
-        self._followers = [disk for status in statuses if (disk := _disk_of(status)) is not None]
+        disks = map(_disk_of, statuses)
+        self._followers = [disk for disk in disks if disk is not None]
 
 
 def _disk_of(status: ReplicaStatus | None) -> ctl.ReplicaDisk | None:
     """The disk in a replica's status. Older releases report none."""
-    if status and (volume := status.volume):
-        with suppress(ValueError):  # A number may be out of range.
-            return ctl.ReplicaDisk(
-                id=int(volume.id, 16),
-                total_bytes=volume.total_bytes,
-                free_bytes=status.free_bytes,
-                reserve_bytes=volume.reserve_bytes,
-            )
-    return None
+    if status is None or not status.volume:
+        return None
+    try:
+        return ctl.ReplicaDisk(
+            id=int(status.volume.id, 16),
+            total_bytes=status.volume.total_bytes,
+            free_bytes=status.free_bytes,
+            reserve_bytes=status.volume.reserve_bytes,
+        )
+    except ValueError:  # A number is out of range.
+        return None

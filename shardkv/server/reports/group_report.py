@@ -30,13 +30,18 @@ class ArchiverPosition:
 
     def __init__(self, machine: ShardMachine) -> None:
         self._machine, self._now = machine, asyncio.get_running_loop().time
-        self._index, self._called_at, self._leased_at = 0, -inf, -inf
-        self._emptied = -1, 0  # The group's last join, and the first entry known to follow its last shard.
+        self._index = 0  # The archiver has stored the log up to this entry.
+        self._called_at = -inf  # When an archiver last called.
+        self._leased_at = -inf  # When one last called with a lease.
+        # Once the group has no shards: its last join, and the first entry known to follow its last shard.
+        self._emptied_join = -1
+        self._emptied_index = 0
 
     @property
     def index(self) -> int:
         """It is 0 if no archiver has called this process for so long that there is none."""
-        return max(self._index, 1) if self._now() - self._called_at < OPTIONS.archiver_seconds else 0
+        has_archiver = self._now() - self._called_at < OPTIONS.archiver_seconds
+        return max(self._index, 1) if has_archiver else 0
 
     def record_read(self, request: pb.LogRequest) -> None:
         now = self._now()
@@ -45,8 +50,10 @@ class ArchiverPosition:
             if request.lease.incarnation == self._machine.incarnation:
                 self._index = max(self._index, request.lease.archived_index)
         elif request.after >= BEYOND_ANY_LOG:
-            self._called_at = now if request.barrier else self._called_at
+            if request.barrier:  # An archiver without a lease begins a round.
+                self._called_at = now
         elif self.index and now - self._leased_at > LEASE_SECONDS:
+            # Beside an archiver with a lease, such a read would be a backup's.
             self._index = max(self._index, request.after)
 
     def status(self) -> ArchiveProgress | None:
@@ -54,10 +61,12 @@ class ArchiverPosition:
         if not self.index or self._machine.ownership.addresses or _active_shards(self._machine):
             return None
         # The log keeps growing with changes of the map, which an archiver need not chase.
-        if self._emptied[0] != (joined := self._machine.ownership.joins[1]):
-            self._emptied = joined, self._machine.applied.index
+        last_join = self._machine.ownership.joins[1]
+        if self._emptied_join != last_join:
+            self._emptied_join = last_join
+            self._emptied_index = self._machine.applied.index
         silent = round(self._now() - self._called_at, 1)
-        return ArchiveProgress(archived_index=self.index, last_index=self._emptied[1], silent_seconds=silent)
+        return ArchiveProgress(archived_index=self.index, last_index=self._emptied_index, silent_seconds=silent)
 
 
 def _active_shards(machine: ShardMachine) -> list[ShardDescriptor]:
@@ -93,8 +102,10 @@ async def report_group(
     """The encoded report. `has_readers` says whether read snapshots or views are open. Raises RaftError."""
     report = await report_members(replica, machine.gid, machine.level)
     active = _active_shards(machine)
-    peers = (peer for each in active for peer in (each.peer, *(event.peer for event in each.queue)))
+    peers = [descriptor.peer for descriptor in active]
+    peers += [event.peer for descriptor in active for event in descriptor.queue]
     report.partners.extend(sorted({peer.gid for peer in peers if peer is not None}))
-    report.config_num, report.archived_index = machine.ownership.config_num, archiver.index
+    report.config_num = machine.ownership.config_num
+    report.archived_index = archiver.index
     report.is_in_use = has_readers or bool(active)
     return report.SerializeToString()

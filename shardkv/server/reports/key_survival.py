@@ -23,7 +23,7 @@ class KeySurvival:
         # One key from every `_stride`-th window with ascending keys, so that they are spread evenly.
         self._witnesses: list[bytes] = []
         self._stride = 1
-        self._windows = 0
+        self._windows = 0  # The number of windows with ascending keys.
 
     def on_window(self, keys: Sequence[bytes], exists: Callable[[bytes], bool]) -> bool:
         """Record a window's samples, and return whether the keys ascend, but most of them are gone.
@@ -31,11 +31,16 @@ class KeySurvival:
         The keys of the previous window show a queue at once, whatever the shard held before. The witnesses show
         keys that live longer, as with a TTL or a periodic cleanup.
         """
-        previous, self._previous = self._previous, sorted(keys)
-        if not previous or not keys or median_low(keys) <= high_quantile(previous):
+        previous = self._previous
+        self._previous = sorted(keys)
+        if not previous or not keys:
+            return False
+        is_ascending = median_low(keys) > high_quantile(previous)
+        if not is_ascending:
             return False
         self._add_witness(median_low(previous))
-        recent = previous[:: 1 + len(previous) // MAX_WITNESSES]
+        step = 1 + len(previous) // MAX_WITNESSES
+        recent = previous[::step]
         return _are_most_gone(recent, exists) or _are_most_gone(self._witnesses, exists)
 
     def _add_witness(self, key: bytes) -> None:
@@ -43,9 +48,11 @@ class KeySurvival:
             self._witnesses.append(key)
         self._windows += 1
         if len(self._witnesses) > MAX_WITNESSES:
+            # Keep every second one, and add new ones half as often, so that they still span all windows.
             self._witnesses = self._witnesses[::2]
             self._stride *= 2
 
 
 def _are_most_gone(keys: Sequence[bytes], exists: Callable[[bytes], bool]) -> bool:
-    return 2 * sum(map(exists, keys)) < len(keys)
+    survivors = [key for key in keys if exists(key)]
+    return 2 * len(survivors) < len(keys)

@@ -98,6 +98,10 @@ class _ShardStats:
     median_key: bytes = b""
     survival: KeySurvival = field(default_factory=KeySurvival)
 
+    @property
+    def is_measured(self) -> bool:
+        return self.sst_bytes >= 0
+
 
 @dataclass(slots=True)
 class _Window:
@@ -105,7 +109,7 @@ class _Window:
 
     started_at: float
     term: int
-    num: int
+    num: int  # The configuration at its start.
     peers: frozenset[Gid] | None  # The migration peers at its start; see `_migration_peers`.
     stats: dict[int, _ShardStats] = field(default_factory=dict)
 
@@ -124,12 +128,13 @@ class LoadReporter(Service):
     ) -> None:
         """`sample_cpu` is `GroupHost.sample_cpu`."""
         self._replica, self._machine, self._controller = replica, machine, controller
-        self._survey, self._sizes = DiskSurvey(replica, dialer), sizes
+        self._survey = DiskSurvey(replica, dialer)
+        self._sizes = sizes
         self._number = 0  # The sequence number of the last report.
         self._rotation = 0  # Where the next report continues the rotation through the shards.
         self.latency = LatencyMonitor()
         self._sample_cpu = sample_cpu
-        self._reported_at = -math.inf
+        self._reported_at = -math.inf  # When the last report reached the controllers.
         self._steady_since = 0.0  # When the first report after a gap reached the controllers.
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -144,23 +149,26 @@ class LoadReporter(Service):
 
     async def _report_forever(self) -> None:
         loop = asyncio.get_running_loop()
-        seconds, window, idle_reports = OPTIONS.first_seconds, None, 0
+        seconds = OPTIONS.first_seconds  # The length of the next sleep.
+        window: _Window | None = None  # It is None unless this replica leads.
+        idle_reports = 0  # The number of consecutive reports without load or change.
         while True:
             await asyncio.sleep(seconds)
-            if (
-                window is not None
-                and idle_reports >= OPTIONS.idle_after_reports
-                and self._can_postpone(window, loop.time())
-            ):
+            is_idle = idle_reports >= OPTIONS.idle_after_reports
+            if window is not None and is_idle and self._can_postpone(window, loop.time()):
                 seconds = min(OPTIONS.idle_poll_seconds, window.started_at + OPTIONS.idle_seconds - loop.time())
                 continue
             if not self._replica.is_leader or not self._machine.ownership.config_num:
-                window, self._reported_at, seconds, idle_reports = None, -math.inf, OPTIONS.first_seconds, 0
+                seconds = OPTIONS.first_seconds
+                window = None
+                idle_reports = 0
+                self._reported_at = -math.inf
                 self._reset_counters()
                 continue
             if window is None or window.term != self._replica.term:
                 # Other replicas have led in between, and served the clients' reads. Start a new window.
-                window, idle_reports = self._start_window(loop.time(), {}), 0
+                window = self._start_window(loop.time(), {})
+                idle_reports = 0
                 continue
             try:
                 with self._replica.guard_read():
@@ -168,9 +176,8 @@ class LoadReporter(Service):
                 window = self._start_window(loop.time(), window.stats)
                 seconds = await self._controller.report(report, CALL_SECONDS)
                 self._record_delivery(loop.time())
-                idle_reports = (
-                    idle_reports + 1 if report.settled and not report.work and report.num == window.num else 0
-                )
+                was_idle = report.settled and not report.work and report.num == window.num
+                idle_reports = idle_reports + 1 if was_idle else 0
             except (RaftError, ControllerUnavailable, AccessDenied, BadQuery) as error:
                 idle_reports = 0
                 log.debug("cannot send a load report to the controllers: %s", error)
@@ -201,7 +208,8 @@ class LoadReporter(Service):
         served = self._reset_counters()
         window = _Window(now, self._replica.term, machine.ownership.config_num, self._migration_peers())
         for shard, descriptor in served.items():
-            load, before = machine.loads[shard], stats.get(shard)
+            load = machine.loads[shard]
+            before = stats.get(shard)
             if before is None or (before.start, before.end) != (descriptor.start, descriptor.end):
                 before = _ShardStats(descriptor.start, descriptor.end, bytes_in=load.bytes_in)
             before.work = load.work
@@ -248,60 +256,33 @@ class LoadReporter(Service):
             for shard, stats in window.stats.items()
             if shard in descriptors and descriptors[shard].serves
         }
-        by_work = sorted(work_by_shard, key=lambda shard: (-work_by_shard[shard], shard))
-        busy, others = by_work[: OPTIONS.max_busy_shards], sorted(by_work[OPTIONS.max_busy_shards :])
-        at = self._rotation % len(others) if others else 0
-        listed = busy + (others + others)[at : at + min(OPTIONS.max_rotating_shards, len(others))]
-        # A shard without a size would look empty: the balancer would merge it and fill its group. So those are
-        # measured first.
-        new = [shard for shard in work_by_shard if window.stats[shard].sst_bytes < 0]
-        measured = new[: OPTIONS.max_unmeasured_shards] or [
-            listed[(self._rotation + n) % len(listed)]
-            for n in range(min(OPTIONS.max_measured_shards, len(listed)))
-        ]
+        listed = self._choose_listed(work_by_shard)
+        unmeasured = [shard for shard in work_by_shard if not window.stats[shard].is_measured]
+        self._measure_some(window, unmeasured, listed)
         self._rotation += OPTIONS.max_measured_shards
-        time = TimeSlice(machine.now_ms, LONG_SLICE_MS)
-        for shard in measured:
-            self._measure(descriptors[shard], window.stats[shard])
-            if time.has_elapsed():
-                break
-        has_all_sizes = all(window.stats[shard].sst_bytes >= 0 for shard in new)
-        peers = self._migration_peers()
-        if peers is not None and window.peers is not None:
-            peers |= window.peers
-        else:
-            peers = None
+        has_all_sizes = all(window.stats[shard].is_measured for shard in unmeasured)
+        peers = self._peers_during(window)
+        queued_peers = {event.peer.gid for each in descriptors.values() for event in each.queue if event.peer}
+        self._number += 1
         report = ctl.LoadReport(
             gid=machine.gid,
+            term=window.term,
+            number=self._number,
             num=window.num,
             window_ms=max(1, round((now - window.started_at) * 1000)),
             settled=peers == frozenset() and has_all_sizes,
             partners=sorted(peers or ()) if has_all_sizes else (),
-            waiting=sorted(
-                {
-                    event.peer.gid
-                    for descriptor in descriptors.values()
-                    for event in descriptor.queue
-                    if event.peer
-                }
-            ),
+            waiting=sorted(queued_peers),
             low_on_space=self._replica.node.space is not Space.ENOUGH,
             disks=self._survey.disks(now),
             restore_generation=max((each.restore_generation for each in descriptors.values()), default=0),
             work=sum(work_by_shard.values()),
             size=sum(_size(stats, machine.loads[shard]) for shard, stats in window.stats.items()),
         )
-        report.machine, report.busy_percent, report.processors = self._sample_cpu()
-        self._number += 1
-        report.term, report.number = window.term, self._number
-        if write_seconds := self.latency.write_seconds(now):
-            report.write_us = max(1, _microseconds(write_seconds))
-        report.late_us = max(1, _microseconds(self.latency.lag_seconds(now)))
-        if now - self._reported_at <= BALANCER_OPTIONS.unreachable_after_ms / 1000:
-            report.steady_ms = round((now - self._steady_since) * 1000)
-        for at, shard in enumerate(listed):
+        self._add_health(report, now)
+        for rank, shard in enumerate(listed):
             stats, load = window.stats[shard], machine.loads[shard]
-            keys = load.keys if at < OPTIONS.max_sampled_shards else []
+            keys = load.keys if rank < OPTIONS.max_sampled_shards else []
             report.shards.add(
                 shard=shard,
                 work=work_by_shard[shard],
@@ -313,17 +294,56 @@ class LoadReporter(Service):
             )
         return report
 
+    def _choose_listed(self, work_by_shard: dict[int, int]) -> list[int]:
+        """The shards that the report lists: the busiest ones by falling work, and then the rotation's next."""
+        by_work = sorted(work_by_shard, key=lambda shard: (-work_by_shard[shard], shard))
+        busiest = by_work[: OPTIONS.max_busy_shards]
+        others = sorted(by_work[OPTIONS.max_busy_shards :])
+        return busiest + _rotated(others, self._rotation)[: OPTIONS.max_rotating_shards]
+
+    def _measure_some(self, window: _Window, unmeasured: list[int], listed: list[int]) -> None:
+        """Estimate the sizes of as many shards as one report may."""
+        if unmeasured:
+            # A shard without a size would look empty: the balancer would merge it and fill its group.
+            shards = unmeasured[: OPTIONS.max_unmeasured_shards]
+        else:
+            shards = _rotated(listed, self._rotation)[: OPTIONS.max_measured_shards]
+        time = TimeSlice(self._machine.now_ms, LONG_SLICE_MS)
+        for shard in shards:
+            self._measure(self._machine.ownership.descriptors[shard], window.stats[shard])
+            if time.has_elapsed():
+                break
+
+    def _peers_during(self, window: _Window) -> frozenset[Gid] | None:
+        """Like `_migration_peers`, for the window's start and its end together."""
+        peers_now = self._migration_peers()
+        if peers_now is None or window.peers is None:
+            return None
+        return peers_now | window.peers
+
+    def _add_health(self, report: ctl.LoadReport, now: float) -> None:
+        """Add the machine's CPU usage, this replica's latency, and for how long its reports have arrived."""
+        report.machine, report.busy_percent, report.processors = self._sample_cpu()
+        write_seconds = self.latency.write_seconds(now)
+        if write_seconds:
+            report.write_us = max(1, _microseconds(write_seconds))
+        report.late_us = max(1, _microseconds(self.latency.lag_seconds(now)))
+        if now - self._reported_at <= BALANCER_OPTIONS.unreachable_after_ms / 1000:
+            report.steady_ms = round((now - self._steady_since) * 1000)
+
     def _exists(self, key: bytes) -> bool:
         return self._machine.engine.get(layout.data_key(key)) is not None
 
     def _measure(self, descriptor: ShardDescriptor, stats: _ShardStats) -> None:
         """Estimate a shard's size and, if it is large, its median key."""
         low, high = layout.data_range(descriptor.start, descriptor.end)
-        is_new, stats.sst_bytes = stats.sst_bytes < 0, self._machine.engine.estimate_bytes(low, high)
+        is_new = not stats.is_measured
+        stats.sst_bytes = self._machine.engine.estimate_bytes(low, high)
         if is_new and stats.sst_bytes < OPTIONS.tiny_bytes:
             stats.scanned_bytes = self._scan_if_tiny(low, high)
         if stats.sst_bytes >= OPTIONS.min_bytes_for_median:
             middle = self._machine.engine.middle_key(low, high)
+            # The client's key follows the engine's one-byte prefix.
             stats.median_key = middle[1:][:MAX_KEY_BYTES] if middle else b""
 
     def _scan_if_tiny(self, low: bytes, high: bytes) -> int:
@@ -339,15 +359,21 @@ class LoadReporter(Service):
         return size
 
 
+def _rotated(shards: list[int], offset: int) -> list[int]:
+    """The shards from position `offset` on, wrapping around at the end."""
+    start = offset % len(shards) if shards else 0
+    return shards[start:] + shards[:start]
+
+
 def _microseconds(seconds: float) -> int:
     """Convert to microseconds, capped at an hour, because the process may have been suspended for days."""
     return round(min(seconds, 3600.0) * 1e6)
 
 
 def _size(stats: _ShardStats, load: ShardWork) -> int:
-    return max(
-        stats.sst_bytes, stats.scanned_bytes, min(load.bytes_in - stats.bytes_in, OPTIONS.max_unflushed_bytes)
-    )
+    """The largest of the three estimates of a shard's size, since each of them may miss data."""
+    unflushed_bytes = min(load.bytes_in - stats.bytes_in, OPTIONS.max_unflushed_bytes)
+    return max(stats.sst_bytes, stats.scanned_bytes, unflushed_bytes)
 
 
 # ---- Measuring latency at this replica
@@ -372,7 +398,10 @@ class LatencyMonitor:
         self._lag_integral = 0.0  # The integral over time of how long an arriving call would wait.
 
     def begin_window(self, now: float) -> None:
-        self._window_start, self._done, self._seconds, self._lag_integral = now, 0, 0.0, 0.0
+        self._window_start = now
+        self._done = 0
+        self._seconds = 0.0
+        self._lag_integral = 0.0
 
     def write_began(self, now: float) -> None:  # Hot path: runs per frame.
         self._in_flight += 1
@@ -381,13 +410,16 @@ class LatencyMonitor:
     def write_ended(self, now: float, size: int) -> None:  # Hot path: runs per frame.
         """`size` is the frame's bytes, or 0 if it was rejected: rejections are fast even on a slow disk."""
         self._in_flight -= 1
-        self._done += -(-size // OPTIONS.typical_frame_bytes)
+        self._done += -(-size // OPTIONS.typical_frame_bytes)  # The negations round the quotient up.
         self._seconds += now - self._window_start
 
     def write_seconds(self, now: float) -> float:
         """The mean latency of a write frame in this window, or 0 if there was none."""
         frames = max(self._done, self._in_flight)
-        return (self._seconds + self._in_flight * (now - self._window_start)) / frames if frames else 0.0
+        if not frames:
+            return 0.0
+        # The frames in flight count as if they ended now.
+        return (self._seconds + self._in_flight * (now - self._window_start)) / frames
 
     def record_lag(self, late: float, slept: float = OPTIONS.probe_seconds) -> None:
         """Record that the probe timer fired `late` seconds late. Calls that arrived during that time waited
@@ -401,12 +433,14 @@ class LatencyMonitor:
 
     async def probe_forever(self, is_leader: Callable[[], bool]) -> None:
         """Probe the event loop lag while this replica leads: often if there are writes or lag, else rarely."""
-        clock, late = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        late = 0.0
         while True:
-            leads, before = is_leader(), clock()
-            at = before + OPTIONS.probe_seconds
-            if not leads or not (self._in_flight or self._done or late > NEGLIGIBLE_DELAY_SECONDS):
-                at = before + OPTIONS.idle_poll_seconds
+            leads = is_leader()
+            is_active = self._in_flight or self._done or late > NEGLIGIBLE_DELAY_SECONDS
+            interval = OPTIONS.probe_seconds if leads and is_active else OPTIONS.idle_poll_seconds
+            before = clock()
+            at = before + interval
             await asyncio.sleep(at - before)
             late = max(0.0, clock() - at)
             if leads:

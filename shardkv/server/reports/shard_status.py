@@ -57,10 +57,16 @@ def _shard_status(
 ) -> ShardStatus:
     """The status of one shard. Other shards are still copying the session entries of `session_sources`."""
     load = machine.loads.get(descriptor.shard)
+    waiting = len(descriptor.queue)
+    # A copy of session entries counts as a pending change at both of its shards.
+    if descriptor.session_source:
+        waiting += 1
+    if descriptor.shard in session_sources:
+        waiting += 1
     status = ShardStatus(
         state=descriptor.state.name if descriptor.restore_lock is None else "RESTORING",
         epoch=descriptor.epoch,
-        waiting=len(descriptor.queue) + bool(descriptor.session_source) + (descriptor.shard in session_sources),
+        waiting=waiting,
         writes=load.writes if load else 0,
         reads=load.reads if load else 0,
     )

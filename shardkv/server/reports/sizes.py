@@ -172,25 +172,39 @@ class ShardSizes:
         self._interim = {shard: size for shard, size in self._interim.items() if self._served(shard)}
 
     def _changes(self, shard: int) -> _Changes:
-        load, deleted = self._machine.loads.get(shard), self._deleted.get(shard, _Changes(0, 0))
-        return deleted if load is None else _Changes(load.writes + deleted.keys, load.bytes_in + deleted.size)
+        deleted = self._deleted.get(shard, _Changes(0, 0))
+        load = self._machine.loads.get(shard)
+        if load is None:
+            return deleted
+        return _Changes(load.writes + deleted.keys, load.bytes_in + deleted.size)
 
     def _list_spans(self) -> None:
         shards = self._machine.ownership.descriptors
-        self._spans = sorted((*served[1], shard) for shard in shards if (served := self._served(shard)))
+        self._spans = []
+        for shard in shards:
+            served = self._served(shard)
+            if served is not None:
+                _, (start, end) = served
+                self._spans.append((start, end, shard))
+        self._spans.sort()
         self._deleted = {shard: deleted for shard, deleted in self._deleted.items() if shard in shards}
 
     def _on_deleted(self, key: bytes, keys: int, size_bytes: int) -> None:
         """Count deletions, because one write may delete a whole range, and expiry needs no write at all."""
         at = bisect_right(self._spans, key, key=itemgetter(0)) - 1
-        if at >= 0 and key < self._spans[at][1]:
-            before = self._deleted.get(shard := self._spans[at][2], _Changes(0, 0))
+        if at < 0:
+            return
+        _, end, shard = self._spans[at]  # This is the last shard that starts at or before the key.
+        if key < end:
+            before = self._deleted.get(shard, _Changes(0, 0))
             self._deleted[shard] = _Changes(before.keys + keys, before.size + size_bytes)
 
     # ---- Choosing what to scan
 
     async def _find_settled(self, is_leader: Callable[[], bool]) -> None:
-        before, checked = dict[int, _Changes](), dict[int, _Changes]()
+        """Regularly find the shards that have changed much, but not during the last interval."""
+        before: dict[int, _Changes] = {}  # The counters one interval ago.
+        checked: dict[int, _Changes] = {}  # The counters when each shard was last found settled.
         while True:
             await asyncio.sleep(SETTLE_SECONDS)
             if not is_leader():
@@ -205,37 +219,47 @@ class ShardSizes:
                     checked[shard] = changes
                     if self._has_changed_much(shard, changes):
                         self._settled.add(shard)
-            before, checked = now, {shard: checked[shard] for shard in checked.keys() & now.keys()}
+            before = now
+            checked = {shard: changes for shard, changes in checked.items() if shard in now}
             if self._settled:
                 self._start_measuring()
 
     def _has_changed_much(self, shard: int, changes: _Changes) -> bool:
         """Whether a scan that nobody has requested would cost little compared with the writes before it."""
-        if (scan := self._complete.get(shard)) is not None:
+        scan = self._complete.get(shard)
+        if scan is not None:
             return scan.is_outdated(changes)
         served = self._served(shard)
         if served is None or not changes.size:
             return False
-        return changes.size > MAX_CHANGED_FRACTION * self._machine.engine.estimate_bytes(*served[1])
+        _, span = served
+        return changes.size > MAX_CHANGED_FRACTION * self._machine.engine.estimate_bytes(*span)
 
     def _start_measuring(self) -> None:
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._measure_all())
 
     async def _measure_all(self) -> None:
+        """Scan in rounds: first each small shard, and then the large ones for a limited time."""
         clock = asyncio.get_running_loop().time
         while self._is_requested or self._settled:
-            start_index, began, is_full_round = self._machine.applied.index, clock(), self._is_requested
+            start_index = self._machine.applied.index
+            began = clock()
+            is_full_round = self._is_requested
             self._forget_replaced()
             self._list_spans()
             shards = list(self._machine.ownership.descriptors) if is_full_round else sorted(self._settled)
-            large = [shard for shard in shards if not await self._measure(shard)]
+            large: list[int] = []
+            for shard in shards:
+                is_done = await self._measure(shard)
+                if not is_done:
+                    large.append(shard)
             if is_full_round:
                 self._is_recent.set()
             if large:
                 await self._continue_large(large, max(MIN_TURN_SECONDS, clock() - began))
             elif is_full_round and self._machine.applied.index == start_index:
-                self._valid_at_index = start_index
+                self._valid_at_index = start_index  # Nothing has changed during the round.
                 return
             else:
                 await asyncio.sleep(SHARD_SLEEP_SECONDS)
@@ -248,7 +272,8 @@ class ShardSizes:
             return True
         if self._served(shard) is not None:
             await asyncio.sleep(SHARD_SLEEP_SECONDS)
-        if (scan := self._begin(shard)) is None:
+        scan = self._begin(shard)
+        if scan is None:
             self._settled.discard(shard)
             return True
         is_known_large = self._large is not None and self._large.shard == shard
@@ -267,6 +292,7 @@ class ShardSizes:
         if old is not None and min(old.sst_bytes, scan.sst_bytes) >= LARGE_BYTES:
             growth = scan.sst_bytes / old.sst_bytes
             return ShardSize(round(growth * old.size), round(growth * old.keys), is_estimate=True)
+        # The scan of a large shard that is in progress gives a better lower bound than the one step here.
         seen = self._large if self._large is not None and self._large.shard == scan.shard else scan
         if scan.sst_bytes < max(LARGE_BYTES, seen.size):
             return ShardSize(seen.size, seen.keys, is_partial=True)
@@ -275,10 +301,13 @@ class ShardSizes:
 
     async def _continue_large(self, shards: list[int], seconds: float) -> None:
         """Spend some time on scanning these shards in turn."""
-        clock, scan = asyncio.get_running_loop().time, self._large
+        clock = asyncio.get_running_loop().time
+        scan = self._large
         if scan is None or scan.shard not in shards:
+            # Continue with the next shard after the last one, or start over.
             last = scan.shard if scan is not None else 0
-            scan = self._large = self._begin(min(shards, key=lambda shard: (shard <= last, shard)))
+            later = [shard for shard in shards if shard > last]
+            scan = self._large = self._begin(min(later or shards))
         deadline = clock() + seconds
         while scan is not None and clock() < deadline:
             await self._sleep()
@@ -289,34 +318,39 @@ class ShardSizes:
     # ---- Scanning
 
     def _begin(self, shard: int) -> _Scan | None:
-        if (served := self._served(shard)) is None:
+        served = self._served(shard)
+        if served is None:
             return None
         epoch, span = served
-        return _Scan(
-            shard, epoch, span, self._changes(shard), self._machine.engine.estimate_bytes(*span), span[0]
-        )
+        sst_bytes = self._machine.engine.estimate_bytes(*span)
+        return _Scan(shard, epoch, span, self._changes(shard), sst_bytes, cursor=span[0])
 
     def _step(self, scan: _Scan) -> bool:
         """Scan the next pairs. Returns whether the scan has ended, and then records its result."""
         if not self._is_current(scan):
             self._interim.pop(scan.shard, None)
             return True
-        max_keys, max_size = scan.keys + STEP_PAIRS, scan.size + STEP_BYTES
-        keys, size, key, time = scan.keys, scan.size, None, TimeSlice(self._machine.now_ms)
+        keys, size = scan.keys, scan.size
+        max_keys, max_size = keys + STEP_PAIRS, size + STEP_BYTES
+        time = TimeSlice(self._machine.now_ms)
+        key = None  # It stays None if the step meets only tombstones.
         with suppress(TooManyTombstones):
             for key, value in self._machine.engine.scan(scan.cursor, scan.span[1], in_pieces=True):
                 keys += 1
+                # The engine's one-byte prefix and the value's header are not the client's bytes.
                 size += len(key) - 1 + len(value_in(value, self._machine.has_versions))
                 if keys >= max_keys or size >= max_size or time.is_up():
                     break
-            else:
-                scan.keys, scan.size, self._complete[scan.shard] = keys, size, scan
+            else:  # The scan has reached the end of the shard.
+                scan.keys, scan.size = keys, size
+                self._complete[scan.shard] = scan
                 self._interim.pop(scan.shard, None)
                 if not scan.is_outdated(self._changes(scan.shard)):
                     self._settled.discard(scan.shard)
                 return True
         if key is not None:
-            scan.keys, scan.size, scan.cursor = keys, size, key + b"\0"
+            scan.keys, scan.size = keys, size
+            scan.cursor = key + b"\0"  # This is the smallest key after it.
         return False
 
     async def _sleep(self) -> None:

@@ -71,7 +71,8 @@ class SnapshotService(Service):
         self._opening: dict[bytes, str] = {}  # The owner of each snapshot whose OPEN entry is in flight.
         self._releasing: asyncio.Task[None] | None = None
         # A histogram, by `BUCKETS`, of how long this leader's barriers rejected writes, and the sum.
-        self.barrier_counts, self.barrier_seconds = [0] * (len(BUCKETS) + 1), 0.0
+        self.barrier_counts = [0] * (len(BUCKETS) + 1)
+        self.barrier_seconds = 0.0
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.snapshot": self._on_snapshot}
@@ -175,7 +176,9 @@ class SnapshotService(Service):
 
     def _check_capacity(self) -> None:
         """Raise Busy unless the caller may open one more snapshot."""
-        options, owner = self._options, OWNER.get()
+        options = self._options
+        owner = OWNER.get()
+        # A snapshot counts from its barrier on, and only once, whichever steps it is in.
         owners = {id: snapshot.owner for id, snapshot in self.store.open.items()} | self._opening
         owners |= {id: held.owner for id, held in self._held.items()}
         if len(owners) >= options.max_open:
@@ -203,6 +206,7 @@ class SnapshotService(Service):
         self._budget.begin(id, now, 2 * hold_seconds)  # The commit may take as long as the hold.
         try:
             index = (await self._propose(request)).index
+            # After each `await`, the barrier may have been given up: by a CLOSE, its timer, or `stop`.
             if self._held.get(id) is held:
                 held.timer = self._loop.call_later(hold_seconds, self._abandon, id)
             while self._held.get(id) is held and index in self._machine.barriers.standing:
@@ -255,7 +259,8 @@ class SnapshotService(Service):
         return SnapshotReply.unpack(await self._replica.propose(commands.read_snapshot(request.pack())))
 
     def _stop_holding(self, id: bytes) -> None:
-        held, now = self._held.pop(id), self._loop.time()
+        held = self._held.pop(id)
+        now = self._loop.time()
         cancel(held.timer)
         self._budget.end(id, now)
         self.barrier_counts[bisect_left(BUCKETS, now - held.proposed_at)] += 1
@@ -285,7 +290,10 @@ class SnapshotService(Service):
     def _is_attended(self, index: Index, id: bytes) -> bool:
         """Whether a standing barrier is held for a clerk, or an OPEN entry in flight will release it."""
         held = self._held.get(id)
-        return id in self._opening if held is None else held.report is None or held.report.index == index
+        if held is None:
+            return id in self._opening
+        # Until the report, the barrier's index is unknown. Afterwards, any other barrier of that id is older.
+        return held.report is None or held.report.index == index
 
     async def _release_orphans(self) -> None:
         try:

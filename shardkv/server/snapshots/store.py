@@ -46,6 +46,7 @@ class _ViewReader:
     def get(self, key: bytes) -> bytes | None:
         if self._gap[0] <= key < self._gap[1]:
             return None
+        # A view can only scan. The default sorts after every key of the engine.
         found, value = next(self._view.scan(key), (b"\xff", b""))
         if found == key:
             return value
@@ -85,6 +86,7 @@ def _floors_of(shards: Iterable[ShardDescriptor]) -> Floors:
         if not shard.floors:
             return ()
         (_, first_floor), *later_floors = shard.floors
+        # A first floor has no key, since it begins with its shard. In the joint list it needs the start.
         floors.append((shard.start if floors else b"", first_floor))
         floors += later_floors
     return tuple(floors)
@@ -94,8 +96,10 @@ class OpenSnapshot:
     """One snapshot at this replica. Implements `pages.PageSource`."""
 
     def __init__(self, machine: ShardMachine, ranges: KeyRanges, now: float, user_tag: int) -> None:
-        self.view, self.ranges = machine.engine.view(), ranges
-        self.engine, self.has_versions = _ViewReader(self.view), machine.has_versions
+        self.view = machine.engine.view()
+        self.ranges = ranges
+        self.engine = _ViewReader(self.view)
+        self.has_versions = machine.has_versions
         self.expiry = _FrozenTtls(self.engine, machine.expiry.now_ms)
         self._floors = _floors_of(served_shards(machine.ownership, ranges))
         self.opened_at = self.used_at = now
@@ -155,11 +159,13 @@ class SnapshotStore:
             self._timer = self._loop.call_later(self._options.sweep_seconds, self._sweep)
 
     def refresh(self, id: bytes) -> None:
-        if (snapshot := self.open.get(id)) is not None:
+        snapshot = self.open.get(id)
+        if snapshot is not None:
             snapshot.used_at = self._loop.time()
 
     def close(self, id: bytes) -> None:
-        if (snapshot := self.open.pop(id, None)) is not None:
+        snapshot = self.open.pop(id, None)
+        if snapshot is not None:
             snapshot.view.close()
             self._pinned_memory_bytes = min(
                 self._pinned_memory_bytes, self._machine.engine.pinned_memory_bytes()
@@ -184,25 +190,33 @@ class SnapshotStore:
 
         So one long reader, such as a dump, can always finish, and so can all that end before the next flush.
         """
-        engine, max_bytes = self._machine.engine, self._options.max_held_memory_bytes
+        engine = self._machine.engine
+        max_bytes = self._options.max_held_memory_bytes
         pinned = engine.pinned_memory_bytes()
         for position, (id, snapshot) in enumerate(list(self.open.items())):
-            snapshot.may_pin_memory |= pinned > self._pinned_memory_bytes
-            if position and snapshot.may_pin_memory and engine.pinned_memory_bytes() > max_bytes:
+            if pinned > self._pinned_memory_bytes:  # Memtables have been flushed since the last check.
+                snapshot.may_pin_memory = True
+            is_oldest = position == 0
+            if not is_oldest and snapshot.may_pin_memory and engine.pinned_memory_bytes() > max_bytes:
                 self._evict(id, f"the open snapshots held more than {max_bytes} bytes of memory")
         self._pinned_memory_bytes = engine.pinned_memory_bytes()
 
     def _sweep(self) -> None:
+        """Close the snapshots that are idle, or that hold too much memory or disk space."""
         self._timer = None
         if self._replica.node.stopped:
             return
         self._limit_memory()
-        options, spare_bytes = self._options, self._replica.node.spare_bytes
+        options = self._options
+        spare_bytes = self._replica.node.spare_bytes
         max_bytes = options.max_held_bytes
         if spare_bytes is not None:
             max_bytes = min(max_bytes, max(0, spare_bytes // 2))
-        pinned, now, self.held_bytes = self._machine.engine.pinned_bytes(), self._loop.time(), 0
+        pinned = self._machine.engine.pinned_bytes()
+        now = self._loop.time()
+        self.held_bytes = 0
         for id, snapshot in list(self.open.items()):
+            # The older views may have closed meanwhile.
             snapshot.others_bytes = min(snapshot.others_bytes, pinned)
             held = pinned - snapshot.others_bytes
             if now - snapshot.used_at >= options.idle_seconds:
@@ -223,6 +237,7 @@ class SnapshotStore:
         try:
             results = await self._read_section(section)
         except ViewGone:
+            # In such a frame, `session` is the snapshot's id, and `acked_below` the index of its entry.
             self.close(section.session)
             is_behind = self._machine.applied.index < section.acked_below
             status = SectionStatus.NOT_READY if is_behind else SectionStatus.WRONG_GROUP
@@ -242,7 +257,9 @@ class SnapshotStore:
         if snapshot is None:
             raise ViewGone("this replica does not have the snapshot")
         snapshot.used_at = self._loop.time()
-        statuses, values, size = bytearray(), list[bytes](), 0
+        statuses = bytearray()
+        values: list[bytes] = []
+        size = 0
         timer = TimeSlice(self._replica.wall_ms)
         prefetcher = self._machine.engine.prefetcher
         began = prefetcher.clock()

@@ -67,7 +67,9 @@ class WritePath(Service):
     ) -> None:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
-        self._latency, self._backlog, self._now = latency, WriteBacklog(), asyncio.get_running_loop().time
+        self._latency = latency
+        self._backlog = WriteBacklog()
+        self._now = asyncio.get_running_loop().time
         self._base_latency = BaseLatencyMonitor(replica, self._backlog)
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
@@ -122,15 +124,20 @@ class WritePath(Service):
             frame = round_up_frame(frame)
             header = frames.check_frame(frame, frames.WRITE, self._limits)
             obstacles = self._obstacles(header.version, len(frame), header.remaining_ms)
-        has_space, is_full = not obstacles & LOW_SPACE, bool(obstacles & FULL_QUORUM)
+        has_space = not obstacles & LOW_SPACE
+        is_full = bool(obstacles & FULL_QUORUM)
         if obstacles & NEW_VERSION:
             if not self._machine.level:  # No later frame version comes with a level that rises by itself.
                 self._levels.request()
         elif header.plain and not is_full and (has_space or frames.only_deletes(frame)):
-            return await self._propose(frame, header, obstacles)
+            return await self._propose(frame, header, obstacles)  # This is the common case.
+
+        # Some operations may have to be rejected, so the frame is parsed. A follower rejects no version,
+        # because its level may lag, and the proposal will redirect the caller anyway.
         version = VERSION if obstacles & FOLLOWER else FRAME_VERSIONS[self._machine.level]
         admission = Admission(frame, header, self._limits, has_space, version, is_full)
-        accepted, reply = admission.frame, None
+        accepted = admission.frame
+        reply = None
         if accepted is not None:
             if accepted is not frame:  # The smaller frame may still meet its deadline.
                 obstacles = self._obstacles(header.version, len(accepted), header.remaining_ms)
@@ -154,6 +161,7 @@ class WritePath(Service):
         """
         level, now = self._machine.level, self._now()
         found = BACKLOG if self._backlog.sustained_delay(now) else 0
+        # A frame without a deadline has a `remaining_ms` of 0.
         if self._backlog.predicted_latency(now, size) * 1000 > remaining_ms > 0:
             found |= TOO_LATE
         if not self._replica.is_leader:
@@ -166,17 +174,19 @@ class WritePath(Service):
             found |= GUARDED
         if not self._replica.has_space:
             found |= LOW_SPACE
-        return found | FULL_QUORUM if self._full_quorum.blocks_commits else found
+        if self._full_quorum.blocks_commits:
+            found |= FULL_QUORUM
+        return found
 
     async def _propose(self, frame: bytes, header: FrameHeader, obstacles: int) -> bytes:
         """Propose an admitted frame as an entry of its own. Backpressure raises Busy, except for renewals."""
         if obstacles & (BACKLOG | TOO_LATE) and not frames.only_renews(frame):
             now = self._now()
-            waited, wait = self._backlog.sustained_delay(now), self._backlog.predicted_latency(now, len(frame))
-            reason = f"overloaded: writes wait {waited or wait:.2g} s at this replica"
-            raise Busy(
-                busy_text(reason, wait if obstacles & TOO_LATE else min(waited, MAX_RETRY_AFTER_SECONDS))
-            )
+            waited = self._backlog.sustained_delay(now)
+            predicted = self._backlog.predicted_latency(now, len(frame))
+            reason = f"overloaded: writes wait {waited or predicted:.2g} s at this replica"
+            retry_after = predicted if obstacles & TOO_LATE else min(waited, MAX_RETRY_AFTER_SECONDS)
+            raise Busy(busy_text(reason, retry_after))
         return await self._commit(frame, header)
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
@@ -189,13 +199,14 @@ class WritePath(Service):
         """Propose a write frame, subject to key reservations (`reservations.py`), and measure its latency."""
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
-        clock, latency, size = self._now, self._latency, 0
+        clock, latency = self._now, self._latency
         now = clock()
         number = self._backlog.enter(now, len(frame))
         if not self._base_latency.is_running:
             self._base_latency.start()
         latency.write_began(now)
-        done_at = 0.0
+        # Both stay 0 if the write fails, so that a quick rejection does not count as a quick write.
+        size, done_at = 0, 0.0
         try:
             logged, aborted = self._waiters.abort_conflicts(frame, header)
             if self._lock_queues.queues:
