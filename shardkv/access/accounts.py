@@ -64,13 +64,17 @@ class AccountsFollower:
                     "the local copy of the users is corrupt: %s; requesting a new one from the controllers",
                     error,
                 )
-        self._store, self._stored = store, self.accounts
-        self._refresh_lock, self._rounds = asyncio.Lock(), 0
+        self._store = store
+        self._stored = self.accounts  # The copy that is on the disk.
+        self._refresh_lock = asyncio.Lock()
+        self._rounds = 0  # The number of requests that `refresh` has started.
         self.on_change: Callable[[], None] = lambda: None
 
     async def follow(self, controller: ControllerClient) -> None:
         """Keep the copy up to date while this process runs. Raises DataIsLost, or OSError from the disk."""
-        was_rejected = was_logged = is_connected = False
+        was_rejected = False  # Whether a request was denied since the last success.
+        was_logged = False  # Whether the present outage of the controllers is in the log.
+        is_connected = False
         while True:
             since = self.accounts.version if self.accounts is not None else 0
             try:  # The first request does not wait, so that unreachable controllers show up in the log soon.

@@ -44,6 +44,7 @@ import sys
 import threading
 import time
 from collections import Counter, OrderedDict
+from contextlib import suppress
 from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
@@ -77,6 +78,16 @@ DROP_REPORT_SECONDS = 10.0
 # below `LINES_PER_SECOND`, so known hosts cannot exhaust the second limit.
 KNOWN_USE_SECONDS = 600.0
 MAX_KNOWN_USES = 10_000  # Beyond this number, the use with the oldest line is forgotten.
+
+
+# The kind and the user whose lines share a rate limit.
+_Limit = tuple[str, str]
+
+
+class _QueuedLine(NamedTuple):
+    timestamp: float
+    limit: _Limit
+    fields: dict[str, Any]
 
 
 class _Use(NamedTuple):
@@ -120,15 +131,13 @@ class AuditLog:
         self._path, self._max_file_bytes = path, max_file_bytes
         self._descriptor = _open(path) if path is not None else -1
         self._size = os.fstat(self._descriptor).st_size if path is not None else 0
-        self._lines: queue.Queue[tuple[float, tuple[str, str], dict[str, Any]] | None] = queue.Queue(
-            MAX_QUEUED_LINES
-        )
-        self._lock = threading.Lock()
-        self._dropped: Counter[tuple[str, str]] = Counter()  # The number of dropped lines, by kind and user.
+        self._lines: queue.Queue[_QueuedLine | None] = queue.Queue(MAX_QUEUED_LINES)  # None ends the thread.
+        self._lock = threading.Lock()  # It protects `_dropped`, which both threads change.
+        self._dropped: Counter[_Limit] = Counter()  # The number of dropped lines, by kind and user.
         self._throttle = LogThrottle(1 / LINES_PER_SECOND, BURST)  # It limits each kind and user separately.
         self._first_uses = _FirstUses()
         self.written = 0
-        self._failed = False
+        self._failed = False  # Whether the last write has failed, so that a failure is logged only once.
         self._thread = threading.Thread(target=self._write_forever, name="audit", daemon=True)
         self._thread.start()
 
@@ -147,7 +156,9 @@ class AuditLog:
         origin: Origin | None = None,
     ) -> None:
         """Queue a line. Never blocks."""
-        kind = kind if allowed or kind != "login" else "login refused"
+        if kind == "login" and not allowed:
+            kind = "login refused"
+        # Anyone can invent unauthenticated names, so those must not get rate limits of their own.
         user = who if kind not in UNAUTHENTICATED_KINDS else ""
         use = None
         if kind == "login" or (serial and is_verified):
@@ -179,7 +190,7 @@ class AuditLog:
         if origin is not None:
             line["origin_address"], line["origin_serial"] = origin.address, origin.serial
         try:
-            self._lines.put_nowait((time.time(), limit, line))
+            self._lines.put_nowait(_QueuedLine(time.time(), limit, line))
         except queue.Full:  # The disk hangs.
             with self._lock:
                 self._dropped[limit] += 1
@@ -198,32 +209,38 @@ class AuditLog:
     # ---- The writer thread
 
     def _write_forever(self) -> None:
-        reported_at = time.monotonic()
-        while True:
-            try:
-                queued = self._lines.get(timeout=max(0.0, reported_at + DROP_REPORT_SECONDS - time.monotonic()))
-            except queue.Empty:
-                queued = ()  # type: ignore[assignment]
-            if queued:
-                timestamp, limit, line = queued
-                with self._lock:
-                    left_out = self._dropped.pop(limit, 0)
-                if left_out:
-                    line["left_out"] = left_out
-                self._write(timestamp, limit, line)
-            if queued is None or time.monotonic() - reported_at >= DROP_REPORT_SECONDS:
+        reported_at = time.monotonic()  # When the counts of dropped lines were last written.
+        is_closing = False
+        while not is_closing:
+            timeout = max(0.0, reported_at + DROP_REPORT_SECONDS - time.monotonic())
+            with suppress(queue.Empty):
+                queued = self._lines.get(timeout=timeout)
+                if queued is None:
+                    is_closing = True
+                else:
+                    self._write_queued(queued)
+            if is_closing or time.monotonic() - reported_at >= DROP_REPORT_SECONDS:
                 reported_at = time.monotonic()
-                with self._lock:
-                    dropped, self._dropped = self._dropped, Counter()
-                for limit, count in dropped.items():
-                    line = {"kind": "left-out", "who": limit[1], "what": limit[0], "left_out": count}
-                    self._write(time.time(), limit, line)
-            if queued is None:
-                if self._descriptor >= 0:
-                    os.close(self._descriptor)
-                return
+                self._write_drop_counts()
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
 
-    def _write(self, timestamp: float, limit: tuple[str, str], line: dict[str, Any]) -> None:
+    def _write_queued(self, queued: _QueuedLine) -> None:
+        """Write a line, with the number of lines of its kind and user that were dropped before."""
+        with self._lock:
+            left_out = self._dropped.pop(queued.limit, 0)
+        if left_out:
+            queued.fields["left_out"] = left_out
+        self._write(queued.timestamp, queued.limit, queued.fields)
+
+    def _write_drop_counts(self) -> None:
+        with self._lock:
+            dropped, self._dropped = self._dropped, Counter()
+        for (kind, user), count in dropped.items():
+            line = {"kind": "left-out", "who": user, "what": kind, "left_out": count}
+            self._write(time.time(), (kind, user), line)
+
+    def _write(self, timestamp: float, limit: _Limit, line: dict[str, Any]) -> None:
         fields = {"time": datetime.fromtimestamp(timestamp, UTC).isoformat(timespec="milliseconds")} | {
             name: printable(value) if isinstance(value, str) else value for name, value in line.items()
         }

@@ -22,7 +22,6 @@ from shardkv.access.login_advice import login_advice
 from shardkv.access.nodes import node_denial
 from shardkv.access.payloads import (
     forbids,
-    forbids_reservation,
     member_in,
     parse,
     reads_all,
@@ -31,6 +30,7 @@ from shardkv.access.payloads import (
     restrict_reservation,
     snapshot_request,
 )
+from shardkv.access.prefix_checks import CALLS_WITH_PREFIX_CHECKS, prefix_denial
 from shardkv.access.quotas import QuotaEnforcer
 from shardkv.access.request_logins import RequestLogins
 from shardkv.access.unary import (
@@ -64,9 +64,7 @@ from shardkv.wire.kv.frames import (
     forbid,
     only_touches,
 )
-from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.kv.lock_queue import lock_keys, unpack_request
 from shardkv.wire.kv.snapshots import Action
 from shardkv.wire.kv.user_sessions import with_user_sessions
 from shardkv.wire.kv.watches import pack_poll, unpack_poll
@@ -192,7 +190,8 @@ class AccessControl:
         permission = call.permission if call is not None else Permission.USER
         if not self.admits_clients and permission in (Permission.READ, Permission.WRITE):
             return reject(Code.RETRY, NOT_CONFIRMED)
-        if not (reason := self._denial(caller, method, permission, payload, "main")):
+        reason = self._denial(caller, method, permission, payload, "main")
+        if not reason:
             return None
         if reason is USERS_NOT_LOADED:
             return reject(Code.RETRY, reason)
@@ -202,60 +201,34 @@ class AccessControl:
         self, caller: Caller, method: str, permission: Permission, payload: bytes, listener: str
     ) -> str:
         """Why the caller may not make a call, on a stream or over gRPC, or an empty string if it may."""
-        if reason := self._content_denial(caller, method, payload):
+        reason = self._content_denial(caller, method, payload)
+        if reason:
             return reason
         accounts = self._accounts()
         if accounts is not None and caller.asserted_certificate in accounts.revoked:
             return f"the certificate of user {caller.user} is revoked: ask an admin for a new one"
         is_open = accounts is not None and not accounts.enabled
         # Calls for processes and operators need a login even with access control off, if one can be checked.
-        if is_open and not (
-            (permission is Permission.NODE or permission is Permission.OPERATOR)
-            and self.authenticates_processes
-        ):
+        is_reserved = permission is Permission.NODE or permission is Permission.OPERATOR
+        if is_open and not (is_reserved and self.authenticates_processes):
             return ""
-        if self._is_operator(caller):
-            reason = "only processes of the cluster may make this call" if permission is Permission.NODE else ""
-        elif self._is_node(caller):
+
+        is_operator = self._is_operator(caller)
+        if not is_operator and self._is_node(caller):
             assert caller.member is not None
-            reason = node_denial(caller.member, self._member, method, payload, self.migration_target)
-        elif permission is Permission.NODE:
-            reason = "only processes of the cluster may make this call"
-        elif accounts is None:
-            reason = USERS_NOT_LOADED
-        else:
-            reason = self._role_denial(accounts, caller, permission, listener)
-            if not reason and method == "kv.snapshot":
-                reason = self._snapshot_denial(caller, payload)
-            elif not reason and method == "kv.history":
-                reason = self._history_denial(caller, payload)
-            elif not reason and method == "kv.queue":
-                reason = self._queue_denial(caller, payload)
-            elif not reason and method == "kv.reserve" and (user := self._restricted_user(caller)) is not None:
-                reason = f"user {user.name} may not use that key" if forbids_reservation(user, payload) else ""
-        return reason
-
-    def _history_denial(self, caller: Caller, payload: bytes) -> str:
-        """Why the caller may not read the history of the requested range, or an empty string if it may."""
-        user = self._restricted_user(caller)
-        try:
-            if user is None or user.may_scan(*HistoryRequest.unpack(payload).span):
-                return ""
-        except MalformedFrame:
-            return ""  # The server will reject the malformed request.
-        return f"user {user.name} may not read the whole range: choose one within the user's prefixes"
-
-    def _queue_denial(self, caller: Caller, payload: bytes) -> str:
-        """Why the caller may not wait for this lock, or an empty string if it may write all of its keys."""
-        user = self._restricted_user(caller)
-        if user is None:
+            return node_denial(caller.member, self._member, method, payload, self.migration_target)
+        if permission is Permission.NODE:
+            return "only processes of the cluster may make this call"
+        if is_operator:
             return ""
-        try:
-            request = unpack_request(payload, self._limits.key_bytes)
-        except MalformedFrame:
-            return ""  # The server will reject the malformed request.
-        is_allowed = user.may_access(list(lock_keys(request.name, request.slots)))
-        return "" if is_allowed else f"user {user.name} may not use that key"
+
+        if accounts is None:
+            return USERS_NOT_LOADED
+        reason = self._role_denial(accounts, caller, permission, listener)
+        if reason or method not in CALLS_WITH_PREFIX_CHECKS:
+            return reason
+        user = self._restricted_user(caller)
+        return prefix_denial(user, method, payload, self._limits) if user is not None else ""
 
     def _is_node(self, caller: Caller) -> bool:
         return caller.member is not None and (not caller.key or self._secrets.accepts(caller.key))
@@ -315,35 +288,13 @@ class AccessControl:
         *marked*: their kind is overwritten, and `Admission` later rejects only those. An admin request
         gets the caller's name, and a request for a status gets the caller's visibility.
         """
+        if method not in FRAME_KINDS:
+            return self._admit_other_call(caller, method, payload)
         if caller.user and method == "kv.write":
             payload = with_user_sessions(payload, caller.user)
-        if method in ATTRIBUTED_CALLS:
-            payload = self._with_caller_name(caller, ATTRIBUTED_CALLS[method], payload)
-        if method == "ctl.changes" and not self._sees_users(caller):
-            payload = restrict_changes_request(self.visibility(caller), payload)
-        # A process that forwards a user's query has restricted it already.
-        if method == "ctl.query" and self._restricted_user(caller) is not None:
-            payload = restrict_query(self.visibility(caller), payload)
-        if method in REDACTED_CALLS:
-            if self._is_node(caller):
-                return payload
-            flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
-            if self._sees_users(caller) and self.quotas.throttling.status():
-                return flags + KeyVisibility(sees_throttling=True).pack()
-            return flags + self.visibility(caller).pack()
-        if method == "kv.reserve" and (restricted := self._restricted_user(caller)) is not None:
-            return restrict_reservation(restricted, payload)
-        if method == "kv.watch":
-            return self._mark_denied_watches(caller, payload)
-        if method == "kv.snapshot":
-            return self._with_snapshot_caller(caller, payload)
-        if method not in FRAME_KINDS:
-            if (method in ADMIN_CALLS and not is_time_probe(method, payload)) or reads_all(method, payload):
-                self._audit_call(caller, method, payload)
-            return payload
         user = self._restricted_user(caller)
         if user is not None and only_touches(payload, user.prefixes):
-            user = None
+            user = None  # No operation of this frame is forbidden.
         if user is None and not self.quotas.has_prefix_quotas:
             return payload
         try:
@@ -353,6 +304,38 @@ class AccessControl:
         if user is not None:
             payload = self._mark_forbidden(user, caller, method, payload)
         return self.quotas.mark_over_quota(caller.name, caller.address, method, payload)
+
+    def _admit_other_call(self, caller: Caller, method: str, payload: bytes) -> bytes:
+        """Like `admit`, for a call whose payload is not a frame."""
+        if method in ATTRIBUTED_CALLS:
+            payload = self._with_caller_name(caller, ATTRIBUTED_CALLS[method], payload)
+        if method == "ctl.changes" and not self._sees_users(caller):
+            payload = restrict_changes_request(self.visibility(caller), payload)
+        # A process that forwards a user's query has restricted it already.
+        if method == "ctl.query" and self._restricted_user(caller) is not None:
+            payload = restrict_query(self.visibility(caller), payload)
+        if method in REDACTED_CALLS:
+            return self._with_visibility(caller, method, payload)
+        if method == "kv.reserve":
+            user = self._restricted_user(caller)
+            return restrict_reservation(user, payload) if user is not None else payload
+        if method == "kv.watch":
+            return self._mark_denied_watches(caller, payload)
+        if method == "kv.snapshot":
+            return self._with_snapshot_caller(caller, payload)
+        changes_cluster = method in ADMIN_CALLS and not is_time_probe(method, payload)
+        if changes_cluster or reads_all(method, payload):
+            self._audit_call(caller, method, payload)
+        return payload
+
+    def _with_visibility(self, caller: Caller, method: str, payload: bytes) -> bytes:
+        """The request for a status, with the caller's visibility in place of any that the client supplied."""
+        if self._is_node(caller):
+            return payload
+        flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
+        if self._sees_users(caller) and self.quotas.throttling.status():
+            return flags + KeyVisibility(sees_throttling=True).pack()
+        return flags + self.visibility(caller).pack()
 
     def _restricted_user(self, caller: Caller) -> User | None:
         """The caller's user, if key prefixes restrict what it may read and write."""
@@ -382,33 +365,27 @@ class AccessControl:
         ]
         return pack_poll(poll._replace(segments=marked))
 
-    def _snapshot_denial(self, caller: Caller, payload: bytes) -> str:
-        """Why the caller may not take a snapshot of the requested ranges, or an empty string if it may."""
-        user = self._restricted_user(caller)
-        request = snapshot_request(payload) if user is not None else None
-        if user is None or request is None or request.action is Action.SCOPE:
-            return ""
-        if all(user.may_scan(start, end) for start, end in request.ranges):
-            return ""
-        return (
-            f"user {user.name} may not read the whole range of the snapshot: choose a range within the user's "
-            "prefixes (`--prefix`)"
-        )
-
     def _with_snapshot_caller(self, caller: Caller, payload: bytes) -> bytes:
         """Put the caller's name into an OPEN or a CLOSE, and its prefixes into a SCOPE."""
-        request, user, accounts = snapshot_request(payload), self._restricted_user(caller), self._accounts()
-        if request is not None and request.action in (Action.OPEN, Action.CLOSE):
-            if accounts is None or not accounts.enabled:
-                return request.by_user("").pack()
-            is_admin = self._is_operator(caller) or (
-                (account := user_of(accounts, caller)) is not None and account.role is Role.ADMIN
-            )
-            return request.by_user("" if is_admin and request.action is Action.CLOSE else caller.name).pack()
-        if user is None or request is None or request.action is not Action.SCOPE:
+        request = snapshot_request(payload)
+        if request is None:
+            return payload
+        if request.action in (Action.OPEN, Action.CLOSE):
+            return request.by_user(self._snapshot_user(caller, request.action)).pack()
+        user = self._restricted_user(caller)
+        if user is None or request.action is not Action.SCOPE:
             return payload
         ranges = KeyRanges.of((prefix, frames.after_prefix(prefix)) for prefix in user.prefixes)
         return replace(request, ranges=ranges).pack()
+
+    def _snapshot_user(self, caller: Caller, action: Action) -> str:
+        """The name under which a snapshot is opened or closed. A CLOSE without a name may close anyone's."""
+        accounts = self._accounts()
+        if accounts is None or not accounts.enabled:
+            return ""
+        user = user_of(accounts, caller)
+        is_admin = self._is_operator(caller) or (user is not None and user.role is Role.ADMIN)
+        return "" if is_admin and action is Action.CLOSE else caller.name
 
     def visibility(self, caller: Caller) -> KeyVisibility:
         """The caller's visibility: which data it may see in statuses."""
@@ -426,7 +403,8 @@ class AccessControl:
 
     def _with_caller_name(self, caller: Caller, kind: type[Any], payload: bytes) -> bytes:
         """The request with the caller's authenticated name in place of any name that the client supplied."""
-        if (request := parse(kind, payload)) is None:
+        request = parse(kind, payload)
+        if request is None:
             return payload  # The server will reject the malformed request.
         request.user = self.history_name(caller)
         return request.SerializeToString()
@@ -468,7 +446,8 @@ class AccessControl:
             return bytes  # This returns its argument.
         if method not in FRAME_KINDS or self.quotas.may_limit(caller.user):
             return None
-        user, session_owner = self._restricted_user(caller), caller.user if method == "kv.write" else ""
+        user = self._restricted_user(caller)
+        session_owner = caller.user if method == "kv.write" else ""
         if user is None and not session_owner:
             return bytes
         return partial(_admit_within, () if user is None else user.prefixes, session_owner)
@@ -512,8 +491,9 @@ class AccessControl:
         reason = self._role_denial(accounts, caller, Permission.USER, "page")
         if not reason:
             self._page_logins.record(accounts, address, caller, login)
-        # Do not log requests without a login, because a browser's first request never has one.
-        return self._deny(caller, "kv.status", reason, "page") if reason and login is not None else reason
+        elif login is not None:  # A browser's first request never has a login, so that one is not logged.
+            self._deny(caller, "kv.status", reason, "page")
+        return reason
 
     async def page_rejection(self, login: Login | None, address: str) -> str:
         """Like `login_rejection`, but refreshes the users before it rejects a login."""
@@ -552,18 +532,13 @@ class AccessControl:
         permission = GRPC_PERMISSIONS[path] if self.is_open else permission_for(path, request)
         assert permission is not None
         is_admin = isinstance(request, ctl.AdminRequest)
-        method, payload = STREAM_METHODS[permission], request.SerializeToString() if is_admin else b""
+        method = STREAM_METHODS[permission]
+        payload = request.SerializeToString() if is_admin else b""
         reason = self._denial(caller, method, permission, payload, "grpc")
-        if (
-            not reason
-            and request is not None
-            and method in FRAME_KINDS
-            and (user := self._restricted_user(caller))
-        ):
-            for kind, key, value in operations_of(request):
-                if forbids(user, kind, key, value):
-                    reason = f"user {user.name} may not use {'the whole range' if value else 'that key'}"
-                    break
+        if not reason and request is not None and method in FRAME_KINDS:
+            user = self._restricted_user(caller)
+            if user is not None:
+                reason = _operations_denial(user, request)
         what = describe_admin(request) if is_admin else method
         if reason:
             return reason if reason is USERS_NOT_LOADED else self._deny(caller, what, reason, "grpc")
@@ -590,6 +565,14 @@ class AccessControl:
         if len(operations) != 1 and not isinstance(request, pb.BatchRequest):  # As in a frame, it counts once.
             operations = [(frames.TRANSACT, [keys[0] for _, keys in operations])]
         return self.quotas.charge_call(caller.user, caller.address, method, operations, request.ByteSize())
+
+
+def _operations_denial(user: User, request: Any) -> str:
+    """Why the user may not make all operations of a gRPC request, or an empty string if it may."""
+    for kind, key, value in operations_of(request):
+        if forbids(user, kind, key, value):
+            return f"user {user.name} may not use {'the whole range' if value else 'that key'}"
+    return ""
 
 
 def _admit_within(prefixes: tuple[bytes, ...], session_owner: str, frame: bytes) -> bytes | None:

@@ -21,6 +21,8 @@ def user_of(accounts: Accounts, caller: Caller) -> User | None:
     if caller.unreadable_login:
         return None
     user = accounts.users.get(caller.user) if caller.user else None
-    if user is None or (caller.verifier is not None and caller.verifier != user.verifier):
+    if user is None:
         return None
+    if caller.verifier is not None and caller.verifier != user.verifier:
+        return None  # The user has got a new token since the login.
     return user

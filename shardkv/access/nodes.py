@@ -11,13 +11,8 @@ from shardkv.access.payloads import parse
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import SUPERVISORS
-from shardkv.wire.calls import (
-    CALLS,
-    Permission,
-)
-from shardkv.wire.security.auth import (
-    Member,
-)
+from shardkv.wire.calls import CALLS, Permission
+from shardkv.wire.security.auth import Member
 
 CONTROLLER_GID = 0  # The group id of the controllers.
 
@@ -45,12 +40,12 @@ def node_denial(
         return f"{member} is not a controller, and only controllers place replicas"
     if method in ("ctl.heartbeat", "ctl.node_admin", "node.found") and member.group != SUPERVISORS:
         return f"{member} is not the supervisor of a node"
-    if (
-        method == "shard.pull"
-        and (request := parse(pb.PullRequest, payload)) is not None
-        and migration_target(request) not in (None, member.group)
-    ):
-        return f"{member} may only copy shards that its own group gets"
+    if method == "shard.pull":
+        request = parse(pb.PullRequest, payload)
+        # Without a target, no such migration is in progress here, and the reply has no data.
+        target = migration_target(request) if request is not None else None
+        if target is not None and target != member.group:
+            return f"{member} may only copy shards that its own group gets"
     if method == "ctl.claim" and _group_in(ctl.Claim, payload) != member.group:
         return f"{member} may only claim joins of its own group"
     if method == "ctl.report" and _group_in(ctl.LoadReport, payload) != member.group:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -62,15 +63,18 @@ def member_in(kind: type[ctl.ChangesRequest | ctl.AccountsRequest], payload: byt
 
 def restrict_changes_request(visibility: KeyVisibility, payload: bytes) -> bytes:
     """Restrict a request for shard map changes: no user names, and only keys that the caller may see."""
-    if (request := parse(ctl.ChangesRequest, payload)) is None:
+    request = parse(ctl.ChangesRequest, payload)
+    if request is None:
         return payload  # The server will reject the malformed request.
-    request.with_users, request.sight[:] = False, visibility.prefixes
+    request.with_users = False
+    request.sight[:] = visibility.prefixes
     return request.SerializeToString()
 
 
 def restrict_query(visibility: KeyVisibility, payload: bytes) -> bytes:
     """Restrict a request for the shard map to the retained prefixes that the caller may see."""
-    if (request := parse(ctl.QueryRequest, payload)) is None:
+    request = parse(ctl.QueryRequest, payload)
+    if request is None:
         return payload  # The server will reject the malformed request.
     request.sight[:] = visibility.prefixes
     return request.SerializeToString()
@@ -78,7 +82,8 @@ def restrict_query(visibility: KeyVisibility, payload: bytes) -> bytes:
 
 def _forbids_body(user: User, packed: bytes) -> bool:
     body = unpack(packed)
-    return not (all(user.may_scan(start, end) for start, end, _ in body.ranges) and user.may_access(body.keys))
+    may_scan_all = all(user.may_scan(start, end) for start, end, _ in body.ranges)
+    return not (may_scan_all and user.may_access(body.keys))
 
 
 def restrict_reservation(user: User, payload: bytes) -> bytes:
@@ -88,24 +93,37 @@ def restrict_reservation(user: User, payload: bytes) -> bytes:
         body = unpack(request.footprint)
     except MalformedFrame:
         return payload
-    ranges = [each for each in body.ranges if not each[2]]
-    if len(ranges) == len(body.ranges):
+    # A cover is a range with a tag (`wire/kv/reservations.py`).
+    covers = [(start, end, tag) for start, end, tag in body.ranges if tag]
+    if not covers:
         return payload
-    covers, outer = [each for each in body.ranges if each[2]], None
-    for prefix in sorted(user.prefixes):
-        if outer is None or not prefix.startswith(outer):
-            outer, above = prefix, prefix_end(prefix)
-            for start, end, tag in covers:
-                first, after = max(start, prefix), min(end or above, above or end)
-                if first < after or not after:
-                    ranges.append((first, after, tag))
-    return reservations.pack_request(request._replace(footprint=pack(replace(body, ranges=tuple(ranges)))))
+    ranges = [(start, end, tag) for start, end, tag in body.ranges if not tag]
+    for prefix in _outermost(user.prefixes):
+        above_prefix = prefix_end(prefix)
+        for start, end, tag in covers:
+            # Intersect the cover with the prefix. An empty end means that there is no upper bound.
+            common_start = max(start, prefix)
+            common_end = min(end, above_prefix) if end and above_prefix else end or above_prefix
+            if common_start < common_end or not common_end:
+                ranges.append((common_start, common_end, tag))
+    footprint = pack(replace(body, ranges=tuple(ranges)))
+    return reservations.pack_request(request._replace(footprint=footprint))
+
+
+def _outermost(prefixes: Iterable[bytes]) -> list[bytes]:
+    """The sorted prefixes, without those that another one includes."""
+    outermost: list[bytes] = []
+    for prefix in sorted(prefixes):
+        if not outermost or not prefix.startswith(outermost[-1]):
+            outermost.append(prefix)
+    return outermost
 
 
 def forbids_reservation(user: User, payload: bytes) -> bool:
     """Whether a request would reserve a key outside the user's prefixes."""
     try:
-        return _forbids_body(user, reservations.unpack_request(restrict_reservation(user, payload)).footprint)
+        request = reservations.unpack_request(restrict_reservation(user, payload))
+        return _forbids_body(user, request.footprint)
     except MalformedFrame:
         return False  # It reserves nothing: it has no footprint, or the server will reject it.
 

@@ -60,6 +60,7 @@ class _PrefixCharges:
 
     def __init__(self, limits: dict[bytes, QuotaBuckets], now: float) -> None:
         self._limits, self._now = limits, now
+        # These map each prefix to its wait at the start, and to the operations and bytes to be charged.
         self._waits = {prefix: limit.wait(now) for prefix, limit in limits.items()}
         self._charges: dict[bytes, tuple[int, int]] = {}
         self.used_up: set[bytes] = set()  # The prefixes whose quotas have rejected an operation.
@@ -91,10 +92,10 @@ class QuotaEnforcer:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._accounts, self._audit, self._clock = accounts, audit, clock
-        self._seen: Accounts | None = None
+        self._seen: Accounts | None = None  # The accounts from which the next three fields were built.
         self._users: dict[str, QuotaBuckets] = {}
         self._prefixes: dict[bytes, QuotaBuckets] = {}
-        self._any_prefix: tuple[bytes, ...] = ()
+        self._any_prefix: tuple[bytes, ...] = ()  # All these prefixes, for one call of `startswith`.
         self.throttling = RecentThrottling(clock)
         self.rejected: Counter[str] = Counter()
         """The number of rejected operations, by the kind of quota: `user` or `prefix`."""
@@ -105,7 +106,8 @@ class QuotaEnforcer:
         # While the accounts are briefly unknown, the last quotas stay in force.
         if accounts is self._seen or accounts is None:
             return
-        self._seen, now = accounts, self._clock()
+        self._seen = accounts
+        now = self._clock()
         users = {
             name: quota
             for name, quota in accounts.quotas.users.items()
@@ -141,7 +143,8 @@ class QuotaEnforcer:
         self._refresh()
         if user not in self._users:
             return ""
-        count, is_renewal = frames.count_operations(payload), frames.only_renews(payload)
+        count = frames.count_operations(payload)
+        is_renewal = frames.only_renews(payload)
         wait = self._charge_user(user, address, method, count, len(payload), is_renewal)
         return busy_text(_used_up(user), wait) if wait else ""
 
@@ -149,10 +152,12 @@ class QuotaEnforcer:
         self, user: str, address: str, method: str, count: int, size: int, is_renewal: bool
     ) -> float:
         """Charge a request to its user's quota. Returns 0, or if it is rejected, the seconds to wait."""
-        if (limit := self._users.get(user)) is None:
+        limit = self._users.get(user)
+        if limit is None:
             return 0.0
         now = self._clock()
-        if (wait := limit.wait(now)) and not is_renewal:
+        wait = limit.wait(now)
+        if wait and not is_renewal:
             self._record_rejection("user", count, user, address, method, _used_up(user))
             self.throttling.record(user, "user")
             return wait
@@ -161,7 +166,10 @@ class QuotaEnforcer:
 
     def charge_reply(self, user: str, size: int) -> None:  # Hot path: runs per frame.
         """Charge the bytes of a reply to `user`."""
-        if self._users and (limit := self._users.get(user)) is not None:
+        if not self._users:
+            return
+        limit = self._users.get(user)
+        if limit is not None:
             limit.take(0, size, self._clock())
 
     def mark_over_quota(
@@ -170,7 +178,8 @@ class QuotaEnforcer:
         """Mark the operations of a well-formed frame that a prefix's quota rejects, and charge the others."""
         if not self.has_prefix_quotas:
             return payload
-        any_prefix, charges = self._any_prefix, _PrefixCharges(self._prefixes, self._clock())
+        any_prefix = self._any_prefix
+        charges = _PrefixCharges(self._prefixes, self._clock())
         # For each key of an earlier rejected transaction, that transaction's wait.
         blocked_keys: dict[bytes, float] = {}
         rejected = 0
@@ -181,17 +190,19 @@ class QuotaEnforcer:
                 # The transaction was charged before, and its keys stay locked until it is resolved.
                 return kind
             keys = keys_in_body(kind, value) if kind in KINDS_WITH_BODY else [key]
-            if kind >= frames.FIRST_BUSY or not (
-                blocked_keys or any(each.startswith(any_prefix) for each in keys)
-            ):
-                return kind
+            if kind >= frames.FIRST_BUSY:
+                return kind  # The operation is marked already.
+            if not blocked_keys and not any(each.startswith(any_prefix) for each in keys):
+                return kind  # No quota concerns it.
             min_wait = max((blocked_keys.get(each, 0.0) for each in keys), default=0.0)
-            if wait := charges.add(kind, keys, len(key) + len(value), min_wait):
-                rejected += 1
-                if kind in frames.TRANSACTIONS:
-                    blocked_keys.update(dict.fromkeys(keys, wait))
-                return frames.busy_kind(wait)
-            return kind
+            wait = charges.add(kind, keys, len(key) + len(value), min_wait)
+            if not wait:
+                return kind
+            rejected += 1
+            if kind in frames.TRANSACTIONS:
+                # Its keys may have other prefixes too, and no later write to one of them may overtake it.
+                blocked_keys.update(dict.fromkeys(keys, wait))
+            return frames.busy_kind(wait)
 
         marked = overwrite_kinds(payload, marked_kind)
         charges.commit()
@@ -206,12 +217,17 @@ class QuotaEnforcer:
         whole. Returns 0, or if it is rejected, the seconds to wait.
         """
         self._refresh()
-        charges, count = _PrefixCharges(self._prefixes, self._clock()), len(operations)
-        if wait := max((charges.add(kind, keys, size // count) for kind, keys in operations), default=0.0):
+        charges = _PrefixCharges(self._prefixes, self._clock())
+        count = len(operations)
+        # The operations share the request's size equally.
+        waits = [charges.add(kind, keys, size // count) for kind, keys in operations]
+        wait = max(waits, default=0.0)
+        if wait:
             self._record_prefix_rejection(charges, count, user, address, method)
             return wait
         is_renewal = all(kind in RENEWAL_KINDS for kind, _ in operations)
-        if not (wait := self._charge_user(user, address, method, count, size, is_renewal)):
+        wait = self._charge_user(user, address, method, count, size, is_renewal)
+        if not wait:
             charges.commit()
         return wait
 

@@ -23,6 +23,7 @@ class RequestLogins:
 
     def __init__(self, audit: Audit, listener: str) -> None:
         self._audit, self._listener = audit, listener
+        # This is an ordered set of (connection, user, whether it sent a token, failure), the oldest first.
         self._recorded: OrderedDict[tuple[str, str, bool, str], None] = OrderedDict()
 
     def record(self, accounts: Accounts, connection: str, caller: Caller, login: Login | None) -> bool:
@@ -35,7 +36,8 @@ class RequestLogins:
         has_token = login is not None if accounts.enabled else caller.verifier is not None
         if not (has_token or caller.serial):
             return False
-        user, failure = caller.user, ""
+        user = caller.user
+        failure = ""
         if accounts.enabled and user_of(accounts, caller) is None:
             failure = login_advice(caller, Permission.USER, self._listener)
             if login is not None and login.name in accounts.users:  # Any other name may be a misplaced token.

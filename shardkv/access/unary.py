@@ -70,8 +70,10 @@ def permission_for(path: str, request: Any) -> Permission | None:
     if isinstance(request, pb.BatchRequest):
         names = {each.WhichOneof("what") for each in request.operations}
         only_reads = bool(names) and names <= BATCH_READS
-    else:
-        only_reads = request is None or (bool(request.read) and all(map(is_condition, request.write)))
+    elif request is None:
+        only_reads = True
+    else:  # It is a transaction.
+        only_reads = bool(request.read) and all(map(is_condition, request.write))
     return Permission.READ if only_reads else Permission.WRITE
 
 
@@ -84,7 +86,11 @@ def operations_of(request: Any) -> list[tuple[int, bytes, bytes]]:
         case pb.TxnRequest():
             keys = [*request.read, *(each.key for each in (*request.expect, *request.write))]
         case pb.BatchRequest():
-            keys = [getattr(each, name).key for each in request.operations if (name := each.WhichOneof("what"))]
+            keys = []
+            for operation in request.operations:
+                name = operation.WhichOneof("what")
+                if name:
+                    keys.append(getattr(operation, name).key)
         case (
             pb.ScanRequest()
             | pb.CountRequest()
