@@ -27,6 +27,7 @@ from shardkv.wire.security.tls import BadCertificate
 from shardkv.wire.util.files import replace_file
 
 VALIDITY_DAYS = 365
+CLOCK_MARGIN = datetime.timedelta(minutes=5)  # Certificates are backdated, because a clock may be behind.
 AUTHORITY_NAME = "shardkv CA"
 RECORDS = "issued"  # The subdirectory with a copy of each certificate.
 # This subject has no common name, because servers of every release would take that for a user's name.
@@ -70,20 +71,31 @@ class Authority:
         The CA keeps its name and key, so the certificates that it has signed work with the new ca.pem. Raises
         BadCertificate.
         """
-        key, now = self.ensure(), datetime.datetime.now(datetime.UTC)
-        name, everyone = self._name_of(key), x509.load_pem_x509_certificates(self.certificate.read_bytes())
-        own = [each for each in everyone if each.public_key() == key.public_key()]
+        key = self.ensure()
+        name = self._name_of(key)
+        now = datetime.datetime.now(datetime.UTC)
+        # The file may also have other CAs, while the cluster changes from one to another.
+        certificates = x509.load_pem_x509_certificates(self.certificate.read_bytes())
+        own = [each for each in certificates if each.public_key() == key.public_key()]
+        others = [each for each in certificates if each not in own]
         expires = max(each.not_valid_after_utc for each in own)
         if expires > now + datetime.timedelta(days=within_days):
             return False
-        if own[0].issuer != name:
+        is_self_signed = own[0].issuer == name
+        if not is_self_signed:
             if expires > now:
                 return False
             raise BadCertificate(f"the CA in {self.certificate} has expired: let its issuer renew it")
-        begins, ends = now - datetime.timedelta(minutes=5), now + datetime.timedelta(days=days)
-        serial, extensions = x509.random_serial_number(), list(own[0].extensions)
-        builder = x509.CertificateBuilder(name, name, key.public_key(), serial, begins, ends, extensions)
-        kept = [builder.sign(key, hashes.SHA256()), *(each for each in everyone if each not in own)]
+        builder = x509.CertificateBuilder(
+            issuer_name=name,
+            subject_name=name,
+            public_key=key.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=now - CLOCK_MARGIN,
+            not_valid_after=now + datetime.timedelta(days=days),
+            extensions=list(own[0].extensions),
+        )
+        kept = [builder.sign(key, hashes.SHA256()), *others]
         pem = b"".join(each.public_bytes(serialization.Encoding.PEM) for each in kept)
         replace_file(self.certificate, pem, 0o644)
         return True
@@ -156,7 +168,7 @@ def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: An
         .issuer_name(issuer_name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=5))
+        .not_valid_before(now - CLOCK_MARGIN)
         .not_valid_after(now + datetime.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(issuer, critical=False)
@@ -164,11 +176,17 @@ def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: An
 
 
 def _ca_key_usage() -> Any:
-    others = (
-        *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment"),
-        *("key_agreement", "encipher_only", "decipher_only"),
+    return x509.KeyUsage(
+        key_cert_sign=True,
+        crl_sign=True,
+        digital_signature=False,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
     )
-    return x509.KeyUsage(key_cert_sign=True, crl_sign=True, **dict.fromkeys(others, False))
 
 
 def _host(host: str) -> Any:

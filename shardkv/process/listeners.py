@@ -64,13 +64,12 @@ class Listeners:
         try:
             await listener.open(host, port, context)
         except OSError as error:
-            option = (
-                "--listen"
-                if options.listen
-                else "--join (this replica's own)"
-                if options.joins_as
-                else "--peers"
-            )
+            if options.listen:
+                option = "--listen"
+            elif options.joins_as:
+                option = "--join (this replica's own)"
+            else:
+                option = "--peers"
             raise _cannot_listen(address, option, error) from None
         self._stops.append(listener.close)
         log.info("listening on %s%s", address, " with TLS" if options.tls is not None else "")
@@ -164,15 +163,17 @@ class Listeners:
     def missing_protections(self, authorizer: AccessControl) -> list[str]:
         """Which of "TLS" and "access control" are missing although other machines can connect."""
         options = self._options
-        main, page = (
-            bool(at) and not is_loopback(split_address(at)[0])
-            for at in (options.listen or options.address, options.web)
-        )
-        is_open = authorizer.is_open and (main or (page and (options.tls is None or options.web_open)))
-        return [
-            *(["TLS"] if options.tls is None and (main or page) else []),
-            *(["access control"] if is_open else []),
-        ]
+        has_tls = options.tls is not None
+        is_main_exposed = _is_exposed(options.listen or options.address)
+        is_page_exposed = _is_exposed(options.web)
+        # With TLS, the page admits remote browsers without a login only if `--web-open` is set.
+        is_page_open = is_page_exposed and (not has_tls or options.web_open)
+        missing = []
+        if not has_tls and (is_main_exposed or is_page_exposed):
+            missing.append("TLS")
+        if authorizer.is_open and (is_main_exposed or is_page_open):
+            missing.append("access control")
+        return missing
 
     async def warn_if_open(self, replica: Replica, authorizer: AccessControl) -> None:
         """Log one warning if access control is off and other machines can connect, as soon as that is known."""
@@ -193,6 +194,11 @@ class Listeners:
         stops, self._stops = self._stops, []
         for stop in reversed(stops):
             await stop()
+
+
+def _is_exposed(address: str) -> bool:
+    """Whether other machines can connect to a listener at this address. An empty one means no listener."""
+    return bool(address) and not is_loopback(split_address(address)[0])
 
 
 def _cannot_listen(address: str, option: str, error: OSError) -> CannotStart:

@@ -173,7 +173,8 @@ class Cluster:
         If the original still exists, the running processes belong to it, and the copy must not start or stop
         them.
         """
-        now, then = self.directory.resolve(), Path(before)
+        now = self.directory.resolve()
+        then = Path(before)
         if not before or now == then:
             return
 
@@ -404,7 +405,8 @@ class Cluster:
 
 def _unused_addresses(port: int, used: set[str]) -> Iterator[str]:
     """The loopback addresses from `port` upwards that are not in `used`."""
-    return (address for number in itertools.count(port) if (address := f"127.0.0.1:{number}") not in used)
+    addresses = (f"127.0.0.1:{number}" for number in itertools.count(port))
+    return (address for address in addresses if address not in used)
 
 
 def _joined_later(process: Process) -> bool:
@@ -540,9 +542,12 @@ class ServeProcess:
     @property
     def address(self) -> str:
         """The process's address; empty if the command line does not have it."""
-        peers, number = self.option("peers").split(","), self.option("id")
-        named = peers[int(number) - 1].strip() if number.isdecimal() and 0 < int(number) <= len(peers) else ""
-        return self.option("join") or named
+        if self.option("join"):
+            return self.option("join")
+        peers = self.option("peers").split(",")
+        number = self.option("id")
+        is_listed = number.isdecimal() and 0 < int(number) <= len(peers)
+        return peers[int(number) - 1].strip() if is_listed else ""
 
     @property
     def data(self) -> str:
@@ -631,10 +636,12 @@ def redis_proxy_urls(controllers: Iterable[str]) -> list[str]:
         )
         if not set(addresses).isdisjoint(controllers):
             is_secured = each.option("tls-cert") or each.variables.get("SHARDKV_TLS_CERT") or here.tls
-            host, port = each.option("host") or "127.0.0.1", each.option("port") or "6379"
-            found.append(
-                f"{'rediss' if is_secured else 'redis'}://{f'[{host}]' if ':' in host else host}:{port}/0"
-            )
+            scheme = "rediss" if is_secured else "redis"
+            host = each.option("host") or "127.0.0.1"
+            if ":" in host:  # A URL has an IPv6 address in brackets.
+                host = f"[{host}]"
+            port = each.option("port") or "6379"
+            found.append(f"{scheme}://{host}:{port}/0")
     return sorted(found)
 
 

@@ -53,6 +53,7 @@ class PreflightChecks:
         """Check a request. Returns a warning for the caller, which is usually empty. Raises AdminRejection."""
         match request.WhichOneof("op"):
             case "join":
+                # Use at most half of the time for which the caller waits.
                 timeout = request.wait_ms / 2000 if request.wait_ms else STARTING_SECONDS
                 return await self._check_join(request.join.groups, min(timeout, STARTING_SECONDS))
             case "leave" if not request.leave.force:
@@ -100,7 +101,8 @@ class PreflightChecks:
         Otherwise such a shard would move on to a third group, which would try to pull it from the group that is
         down, and clients would be routed to that third group.
         """
-        config, gids = self._config, set(request.leave.gids)
+        config = self._config
+        gids = set(request.leave.gids)
         present = [config.groups[gid] for gid in sorted(gids & config.groups.keys())]
         statuses = await asyncio.gather(*map(self._statuses, present))
         leaders = {group.gid: leader_among(each) for group, each in zip(present, statuses, strict=True)}
@@ -145,10 +147,12 @@ class PreflightChecks:
             for move in planner.leave(config, gids).moves if sizes else ():
                 assert move.target is not None
                 arriving[move.target.gid] += sizes.get(move.shard, 0)
-        targets = sorted(+arriving)
+        arriving = +arriving  # This drops the groups that get no bytes.
+        targets = sorted(arriving)
         replies = await asyncio.gather(*(self._statuses(config.groups[gid], WITHOUT_SIZES) for gid in targets))
         replicas = {gid: list(filter(None, each)) for gid, each in zip(targets, replies, strict=True)}
-        if shortage := describe_shortage(+arriving, replicas):
+        shortage = describe_shortage(arriving, replicas)
+        if shortage:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"the remaining groups cannot hold the data: {shortage}. Add a group, free some space, or move "

@@ -34,7 +34,7 @@ class ProblemExporter:
     def __init__(self, replica: Replica, fetch_overview: Callable[[], Awaitable[Overview]]) -> None:
         self._replica, self._fetch_overview = replica, fetch_overview
         self._is_wanted = asyncio.Event()
-        self._health: dict[str, Any] | None = None
+        self._health: dict[str, Any] | None = None  # The latest diagnosis, or None if that has failed.
         self._term = 0  # The term in which `_health` was requested.
 
     def gather(self) -> Iterable[Metric]:
@@ -49,7 +49,8 @@ class ProblemExporter:
         while True:
             await self._is_wanted.wait()
             self._is_wanted.clear()
-            term, health = raft_stats(self._replica).term, None
+            term = raft_stats(self._replica).term
+            health = None
             try:
                 overview = await self._fetch_overview()
                 health = health_json(overview, problems(overview))

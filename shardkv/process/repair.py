@@ -39,10 +39,10 @@ def has_lost_quorum(cluster: Cluster, replicas: Statuses) -> bool:
     if any(status is None and address not in lost for address, status in replicas.items()):
         return False  # A replica that is still starting may have a different membership.
     statuses = [status for status in replicas.values() if status]
-    voters = [status.members.voters.values() for status in statuses if not status.is_leader]
-    return len(voters) == len(statuses) > 0 and all(
-        2 * len(lost.intersection(addresses)) >= len(addresses) for addresses in voters
-    )
+    if not statuses or any(status.is_leader for status in statuses):
+        return False
+    memberships = [status.members.voters.values() for status in statuses]
+    return all(2 * len(lost.intersection(voters)) >= len(voters) for voters in memberships)
 
 
 def repair_advice(cluster: Cluster, lost: Sequence[Process]) -> Iterator[str]:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from dataclasses import dataclass
 from functools import partial
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
@@ -34,9 +35,12 @@ def check_admin_remains(accounts: Accounts, request: Revoke, caller: str) -> Non
     admins = {user.name for user in accounts.users.values() if user.role is Role.ADMIN}
     new = [each for each in request.certificates if each.id not in accounts.revoked]
     revokes_caller = any(each.id == request.caller for each in new)
-    # An admin with a token may have connected with a certificate that names somebody else.
-    affected = {each.user for each in new} | ({caller} if revokes_caller else set())
-    certified = set(request.certified) | (set() if revokes_caller else {caller})
+    affected = {each.user for each in new}
+    certified = set(request.certified)
+    if revokes_caller:
+        affected.add(caller)  # An admin with a token may have connected with somebody else's certificate.
+    else:
+        certified.add(caller)
     if admins & affected and not admins & certified:
         reason = (
             f"no admin would have a certificate left, as far as is known ({', '.join(sorted(admins))}), and a "
@@ -57,51 +61,84 @@ async def check_revocation(
     if a replica uses one of the `revoked` certificates, or if a process does not reply. `allows_silent` waives
     only the last of these.
     """
-    machine = server.machine
-    controllers = set(all_addresses(server.replica))
-    nodes = [each for each in server.nodes.node_list().nodes if each.node.state != Node.REMOVED]
-    supervisors = {each.node.address for each in nodes}
-    assigned = [replica for each in nodes for replica in each.replicas if replica.state in RUNNING]
-    # Departed groups, new replicas and dead nodes may be gone for good, so they count only if they reply.
-    needed = controllers | {address for group in machine.config.groups.values() for address in group.addresses}
-    needed |= {each.node.address for each in nodes if each.node.state != Node.DEAD}
-    others = {address for group in machine.known_groups.values() for address in group.addresses}
-    others |= supervisors | {replica.address for replica in assigned}
-    statuses: dict[str, ReplicaStatus | None] = {}
-    rejections: dict[str, Rejection] = {}
+    processes = _list_processes(server)
     needs_replies = not (force or allows_silent)
     # A process that is merely late must not cause a rejection.
     timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
-    fetch = partial(fetch_status, dialer, timeout=timeout)
-
-    async def poll(address: str) -> None:
-        kind = "ctl" if address in controllers else "node" if address in supervisors else "kv"
-        payload = WITHOUT_SIZES if kind == "kv" else b""
-        statuses[address] = await fetch(address, f"{kind}.status", payload=payload, rejections=rejections)
-        if kind == "node" and address in rejections:  # A supervisor of release 0.7 can only redirect.
-            redirects: dict[str, str] = {}
-            await fetch(address, "ctl.status", redirects=redirects)
-            statuses[address] = ReplicaStatus() if redirects else None
-
-    await asyncio.gather(*map(poll, needed | others))
-    members = {address for each in statuses.values() if each for _, address in each.members.everyone()}
-    await asyncio.gather(*map(poll, members - {"", *statuses}))  # The map lacks the learners.
-    replies = {address: status for address, status in sorted(statuses.items()) if status}
+    replies = await _poll(processes, dialer, timeout)
     for address, status in replies.items():
         if status.revoked_certificates is None:
             reason = f"{address} runs a version that does not check revocations: {UPGRADE_FIRST}"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
     if force:
         return
-    remedy = "decommission its node with --wait, which needs three other nodes" if nodes else "replace it"
+    remedy = (
+        "decommission its node with --wait, which needs three other nodes"
+        if processes.supervisors
+        else "replace it"
+    )
     for address, status in replies.items():
-        if address not in supervisors and bytes.fromhex(status.certificates.id) in revoked:
+        if address not in processes.supervisors and bytes.fromhex(status.certificates.id) in revoked:
             reason = f"the replica at {address} would be locked out: give it a new certificate, or {remedy}"
             raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
-    silent = needed - replies.keys()
+    silent = processes.needed - replies.keys()
     if silent and needs_replies:
         reason = (
             f"{min(silent)} does not reply, so it may be too old or use the certificate: "
             "start it, unless you want to lock it out"
         )
         raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Processes:
+    """The addresses of the processes that the controllers know of."""
+
+    controllers: set[str]
+    supervisors: set[str]  # Only a cluster of nodes has any.
+    needed: set[str]  # These must reply.
+    # Departed groups, new replicas and dead nodes may be gone for good, so they count only if they reply.
+    others: set[str]
+
+
+def _list_processes(server: ControllerServer) -> _Processes:
+    machine = server.machine
+    controllers = set(all_addresses(server.replica))
+    nodes = [each for each in server.nodes.node_list().nodes if each.node.state != Node.REMOVED]
+    supervisors = {each.node.address for each in nodes}
+    live_supervisors = {each.node.address for each in nodes if each.node.state != Node.DEAD}
+    in_map = {address for group in machine.config.groups.values() for address in group.addresses}
+    ever_joined = {address for group in machine.known_groups.values() for address in group.addresses}
+    assigned = {replica.address for each in nodes for replica in each.replicas if replica.state in RUNNING}
+    return _Processes(
+        controllers,
+        supervisors,
+        needed=controllers | in_map | live_supervisors,
+        others=ever_joined | supervisors | assigned,
+    )
+
+
+async def _poll(processes: _Processes, dialer: Dialer, timeout: float) -> dict[str, ReplicaStatus]:
+    """The statuses of the processes that reply, in the order of their addresses."""
+    statuses: dict[str, ReplicaStatus | None] = {}
+    rejections: dict[str, Rejection] = {}
+    fetch = partial(fetch_status, dialer, timeout=timeout)
+
+    async def poll_one(address: str) -> None:
+        if address in processes.controllers:
+            statuses[address] = await fetch(address, "ctl.status", rejections=rejections)
+        elif address in processes.supervisors:
+            statuses[address] = await fetch(address, "node.status", rejections=rejections)
+            if address in rejections:
+                # A supervisor of release 0.7 can only redirect. An empty status marks it as too old.
+                redirects: dict[str, str] = {}
+                await fetch(address, "ctl.status", redirects=redirects)
+                statuses[address] = ReplicaStatus() if redirects else None
+        else:
+            statuses[address] = await fetch(address, "kv.status", payload=WITHOUT_SIZES, rejections=rejections)
+
+    await asyncio.gather(*map(poll_one, processes.needed | processes.others))
+    # The map lacks the learners, so a second round polls the members that the replies have named.
+    members = {address for each in statuses.values() if each for _, address in each.members.everyone()}
+    await asyncio.gather(*map(poll_one, members - {"", *statuses}))
+    return {address: status for address, status in sorted(statuses.items()) if status}

@@ -59,13 +59,16 @@ async def _all_process_addresses(server: ControllerServer, dialer: Dialer) -> se
     departed = [
         group.addresses for gid, group in machine.known_groups.items() if gid not in machine.config.groups
     ]
-    for addresses, is_needed in [(each, True) for each in present] + [(each, False) for each in departed]:
+    groups = [(addresses, True) for addresses in present]
+    groups += [(addresses, False) for addresses in departed]
+    for addresses, is_needed in groups:
         rejections: dict[str, Rejection] = {}
         statuses = await asyncio.gather(
             *(_status_with_retries(dialer, address, is_needed, rejections) for address in addresses)
         )
         for address, status in zip(addresses, statuses, strict=True):
             if status is not None:
+                # The map lacks the learners, which need the secret too.
                 found |= {address, *(member for _, member in status.members.everyone() if member)}
             elif is_needed and address in rejections:
                 raise RotationFailed(f"{address} rejects the login ({rejections[address]}). {LOGIN_ADVICE}")

@@ -32,7 +32,8 @@ class Watchdog:
 
     def __init__(self, directory: Path, is_temporary: bool) -> None:
         """Start the watchdog. It also deletes a temporary directory. Raises OSError, CalledProcessError."""
-        self.directory, self._owner = directory.resolve(), os.getpid()
+        self.directory = directory.resolve()
+        self._owner = os.getpid()  # It is 0 once the watchdog is dismissed.
         # Unlike a file object, a descriptor stays open if this object is garbage collected.
         self._descriptor, path = tempfile.mkstemp(prefix="shardkv-")
         try:
@@ -69,7 +70,8 @@ class Watchdog:
         """Let the watchdog exit, and leave the cluster alone. Only the owner's first call has an effect."""
         if os.getpid() == self._owner:
             self._owner = 0
-            os.ftruncate(self._descriptor, 1)  # Unlike a write, this works on a full disk.
+            # A file that is not empty means dismissal. Unlike a write, this works on a full disk.
+            os.ftruncate(self._descriptor, 1)
             os.close(self._descriptor)
 
 
@@ -96,13 +98,14 @@ def _find_pids(directory: Path) -> set[int]:
         pids |= {process.pid for process in Cluster.load(directory).processes if process.running}
     for argument in (MODULE, "serve", "up"):
         for process in (ServeProcess(*found) for found in find_processes(argument, None)):
-            data = Path(process.data)
             is_shardkv = any(Path(each).name in (MODULE, "shardkv") for each in process.arguments)
-            if is_shardkv and (
-                process.variables.get(MARKER) == str(directory)
-                or directory in (data, data.parent)
-                or Path(process.directory, process.option("secret-file")).resolve() == directory / SECRET
-            ):
+            if not is_shardkv:
+                continue
+            data = Path(process.data)
+            has_marker = process.variables.get(MARKER) == str(directory)
+            has_data_there = directory in (data, data.parent)
+            secret_file = Path(process.directory, process.option("secret-file"))
+            if has_marker or has_data_there or secret_file.resolve() == directory / SECRET:
                 pids.add(process.pid)
     return pids - {os.getpid()}
 
@@ -111,7 +114,7 @@ def _watch(directory: Path, is_temporary: bool) -> None:
     # Leave the owner's process tree, because a test runner may kill that tree or wait for all its children.
     if os.fork():
         os._exit(0)
-    os.lockf(sys.stdin.fileno(), os.F_LOCK, 0)
+    os.lockf(sys.stdin.fileno(), os.F_LOCK, 0)  # This blocks until the owner has ended, or closed the file.
     if os.fstat(sys.stdin.fileno()).st_size:
         return  # The owner has dismissed the watchdog.
     _kill_cluster(directory)
