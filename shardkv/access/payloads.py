@@ -97,7 +97,7 @@ def restrict_reservation(user: User, payload: bytes) -> bytes:
     covers = [(start, end, tag) for start, end, tag in body.ranges if tag]
     if not covers:
         return payload
-    ranges = [(start, end, tag) for start, end, tag in body.ranges if not tag]
+    ranges: list[tuple[bytes, bytes, bytes]] = [(start, end, tag) for start, end, tag in body.ranges if not tag]
     for prefix in _outermost(user.prefixes):
         above_prefix = prefix_end(prefix)
         for start, end, tag in covers:
