@@ -22,13 +22,9 @@ from shardkv.shardctrler.client import (
 )
 from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logger_with_aliases(
-    __name__,
-    "shardkv.server.access.accounts",
-    "shardkv.server.access",
-    "shardkv.server.accounts_copy",
-    "shardkv.access",
-)
+_FORMER_LOGGERS = ("shardkv.server.access", "shardkv.server.accounts_copy", "shardkv.access")
+# Log lines keep their released name, which operators' searches and filters use.
+log = logger_with_aliases("shardkv.server.access.accounts", *_FORMER_LOGGERS)
 
 # The duration of one long poll for changed users.
 POLL_SECONDS = 20.0

@@ -60,7 +60,8 @@ from shardkv.wire.security.auth import Origin
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logger_with_aliases(__name__, "shardkv.server.access.audit", "shardkv.server.audit")
+# Log lines keep their released name, which operators' searches and filters use.
+log = logger_with_aliases("shardkv.server.access.audit", "shardkv.server.audit")
 
 AUDIT_FILE = "audit.log"
 MAX_FILE_BYTES = 8 << 20

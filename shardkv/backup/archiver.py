@@ -12,6 +12,7 @@ Matching Property, section 5.3).
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
 from contextlib import asynccontextmanager, suppress
@@ -42,10 +43,10 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logger_with_aliases(__name__, "shardkv.backup.archive")
+# Log lines keep their released name, which operators' searches and filters use.
+log = logging.getLogger("shardkv.backup.archive")
 
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0

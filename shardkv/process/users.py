@@ -37,7 +37,8 @@ from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.loggers import logger_with_aliases
 
-log = logger_with_aliases(__name__, "shardkv.process.listeners", "shardkv.process.callers", "shardkv.process")
+# Log lines keep their released name, which operators' searches and filters use.
+log = logger_with_aliases("shardkv.process.listeners", "shardkv.process.callers", "shardkv.process")
 
 # If the controllers do not reply within this time, a group serves clients without their confirmation.
 CONFIRM_SECONDS = 2.0

@@ -99,7 +99,16 @@ def test_every_logger_of_every_release_gets_records(monkeypatch):
         log.critical("a record")
     lost = sorted(name for name in released if not senders[name])
     assert not lost, "pass these names to `logger_with_aliases` in the modules that have their code now"
-    assert senders["shardkv.server.audit"] == senders["shardkv.server.access.audit"] == ["shardkv.access.audit"]
+    assert senders["shardkv.server.audit"] == ["shardkv.server.access.audit"]
+
+
+@pytest.mark.processes
+def test_records_keep_the_names_of_the_last_release():
+    """Operators search their logs for these names, so an alias is not enough."""
+    *_, last_release = COMMITS.values()
+    released = {name for _, name in modules_with_loggers(last_release)}
+    present = {name for _, name in modules_with_loggers()}
+    assert released - present == set()
 
 
 def with_calls(name, propagate):

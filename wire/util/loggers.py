@@ -1,8 +1,9 @@
 """Loggers with aliases, which keep the logging configurations of earlier releases working.
 
-A logger is named after its module, so moving code renames it. Such a module lists its former names:
+A logger is named after its module, and keeps that name if its code moves. But earlier releases have renamed
+some loggers. The module of such a logger lists its former names:
 
-    log = logger_with_aliases(__name__, "shardkv.server.audit")
+    log = logger_with_aliases(__name__, "shardkv.wire.dialer")
 
 A record has the present name, and is handled as if all the names belonged to one logger. It passes the filters
 of each name, and goes once to each handler of those loggers and their ancestors. The most specific level
