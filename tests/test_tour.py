@@ -116,6 +116,12 @@ class Counter:
         first = 1
         second = 2
         return first + second
+
+
+NAMES = [
+    "a",
+    "b",
+]
 """
 
 
@@ -146,6 +152,7 @@ def test_an_excerpt_is_the_definition_with_its_comment_and_decorators(fill) -> N
 def test_an_excerpt_may_be_a_part_of_a_definition(fill) -> None:
     assert fill('code.py::Counter from "first" to "second"')[1:] == ["first = 1", "second = 2"]
     assert fill('code.py::Counter.next from "return"')[1:] == ["return first + second"]
+    assert fill('code.py::NAMES to "b"')[-2:] == ['    "b",', "]"]
     assert fill('code.py to "LIMIT"') == ["# code.py", "# The limit has a reason.", "LIMIT = 3"]
 
 
