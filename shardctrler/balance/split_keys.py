@@ -1,5 +1,9 @@
 """Load-based splitting: what a shard's sampled keys say about where a split divides its load. Pure.
 
+A shard is a range of keys, and a split at a *split key* makes that key the start of a new shard. A *window* is
+the period that one load report of the shard's group covers. Here the word also means the keys that were sampled
+in that period, with repetitions. The thresholds are in `options.py`.
+
 Every sample stands for the same amount of work (`shardkv/state/shard_load.py`). The functions take one list of
 keys per window, newest first.
 
@@ -97,6 +101,9 @@ def _scan_bounds(shard: Shard, keys: Sequence[bytes]) -> set[bytes]:
     """The sorted samples that look like the bounds of scans: the shard's start, and the ends of prefixes.
 
     A report does not say which samples are from scans. A wrong guess only rules out the gap next to that key.
+
+    For example, "user/" counts if the next sample is "user/17", and "user0" counts if the previous one is. That
+    is because "0" follows "/", so "user0" is the first key after the prefix "user/".
     """
     bounds = {shard.start}
     for low, high in pairwise(keys):
@@ -169,6 +176,7 @@ def _will_be_left_behind(windows: Samples, split_key: bytes) -> bool:
 
 
 def _edges(window: Sequence[bytes]) -> tuple[bytes, bytes]:
+    """The low and the high edge of a sorted window. With 50 samples, the fifth from each end."""
     share = _min_side(window)
     return window[share - 1], window[-share]
 
@@ -178,6 +186,10 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
 
     The keys are read as numbers. Their digits are the bytes that the samples have in the positions that matter,
     so that distances are right for decimal and hexadecimal keys alike.
+
+    For example, an edge has moved from "job/120" to "job/180" in three windows, which count as 2 s. The target
+    "job/5" reads as 500. So the edge has moved by 60 and has 320 to go, which takes about 11 s. That is far
+    less than `merge_warmup_ms`, for which a shard must be observed before it can be merged.
     """
     first = len(_common_prefix(old, new, target))
     # The digit after the first one that has changed runs through all its values.

@@ -1,4 +1,13 @@
-"""Sets the retention rule, and describes the groups' change logs for operators."""
+"""Sets the retention rule, and describes the groups' change logs for operators.
+
+A group's *change log* keeps past writes, for `shardkv history` and for watches that resume late
+(`state/change_log.py`). The cluster's one *rule* says for which key prefixes, for how long, and up to which
+size. A rule without prefixes turns the logs off. The rule is part of the shard map, so a group follows it once
+its `config_num` has reached the number of that map.
+
+A group's *level* is its feature level, like etcd's cluster version (`wire/kv/features.py`). A change log needs
+level 6, `Feature.VERSIONS`, from which keys have versions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""Finds the certificates to revoke, in files and in the directory of a CA, and sends revocations."""
+"""Finds the certificates to revoke, in files and in the directory of a CA, and sends revocations.
+
+The controllers keep the list of revoked certificates (`shardctrler/access/accounts.py`). An operator gives a
+certificate's file, or the name of a node or a user. A name is looked up in the CA's directory, where the
+*records* are copies of the certificates that it has issued. The steps are:
+
+    read_given, read_directory  read the certificates
+    choose                      selects by name, and skips those of CAs that are not trusted (`issuers.py`)
+    request_for                 leaves out those that are already revoked
+    send_revocations            sends the request
+
+A certificate's *holder* is its subject with its alternative names. `keep_newest` spares the newest certificate
+of each named holder, as after a renewal. `certified` in a request lists the users who keep a valid certificate.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +48,7 @@ from shardkv.wire.util.text import plural
 class Issued:
     """A certificate of a user or a server."""
 
-    revocation: pb.Revocation
+    revocation: pb.Revocation  # The entry that would revoke it. It need not be revoked.
     holder: tuple[object, ...]  # A renewal has the same value.
     created: tuple[datetime, int]  # The file's time orders the certificates of one second.
     can_connect: bool  # Whether its dates and usages allow a client to connect now.

@@ -1,5 +1,9 @@
 """Retention holds: the schedule keeps the last intact backup before each incident (`incidents.py`) for a week.
 
+An *incident* is a recovery or the loss of a group, in which writes may have been lost. A *held* backup is
+exempt from the pruning of `schedule.py`. Each incident has one *record* in the backup store,
+holds/INCIDENT.json. Its hold has ended once `seconds_left` is 0.
+
 The archive is pruned only up to the oldest backup, so a held backup keeps its archive too.
 
 The week is counted by the monotonic clocks of the running schedules, which save their count in the store. So

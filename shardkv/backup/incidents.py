@@ -4,6 +4,15 @@ They are derived from lasting evidence, so it does not matter whether an archive
 
 - A recovery skips `SKIPPED_TERMS` terms. So a group's term, in a backup or the archive, counts its recoveries.
 - `admin leave --data-is-lost` flags the group's join, and `admin rebuild-map` forgets a group that is gone.
+
+`shardkv recover` restarts a group that has lost its majority from a surviving replica. `SKIPPED_TERMS` is
+2**20, so a group at term 2**21 + 7 has been recovered twice.
+
+A *join* is the controllers' record that a group has entered the shard map (`Claim`). Its `joined` and a
+backup's `config_num` are both numbers of that map's versions. Each recovery may fork a group's archived log
+into a new *series*, and `first_series` identifies the group across them (`archive.py`).
+
+`holds.py` keeps the last intact backup before each incident.
 """
 
 from __future__ import annotations
@@ -49,7 +58,7 @@ async def find_incidents(
     incidents = []
     archived_groups = {series.first_series for series in archived_terms}
     for group in sorted({*backed_up, *joins_of, *archived_groups}):
-        with_group = backed_up.get(group, [])
+        with_group = backed_up.get(group, [])  # These backups contain the group.
         own_joins = joins_of.get(group, [])
         # A backup from before the group joined restores its keys too, together with the archive.
         if with_group:
@@ -61,6 +70,7 @@ async def find_incidents(
             before_join = await _before_end_of_archive(store, backups, group)
         own_terms = [term for series, term in archived_terms.items() if series.first_series == group]
         incidents += _recoveries(group, before_join, with_group, own_terms)
+        # The group is lost if the controllers have forgotten it, or an admin has declared its data lost.
         if not own_joins or any(join.lost for join in own_joins):
             incidents.append(_loss(group, before_join, with_group, is_certain=bool(own_joins)))
     return [incident for incident in incidents if incident.earlier]

@@ -1,5 +1,8 @@
 """An archiver's retention leases, with which the replicas keep the entries that it has not stored yet.
 
+The archiver copies each group's Raft log to the backup store, in repeated *rounds* (`archiver.py`). A lease
+names the last entry that it has stored, so that log compaction spares the later ones.
+
 The leases are renewed independently of the rounds. So they last through a long interval or a slow store, and
 reach a new group before the next round does. Every replica gets one, because any may be the next leader, which
 slows migrations for the archiver, or the only one left with the entries (`server/log_readers.py`).

@@ -1,4 +1,14 @@
-"""Chooses the restore point for `restore` and `put-back`: a cluster, one of its backups, and a time."""
+"""Chooses the restore point for `restore` and `put-back`: a cluster, one of its backups, and a time.
+
+A store may have the backups of several clusters, and a *label* selects one (`clusters.py`). A backup, which its
+*manifest* describes, shows one time. The *archive* has each group's Raft log, and replaying it reaches later
+times (`archive.py`). `recovery_window.py` computes how far.
+
+    `at`       backup                             time
+    None       the newest                         that of the backup
+    a number   the newest that is not after `at`  `at`; this module does not check that the archive reaches it
+    "latest"   the one that reaches furthest      the end of its recovery window
+"""
 
 from __future__ import annotations
 
@@ -110,6 +120,8 @@ async def _latest_point(
     latest = max(points, key=lambda point: (point.time_ms, point.manifest.time_ms))
     for error in windows.damaged:
         warn(str(error))
+    # Each group's watermark says up to which time its log is archived, even beyond a gap. So if all of them are
+    # later than the restorable time, a gap has ended the window.
     ends = await windows.watermark_times_ms(latest.manifest)
     has_gap = min(ends, default=0) > latest.time_ms
     has_lagging_group = max(ends, default=0) > latest.time_ms + MAX_ROUND_MS

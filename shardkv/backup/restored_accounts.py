@@ -3,6 +3,21 @@
 The versions of the accounts come from the archiver's records and from the cluster's backups. The last version
 from before the restored time is the base. Each later version can only restrict it. So a user keeps only the
 permissions that it has had without interruption, and a name that was removed and added again stays removed.
+
+*Accounts* are the users, their quotas, and the revoked certificates. `account_records.py` stores their
+versions, and orders them by *position*. A user has a role, key prefixes, and perhaps a *verifier*, which is
+what servers keep in place of its token. For a restore to 12:00:
+
+    at 12:00          later versions             restored
+    read-write        read-only, then admin      read-only
+    prefix a/         prefixes a/x/ and b/       prefix a/x/
+    any user          removed, then added again  no user
+    no user           added                      no user; `skipped_grants` reports it
+    token 1           token 2                    token 2, because token 1 was withdrawn
+    no token          token 1                    no token
+    any certificate   revoked                    revoked
+
+Quotas are those of the base. Access control is enabled if it is in the base or in the newest version.
 """
 
 from __future__ import annotations

@@ -1,5 +1,16 @@
 """Scheduled backups with retention by count.
 
+The *store* is where backups are kept (`store.py`). A backup is a *manifest* that lists *chunks* of data, which
+several backups may share (`manifest.py`). So pruning has two steps: it deletes the manifests of the *surplus*
+backups, and then collects the *garbage*, the chunks that no manifest lists. Each running backup has a *flag* in
+the store, which postpones that collection (`gc_lock.py`).
+
+The *archiver* copies the groups' Raft logs to the same store, so that times after a backup can be restored
+(`archiver.py`). A *break* is a gap or a fork in such a log. The archive then no longer *continues* the earlier
+backups, so a new one is due at once.
+
+`cli/commands/archive.py` creates the schedule, whose `run_once` and `wait` are called in turn.
+
 The schedule keeps its state in the store, so a restart or a second copy reaches the same
 decisions. These rules keep a restorable backup:
 
@@ -206,6 +217,7 @@ class Schedule:
             return not [key async for key in clerk.scan(limit=1, keys_only=True)]
 
     async def _verify(self, manifest: Manifest) -> None:
+        """Read the whole backup back. If it is corrupt, remember that, and raise Damaged."""
         try:
             async with catalog.reading(self.store, manifest):
                 await catalog.verify(self.store, manifest)
@@ -226,7 +238,11 @@ class Schedule:
         return True
 
     async def _find_surplus(self, current: Manifest) -> list[Manifest]:
-        """Update the holds, and return the other backups before the last `keep` complete ones, oldest first."""
+        """Update the holds, and return the other backups before the last `keep` complete ones, oldest first.
+
+        For example, with backups A to E, of which E is current and B is held, `keep` = 2 gives A and C. If D
+        lacks a chunk, it stays without counting, so C stays too.
+        """
         backups = sorted(self._own, key=_position)
         # The joins are read after `current` was made, so they show every loss that precedes it.
         joins = await self.controller.joins(QUERY_TIMEOUT_SECONDS)

@@ -1,4 +1,18 @@
-"""Celery's result backend: a result is a key with a TTL, and a caller that waits for it watches that key."""
+"""Celery's result backend: a result is a key with a TTL, and a caller that waits for it watches that key.
+
+Celery's `KeyValueStoreBackend` builds most operations on `get`, `mget`, `set` and `delete`. They use the
+*clerk*, which is shardkv's client, and the keys that `store.py` lists. A task's *meta* is Celery's record of
+its state and result. `waiting.py` waits for results, and `outages.py` says which calls are repeated during an
+outage.
+
+A *chord* is a group of tasks, its *header*, followed by a *callback* that gets all their results. `chords.py`
+stores its state. Celery drives it with these calls:
+
+    apply_chord           the sender begins the chord
+    set_chord_size        the sender says how many members the header has
+    add_to_chord          a running member adds another one
+    on_chord_part_return  a worker has finished a member; whoever finds the chord complete sends the callback
+"""
 
 from __future__ import annotations
 
@@ -97,6 +111,7 @@ class Backend(KeyValueStoreBackend):
 
     def _write_unless_successful(self, key: bytes, value: bytes | str) -> None:
         """Write a task's state. As in Celery's other backends, a second run does not replace a success."""
+        # `cas` writes only if the key's value is still `stored`. None means that the key is absent.
         stored = None
         while not self._clerk.cas(key, stored, value, ttl=self.expires or None):
             stored = self._clerk.get(key)
@@ -191,6 +206,7 @@ class Backend(KeyValueStoreBackend):
             outlast_outage(chord.finish, self.max_retries)
 
     def _record_member(self, chord: Chord, request: Any, state: str, result: Any) -> bool:
+        """Record the outcome of one member, and return whether the chord is complete."""
         outcome = self.encode([request.id, state, self.encode_result(result, state)])
         record = partial(chord.record, str(request.id), request.group_index, outcome)
         return outlast_outage(record, self.max_retries)

@@ -2,6 +2,15 @@
 
 This carries remote control commands, their replies, events, and tasks for a fanout exchange. As on Redis, a
 broadcast reaches only those who are subscribed when it is sent.
+
+A *folder* is the key prefix that the subscribers watch. `channel.py` chooses it. Their watch yields:
+
+    Change  a key was written, or deleted, or is part of a *listing* of the keys that exist
+    Reset   the watch may have missed changes in a range, and lists that range again
+    Synced  the listing is complete; every watch begins with a listing
+
+So a watch can show one broadcast several times, and `SeenKeys` filters the repetitions. Each subscription has a
+thread that reads the watch. The connection's thread runs the callbacks, which it takes from `inbox.py`.
 """
 
 from __future__ import annotations
@@ -60,7 +69,7 @@ class BackgroundPublisher:
                         log.error("an event or a reply to a command is dropped: %s", error)
         except ShardKVError as error:
             log.warning("events or replies to commands are dropped: %s", error)
-        return []
+        return []  # The outbox would send the returned items again.
 
 
 class SeenKeys:
@@ -116,6 +125,7 @@ class Subscription:
         self._watch.close()
 
     def _skip_listing(self) -> None:
+        """Mark the broadcasts that already exist as seen, so that they are never delivered."""
         while True:
             event = self._watch.next(self._timeout)
             self._seen.is_new(event)
@@ -139,6 +149,7 @@ class Subscription:
         self._watch.close()  # `stop` may have closed its predecessor.
 
     def _offer(self, payload: bytes) -> None:
+        """Put the broadcast into the inbox. While that is full, wait until the subscription stops."""
         envelope = messages.decode(payload)
         if envelope is None:
             log.error("a key in %r is not a Celery message, and is ignored: %r", self._folder, payload[:200])

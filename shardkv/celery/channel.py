@@ -1,6 +1,20 @@
 """kombu's channel: it maps the operations of AMQP to task queues and broadcasts.
 
 An exchange's name and type decide which of the two carries its messages (`ExchangeRole`).
+
+kombu is Celery's messaging library. A producer publishes a message to an *exchange*, and *bindings* say which
+queues get it (`routes.py`). A task queue stores a message until one consumer acknowledges it (`queues.py`). A
+*broadcast* goes to all current subscribers, and needs no acknowledgement (`broadcasts.py`).
+
+    role      exchange                         carries                    `basic_publish`
+    EVENTS    the option `event_exchange`      monitoring events          sends in the background
+    REPLIES   reply.NAMESPACE.pidbox           replies to commands        sends in the background
+    COMMANDS  NAMESPACE.pidbox, a fanout       commands such as `revoke`  waits for the cluster
+    FANOUT    any other fanout                 tasks for every worker     waits for the cluster
+    QUEUES    all others, and the default one  tasks for one worker       waits for the cluster
+
+`store.py` lists the keys. A *folder* is a key prefix that ends with "/". `outlast_outage_in_task` repeats a
+call during an outage of the cluster, but only inside a running task (`outages.py`).
 """
 
 from __future__ import annotations
@@ -40,6 +54,12 @@ class ExchangeRole(Enum):
 
 
 class Channel(virtual.Channel):
+    """One channel of a connection (`transport.py`).
+
+    The inherited `self.state` has the exchanges and bindings that were declared in this process, in memory.
+    `self._routes` has those that are stored in the cluster, for all producers.
+    """
+
     supports_fanout = True  # The base class then passes each new binding to `_queue_bind`.
     from_transport_options = ()
 
@@ -66,6 +86,7 @@ class Channel(virtual.Channel):
         super().close()
 
     def _is_inherited(self) -> bool:
+        """Whether this process is a forked child of the one that opened the channel."""
         return self._pid != os.getpid()
 
     # ---- Exchanges and bindings
@@ -160,6 +181,7 @@ class Channel(virtual.Channel):
         outlast_outage_in_task(partial(self._tasks.put, queue, message))
 
     def _broadcast(self, folder: str, message: Envelope, command: dict[str, Any]) -> None:
+        """Write the broadcast. A command that revokes tasks also stores that (`revocations.py`)."""
         try:
             with self._store.clerk.batch() as batch:
                 self._revocations.add(command, batch)
@@ -198,6 +220,7 @@ class Channel(virtual.Channel):
     def _subscribe(
         self, queue: str, exchange: str, routing_keys: list[str], deliver: Callable[[Envelope], None]
     ) -> Callable[[], None]:
+        """Deliver the exchange's broadcasts that match `routing_keys`. Return a function that stops."""
         kind = self.typeof(exchange)
         table = [kind.prepare_bind(queue, exchange, routing_key, None) for routing_key in routing_keys]
 

@@ -1,5 +1,8 @@
 """The state of a chord: a barrier that counts each member once, however often that member is delivered.
 
+In Celery, a *chord* is a group of tasks (the *header*, which consists of *members*) and a *callback* that runs
+once all of them have finished. `backend.py` makes the calls, and sends the callback.
+
 These keys lie below chords/GROUP/:
 
     size                the number of members, which Celery sets before it sends the last one
@@ -10,7 +13,8 @@ These keys lie below chords/GROUP/:
     done                the callback has been sent or has failed; all other keys are then deleted
 
 A record and its change of `count` are one transaction, which requires that the record is new. So each call here
-is safe to repeat. The chord is complete when `count` equals `size`.
+is safe to repeat. The chord is complete when `count` equals `size`. For example, with a size of 2 and one
+added member, `count` starts at -1, so it takes three outcomes.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class Chord:
         # Adding 0 reads the size in the same transaction. It gives 0 while the size is unknown.
         atomic.add(size_key, 0, ttl=self._ttl)
         results = atomic.execute()
-        if results is not None:
+        if results is not None:  # None means that an `expect_absent` has failed, so nothing was written.
             _, count, size = results
         else:
             # A repeated member checks again, because its first run may have died before it sent the callback.

@@ -2,6 +2,18 @@
 
 A delivery holds the job's claim, which the clerk renews. An acknowledgement finishes the job, and a rejection
 with `requeue` retries it. Each consumer has a thread that claims jobs. An outbox sends the outcomes.
+
+A *job* is an item of shardkv's own work queue (`client/queues/`). A *claim* reserves it for one worker. If that
+worker dies, the claim expires, and the job is delivered again. Each delivery is an *attempt*. A job that has
+used up its attempts is *buried* (`burials.py`). An *envelope* is kombu's form of a message.
+
+A message passes through three threads:
+
+    the consumer's    `_fetch` takes slots of the prefetch limit (`prefetch.py`), claims at most one job for
+                      each, and puts the deliveries into the inbox (`inbox.py`).
+    the connection's  `_deliver` passes the message to Celery. Later, `settle` frees its slot, and puts its
+                      outcome into the outbox (`outbox.py`).
+    the outbox's      `_send_settlements` reports the outcomes to the cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +44,7 @@ log = logging.getLogger(__name__)
 
 
 class Outcome(Enum):
-    FINISH = auto()
+    FINISH = auto()  # The job is deleted.
     RETRY = auto()  # The job returns to its queue, and the attempt counts.
     RELEASE = auto()  # The job returns to its queue, and the attempt does not count.
 
@@ -48,6 +60,8 @@ class Settlement:
 
 @dataclass(frozen=True, slots=True)
 class Consumer:
+    """One call of `consume`. With `no_ack`, a job is finished as soon as it is delivered."""
+
     queue: Queue[bytes]
     callback: Callable[[Envelope], None]
     no_ack: bool
@@ -68,6 +82,7 @@ class TaskQueues:
 
     def queue(self, name: str) -> Queue[bytes]:
         if name not in self._queues:
+            # If two threads get here, both use the queue that was stored first.
             self._queues.setdefault(name, self._store.queue(name, self._options))
         return self._queues[name]
 
@@ -152,7 +167,7 @@ class TaskQueues:
         return bool(jobs)
 
     def _hold(self, queue: Queue[bytes], job: Job[bytes]) -> Envelope | None:
-        """Give the job a delivery tag, and return its envelope. Delete a job that has none."""
+        """Give the job a delivery tag, and return its envelope. Delete a job that is not a message."""
         tag = uuid()
         self._held[tag] = queue, job
         envelope = messages.decode(job.payload)

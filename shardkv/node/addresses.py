@@ -1,5 +1,8 @@
 """Judges a node's --address and --listen by what they resolve to, and notices when that changes.
 
+A *node* supervises the replicas of one machine. It *advertises* the host of --address to the others. It listens
+on --listen, or without that on the same host. --join names nodes of the cluster that it is to join.
+
 A name tells nothing by itself: Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
 """
 
@@ -38,6 +41,7 @@ def bind(ip: str, port: int) -> None:
 
 
 def _is_own(ip: str) -> bool:
+    """Whether the IP address belongs to this machine, judged by whether a socket can be bound to it."""
     with suppress(OSError):
         bind(ip, 0)
         return True
@@ -78,7 +82,14 @@ async def check_addresses(options: SupervisorOptions) -> tuple[list[str], bool]:
 
 
 async def _check_loopback(options: SupervisorOptions, advertised: list[str], listening: list[str]) -> None:
-    """Reject an --address that resolves to loopback here, if it cannot serve the nodes of --join."""
+    """Reject an --address that resolves to loopback here, if it cannot serve the nodes of --join.
+
+    --address             the node listens on  accepted
+    loopback everywhere   anything             if all hosts of --join resolve to loopback
+    loopback only here    every interface      always
+    loopback only here    a network address    never
+    loopback only here    loopback             if all hosts of --join are this machine
+    """
     host = options.host
     joined = sorted({split_address(address)[0] for address in options.join})
     if is_loopback(host):  # It is loopback on every machine, so the whole cluster must be on this one.

@@ -1,5 +1,9 @@
 """A node's readiness, for `shardkv health --ready`: whether every replica that belongs on it works.
 
+A *node* supervises the replicas of one machine (`agent.py`), and the controllers assign them to it. A *spare*
+is a node without replicas, and a *run* lasts until the node's process exits. A *disruption budget* is
+Kubernetes' limit on the pods that may be stopped at once.
+
 So if all nodes are ready, any one of them may stop. A disruption budget of one pod relies on that.
 
 - Each voter on the node must be ready by its own account (`raft/readiness.py`).
@@ -73,6 +77,10 @@ class NodeReadiness:
         return ""
 
     def _is_required(self, replica: pb.Assignment) -> bool:
+        """Whether the node's readiness depends on this replica.
+
+        A JOINING replica is a learner. It is a *successor* if it `replaces` a voter when it is promoted.
+        """
         is_successor = replica.state == pb.Assignment.JOINING and bool(replica.replaces)
         return replica.state in RUNNING and not (is_successor and self._is_confirmed)
 
@@ -106,7 +114,11 @@ class NodeReadiness:
 
 
 def _absence(listed: pb.NodeList, node: pb.Node, checked: Collection[int]) -> str:
-    """Name a replica that belongs at the node's address, but is not among the `checked` ones."""
+    """Name a replica that belongs at the node's address, but is not among the `checked` ones.
+
+    A node's id belongs to its data directory. So after a disk was replaced, the controllers may list several
+    nodes at one address, which are the `disks` here.
+    """
     disks = [status for status in listed.nodes if status.node.address == node.address]
     if all(disk.node.id != node.id for disk in disks):
         return "the controllers have not registered this node yet"

@@ -1,8 +1,15 @@
 """The overview of a cluster whose controllers do not serve the map, collected by crawling from any process.
 
+An *overview* is the status of every replica (`overview.py`). Normally the shard map, which the controllers
+keep, says where the replicas are. A *node* is the supervisor of one machine's replicas. A cluster may also run
+without nodes. A *silent* address is one that does not reply, and has None in the overview.
+
 A node names its replicas, the controllers and the other nodes. A replica names its group's members, and a
 controller also its nodes. Each address is called as soon as it is known, and a silent machine names nothing.
 So the crawl takes about one timeout, however many machines are silent.
+
+Two reserved group numbers appear here: `CONTROLLERS` is 0, and `SUPERVISORS` stands for nodes and for addresses
+of unknown kind. The *candidates* of a host name are its several addresses (`wire/rpc/candidates.py`).
 """
 
 from __future__ import annotations
@@ -47,6 +54,7 @@ async def overview_or_outage(
     try:
         return await fetching
     except ControllerUnavailable as error:
+        # `crawl_early` gives None if the controllers had not failed when it woke up.
         overview = await crawling or await crawl()
         overview.failure = error
         return overview
@@ -89,6 +97,7 @@ class _Crawl:
         """Add the nodes that have not replied, and drop those that belong to no cluster and nobody lists."""
         overview, reports = self._overview, self._overview.reports
         listed = {address for report in reports.values() if report for address in report.nodes}
+        # If no node lists any, each address of unknown kind that is not a controller's counts as a node.
         expected = listed or self._unknown.keys() - overview.controllers.keys()
         for address in sorted(expected):
             if not candidates_of(self._dialer, address):  # A name for several machines is not a node.
@@ -104,11 +113,14 @@ class _Crawl:
         overview = self._overview
         reports = [report for report in overview.reports.values() if report and report.controllers]
         if reports and not reachable(overview.controllers):
+            # A generation counts how often `init --recover` has replaced the controllers.
             newest = max(report.generation for report in reports)
             current = {at for report in reports if report.generation == newest for at in report.controllers}
             overview.controllers = dict.fromkeys(current)
 
     def _visit(self, gid: Gid, addresses: Iterable[str], visit: Callable[[Gid, str], Awaitable[None]]) -> None:
+        """Start a task that calls `visit` for each address that was not yet visited under `gid`."""
+
         async def run(address: str) -> None:
             await visit(gid, address)
 
@@ -145,6 +157,7 @@ class _Crawl:
             self._visit(replica.gid, [replica.address], self._visit_replica)
 
     async def _visit_replica(self, gid: Gid, address: str) -> None:
+        """Record a replica's status, and visit its group's members and the nodes that it names."""
         overview = self._overview
         method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
         status = await fetch_status(self._dialer, address, method, self._timeout, payload, overview.rejections)

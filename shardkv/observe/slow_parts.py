@@ -3,6 +3,13 @@
 Most figures are standing waits (`raft/protocol/waits.py`): every sync or heartbeat has taken at least that long
 for some seconds. So neither a hiccup nor a burst of load is a problem. A link is compared with its own best
 RTT, so distance is not a problem either.
+
+The input is each replica's `PaceStatus`, and the leader's `LinkStatus` for each follower (`wire/status.py`). A
+*sync* is an fsync of the Raft log. A link is *saturated* while large messages keep it full, and *narrow* if it
+lacks bandwidth. A leader *gives way*, or makes a *handover*, when it transfers the leadership because it is
+slow (`raft/protocol/pace.py`).
+
+`diagnosis.py` calls this module for each group. A *problem* comes with advice, and a *note* only informs.
 """
 
 from __future__ import annotations
@@ -55,7 +62,10 @@ OPTIONS = SlownessOptions()
 
 
 def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Problem]:
-    """Report the slow disks and links of the group with this name."""
+    """Report the slow disks and links of the group with this name.
+
+    `has_nodes` says whether nodes run the cluster's replicas, which changes only the advice.
+    """
     disks = _slow_syncs(replicas, has_nodes) + _slow_reads(replicas)
     links = _narrow_uplinks(replicas)
     leader = leader_among(replicas.values())
@@ -115,6 +125,7 @@ def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
 
 
 def _slow_reads(replicas: Statuses) -> list[str]:
+    """Describe the replicas whose committed entries wait long to be applied, usually for disk reads."""
     paces = _paces(replicas)
     waits = {address: pace.apply_seconds for address, pace in paces.items()}
     texts = []
@@ -140,6 +151,7 @@ def _narrow_uplinks(replicas: Statuses) -> list[str]:
 
 
 def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
+    """Blame the leader if all its links are saturated, and a follower only while another link is not."""
     statuses, links = reachable(replicas), _links(replicas)
     shared_seconds = min((link.saturated_seconds for link in links.values()), default=0.0)
     if shared_seconds > OPTIONS.max_saturated_seconds:
@@ -190,6 +202,7 @@ def _links(replicas: Statuses) -> dict[str, LinkStatus]:
 
 
 def _is_slow_link(link: LinkStatus, leader: ReplicaStatus, follower: ReplicaStatus) -> bool:
+    """Whether the RTT far exceeds the link's own minimum: with a minimum of 30 ms, 2 * 30 + 80 ms."""
     seconds = link.rtt_seconds - _loop_delay(leader.pace) - _loop_delay(follower.pace)
     usual_limit = OPTIONS.link_factor * link.min_rtt_seconds + OPTIONS.link_margin_seconds
     return seconds > min(usual_limit, OPTIONS.max_rtt_seconds)
@@ -212,6 +225,7 @@ def _others(waits: Mapping[str, float], address: str) -> list[float]:
 
 
 def _is_outlier(seconds: float, others: list[float], margin_seconds: float) -> bool:
+    """With others of 2 and 5 ms and a margin of 40 ms, an outlier exceeds 7 * 2 + 40 = 54 ms."""
     return bool(others) and seconds > OPTIONS.factor * min(others) + margin_seconds
 
 
