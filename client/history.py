@@ -1,5 +1,10 @@
 """The client side of `history`: a k-way merge of the groups' change logs, by version.
 
+A group's *change log* (`shardkv/state/change_log.py`) has the recent changes of the keys whose prefixes an
+operator has chosen to *retain*. Its oldest changes are *trimmed*. A *gap* is a part of the requested period for
+which a log may lack changes. It raises ChangesLost, unless the caller allows gaps. `wire/kv/history.py` has the
+fields of requests and pages, and `shardkv/server/history.py` serves them.
+
 A change stays in the log of the group that made it, so each group that held the keys during the period is read
 (`history_plan.py`). Versions ascend within each log, and those of one key ascend across migrations. The merge
 therefore yields each key's changes in order, while it holds only one page per group.
@@ -226,7 +231,9 @@ def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> N
         raise ChangesLost(
             f"the history is incomplete: group {log.gid} has trimmed its change log during the listing"
         )
-    if begins_late and not request.through:  # Without a summary, only the first page can report a gap.
+    # The plan normally knows the gaps from each group's summary (`wire/kv/log_summary.py`). Without one, as
+    # with servers of 0.8, the first request has no `through`, and only the reply to that one can report a gap.
+    if begins_late and not request.through:
         raise ChangesLost(_describe_gap(log.gid, page.covered_from_ms))
 
 

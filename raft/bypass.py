@@ -1,5 +1,8 @@
 """The transport's part of receipts (`protocol/receipts.py`): avoids head-of-line blocking between replicas.
 
+A *receipt* is a follower's reply that says only that a large message of its leader is still arriving. A *batch*
+is the Raft messages that `transport.py` packs and sends together, and a *stream* is a TCP connection.
+
 Two replicas have two streams, and each sends on the one that it has dialled. The opposite direction of a
 stream is idle. A receipt shows that a large message blocks our stream to its sender. For a short time, all
 messages that need no order then take the *bypass*: the idle direction of the stream that brought the receipt.
@@ -7,6 +10,10 @@ messages that need no order then take the *bypass*: the idle direction of the st
 An incomplete batch cannot be verified or decrypted, so a receiver never looks into it. It attributes the bytes
 to the sender and the term of the last complete batch on the same stream. To make sure that there is one, a
 leader announces its first large batch of each term and stream with a heartbeat.
+
+    the stream that the leader dialled      leader -> follower    a large entry, which blocks what follows it
+    the stream that the follower dialled    follower -> leader    receipts and other replies
+    the same stream, as the bypass          leader -> follower    heartbeats
 """
 
 from __future__ import annotations

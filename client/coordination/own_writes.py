@@ -1,5 +1,9 @@
 """Read-your-writes for a mirror: which of its own writes are ahead of its watch. This module does no I/O.
 
+A *mirror* is a local cache of a key range that a watch keeps current, and its *feed* (`mirror_feed.py`) applies
+the events. A *listing* is a `Reset` event for a range, followed by all its current pairs. A watch sends one at
+the start, and whenever it has lost its place in the changes.
+
 A write's reply and its watch event race. The mirror shows whichever comes first, and never goes back to an
 older version of the key. Only the versions of one key are compared. They rise through splits, moves and
 elections, and a watch orders the changes of each key, so no cluster-wide revision is needed.

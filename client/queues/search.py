@@ -1,5 +1,9 @@
 """How a worker finds free jobs, and how it waits for one.
 
+A job's key begins with its due time, which is its *position* (`keys.py`), so the *head* of the queue has the
+oldest jobs. A job is *free* if it is due and has no *claim*: a key that reserves it for one worker, and expires
+after the queue's TTL unless that worker renews it. The tuning values (`SEARCH`) are in `options.py`.
+
 Scans and watches give only hints. A transaction decides who gets a job (`worker.py`), so a wrong hint costs a
 request, and a missed one costs time until the next scan from the head of the queue.
 
@@ -9,6 +13,12 @@ The cursor never passes a position at which no job was seen, so one producer's n
 
 An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
 costs more than a scan.
+
+A *hint* is a time at which another scan is worthwhile. `wait` returns at the earliest hint or the next rewind:
+
+    a scan stopped before further due jobs, or the watch has ended    now
+    a scan reached a delayed job                                      that job's due time
+    the watch reported a new job, or the end of a claim               that job's due time
 """
 
 from __future__ import annotations
@@ -54,7 +64,7 @@ class Search:
         # Where scans begin.
         self._cursor = jobs.start
         self._uses_cursor = False
-        self._rewind_at = -inf
+        self._rewind_at = -inf  # The loop's time of the next scan from the head. At -inf, it is due at once.
         self._claims_at_head = 0  # The number of claimed jobs that the last scan from the head has passed.
         # The loop's time at which a job may become free. A scan resets it before it begins, so that a hint that
         # arrives during the scan is kept.
@@ -64,7 +74,7 @@ class Search:
         self._watching: asyncio.Task[None] | None = None
         self._last_scan: ScanResult | None = None
         self._may_watch_at = -inf  # After an error, the worker only polls until this time.
-        self._unused_hints = 0
+        self._unused_hints = 0  # The free jobs that the watch has reported since the last `wait`, to no waiter.
 
     # ---- Scanning
 
@@ -86,7 +96,7 @@ class Search:
         if is_rewind:
             self._claims_at_head = result.claimed
             self._uses_cursor = result.claimed > SEARCH.few_claims or scan.has_crossed_empty_shard
-            is_rewind_requested = self._rewind_at == -inf
+            is_rewind_requested = self._rewind_at == -inf  # `rewind` was called during the scan.
             if self._uses_cursor and not is_rewind_requested:
                 # A costly scan may outlast the interval. Without a pause after it, every scan would rewind.
                 self._rewind_at = self._loop.time() + self._rewind_seconds
@@ -104,6 +114,7 @@ class Search:
 
     def _record(self, result: ScanResult, scanned_ns: int) -> None:
         if result.resume_at is not None:
+            # A job that was due just before the scan may not have committed yet, so the cursor stays behind it.
             late_commits = self._jobs.bound(scanned_ns - int(SEARCH.late_commit_seconds * NS_PER_SECOND))
             self._cursor = min(result.resume_at, late_commits)
         if self._last_scan is None:
@@ -210,7 +221,7 @@ async def _read_due_jobs(scan: JobScan, wanted: int, is_skipped: JobFilter, now_
     has_seen_unclaimed = False
     while (job := await scan.next()) is not None:
         if not job.has_payload:
-            continue  # A put-back can leave a stamp without its job.
+            continue  # `shardkv backup put-back` can restore a job's stamp without its payload.
         due_ns = due_ns_of(job.key)
         if due_ns > now_ns:
             result.next_due_ns = due_ns

@@ -1,5 +1,9 @@
 """Taking jobs: a worker picks free jobs, and claims them in one optimistic transaction.
 
+A job has up to three keys (`keys.py`): its payload, a *claim* that expires unless its worker renews it, and a
+*stamp* that counts its attempts. It is *free* if it is due and has no claim. To *bury* a job is to move it to a
+separate list, which no worker reads. `store.py` sends the requests, and `options.py` has the tuning values.
+
 1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
    rarely want the same jobs.
 2. Read the payloads and the stamps.
@@ -71,7 +75,9 @@ class Worker:
         self._rng = store.clerk_core.rng
         self._search = Search(store, keys.jobs, options.ttl)
         self._keep_alive = ClaimKeepAlive(store, keys.name, options, self._on_claim_ended)
-        self._spread = 1.0  # The number of batches from which the next one is picked.
+        # The number of batches from which the next one is picked. Conflicts raise it, and successes lower it.
+        # At 4, a call for 10 jobs scans for 40, and tries to claim the first, second, third or fourth 10.
+        self._spread = 1.0
         self._picked: set[bytes] = set()  # The jobs that a call of this worker is trying to claim.
         self._last_attempt: JobClaim | None = None  # The one claim on a job that is on its last attempt.
         self._postponed: set[bytes] = set()  # Other such jobs. It is empty unless there is that claim.
@@ -79,6 +85,7 @@ class Worker:
 
     @property
     def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the one that has created the worker."""
         return self._keep_alive.is_inherited
 
     async def take(self, count: int, wait: float, timeout: float) -> list[TakenJob]:
@@ -226,7 +233,7 @@ class Worker:
         if not taken:
             return []
         claims = [each.claim for each in taken]
-        sent_at = platform.boot_time()
+        sent_at = platform.boot_time()  # The claims' TTLs cannot begin before this time.
         try:
             if await transaction.commit(timeout):
                 self._spread = max(self._spread * SEARCH.spread_decay, 1.0)

@@ -1,4 +1,8 @@
-"""The workers behind one `Queue` object: one for each process and event loop that takes jobs with it."""
+"""The workers behind one `Queue` object: one for each process and event loop that takes jobs with it.
+
+A worker (`worker.py`) belongs to one `ClerkCore`, the part of a client that runs on one event loop. It is of no
+use in a forked child, or after that loop has ended, so the next call creates another one.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """Fits any transaction's keys into one reservation, by merging neighbors into ranges, as in lock escalation.
 
+A transaction whose keys are contended *reserves* them (`reservations.py`): it asks their groups for a *turn*,
+during which other writers of those keys wait. The request lists the keys in a *footprint*, whose size is
+limited (`wire/kv/reservations.py`). If they do not fit, neighbors are merged into ranges, called *covers*. With
+room for two covers, the keys a, b, c, x and y become the ranges from a through c, and from x through y.
+
 A cover also contains keys that the transaction does not use. That only makes their writers wait for its turn.
 This module is pure.
 """
@@ -27,8 +32,9 @@ def pack_footprint(
 ) -> bytes:
     """Pack a footprint that contains these keys and ranges of one group. It is exact if they fit.
 
-    If the whole transaction `is_wide`, the footprint has at least one cover, so that its turn is equally long
-    in all groups.
+    A transaction `is_wide` if it has more keys or ranges, in all groups together, than `MAX_KEYS` in
+    `reservations.py`. The footprint then has at least one cover, so that its turn is equally long in all
+    groups.
     """
     lengths = [len(key) for key in chain(writes, reads, *ranges)]  # A range counts with both its bounds.
     item_count = len(writes) + len(reads) + len(ranges)

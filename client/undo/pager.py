@@ -1,5 +1,8 @@
 """Lists the history for `undo`, with the lifetimes of previous values and the cluster's time.
 
+An undo reverts the changes of a *period*, from `since` to `until`. `client/history.py` reads them from the
+groups' change logs, and `plan.py` collects them.
+
 The change log is dated by the leaders' clocks. So the end of the period and the ages of TTLs come from those
 too, and a wrong clock on the caller's machine neither misses a recent mistake nor expires a key.
 """
@@ -75,6 +78,8 @@ class UndoPager(HistoryPager):
     def _to_change(self, gid: Gid, logged: LoggedChange) -> TimedChange:
         deadline = None
         if logged.previous_ttl >= PreviousTtl.DUE:
+            # `DUE + N` means N ms to live. If a value with 60 s to live was replaced 45 s before the group sent
+            # its first page, it would expire 15 s after that page arrived.
             wall_ms, arrived = self._clocks[gid]
             age_ms = max(0, wall_ms - logged.wall_ms)
             ttl_ms = logged.previous_ttl - PreviousTtl.DUE  # The value had this long to live at the change.

@@ -1,5 +1,12 @@
 """The plan of an undo: one record per changed key, in a temporary SQLite database.
 
+An undo (`api.py`) returns keys to their state before a *period*, in which somebody made a mistake. A key's
+first change in the period supplies that state, and its last logged change the version that it should have now:
+
+    in the period   "a" -> "b", version 7     previous = "a"
+    in the period   "b" -> "c", version 8     version = 8
+    after it        "c" -> "d", version 9     version = 9, and is_written_later, so `rules.py` spares the key
+
 The history is read once, before the first write. A second pass could not be relied on, because the undo's own
 writes may push the mistake out of a full log. SQLite keeps `CACHE_KB` in memory, and spills the remainder to a
 file that only this user can read, and that disappears with the process.
@@ -36,15 +43,15 @@ class KeyRecord(NamedTuple):
     """A key's state before the period, and what the log knows about its present state."""
 
     key: bytes
-    previous: bytes | None
-    is_value_known: bool
-    is_ttl_known: bool
-    deadline: float | None  # See `TimedChange`.
+    previous: bytes | None  # The value before the period, or None if the key was absent.
+    is_value_known: bool  # False if the log lacks that value. `previous` then means nothing.
+    is_ttl_known: bool  # False if the log does not say whether that value had a TTL.
+    deadline: float | None  # When that value would expire, by the client's monotonic clock (`pager.py`).
     version: int  # The version after the last logged change, or `ABSENT` if that was a deletion.
     value_hash: int  # The `hash` of the value after that change.
-    value_bytes: int
-    was_lock: bool
-    is_written_later: bool
+    value_bytes: int  # The size of that value, which counts towards `PAGE_BYTES`.
+    was_lock: bool  # Whether one of its changes has replaced a lock.
+    is_written_later: bool  # Whether it has changed after the period, other than by expiring.
 
 
 # The earlier states have their own table, so that a key's further changes do not rewrite a large value.

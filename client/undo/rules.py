@@ -1,5 +1,10 @@
 """Decides what an undo does with each key, from its record and its current entry. This module is pure.
 
+The *record* (`plan.py`) has the key's *earlier* state, from before the period that is undone, and its version
+after the last logged change. The *entry* is the key's present value, version and TTL, or None if it is absent.
+`results.py` explains the outcomes. `decide` returns the first that applies, and only two of them need a write:
+`DELETED` and `RESTORED`.
+
 Each write depends on the version that was read, so it never replaces a concurrent write or a new lock. A key
 in its earlier state is left alone, so a repetition continues where an interrupted run has stopped.
 """
@@ -34,8 +39,8 @@ class Decision(NamedTuple):
 class UndoRules:
     """The rules of one run."""
 
-    assumes_no_ttl: bool
-    has_gap: bool
+    assumes_no_ttl: bool  # Whether an earlier value whose TTL is unknown counts as permanent.
+    has_gap: bool  # Whether the change log lacks a part of the period.
     remaining: Callable[[float], float]  # It returns the seconds until a deadline.
 
     def decide(self, record: KeyRecord, current: Entry | None) -> Decision:

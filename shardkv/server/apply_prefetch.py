@@ -1,6 +1,17 @@
 """Prefetches what committed entries will read, before a leader or a follower applies them (`raft/applier.py`).
 
 This only chooses when entries are applied, and how many together. Neither affects the state.
+
+An entry's data is two timestamps (`STAMP`), followed by a command (`state/commands.py`). Three kinds matter:
+
+    FRAME           A batch of clients' operations (`wire/kv/frames.py`). `state/read_sets.py` predicts its
+                    *items*, the engine keys that it reads, and `range_prefetch.py` loads the ranges it scans.
+    TICK            Advances the time for TTLs, and expires the keys that are due (`state/expiry.py`).
+    COPY_SESSIONS   Scans a page of session entries after a split or a merge. It is not prefetched.
+
+A *run* is a sequence of entries that are prefetched and applied together. Items are loaded only while the
+prefetcher (`storage/prefetch.py`) is *active*, because it has seen a slow read. Otherwise a few are timed.
+A key is *retained* if the change log records its changes, each with the previous value.
 """
 
 from __future__ import annotations

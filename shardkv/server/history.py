@@ -1,4 +1,15 @@
-"""Serves `kv.history`: pages of this group's change log (`state/change_log.py`), and what the log covers."""
+"""Serves `kv.history`: pages of this group's change log (`state/change_log.py`), and what the log covers.
+
+`wire/kv/history.py` has the messages, and `client/history.py` sends them. There are three kinds of request:
+
+    `through` is 0             The first page. This group chooses the log entries for the period.
+    `after` is `LAST_ENTRY`    No changes, but a summary, from which the client chooses the entries itself.
+    any other                  The next page of the entries after `after`, up to `through`.
+
+An *arrival* is a key range that has come to this group, or is about to. Its earlier changes are in the log of
+its *source* group, or are lost if it has none. A *join* is the number of the configuration in which a group
+joined the cluster. It tells apart groups that had the same id (`state/ownership.py`).
+"""
 
 from __future__ import annotations
 
@@ -107,6 +118,7 @@ def _arrivals(machine: ShardMachine, span: Span) -> list[Arrival]:
         Arrival((each.start, each.end), each.source, each.joined, each.epoch, each.index, each.wall_ms)
         for each in machine.change_log.state.arrivals
     ]
+    # These ranges are being copied now (PULLING), or the map has assigned them to us for later (GAINED).
     incoming = list[QueuedEvent | ShardDescriptor](machine.ownership.in_state(State.PULLING))
     for descriptor in machine.ownership.descriptors.values():
         incoming += [each for each in descriptor.queue if each.event is Event.GAINED]

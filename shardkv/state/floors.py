@@ -1,6 +1,9 @@
 """The floors of a shard: for each of its key ranges, the lowest version of the keys in it (`values.py`). Pure.
 
 A shard begins with one floor. It gets more when it absorbs a neighbour, because a merge changes no version.
+
+For example, with `((b"", 10), (b"m", 25))`, the keys below "m" have at least version 10, and the others at
+least 25. A shard whose group has no versions yet has no floors: `()`.
 """
 
 from __future__ import annotations

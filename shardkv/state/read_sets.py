@@ -1,5 +1,15 @@
 """Predicts which engine keys (*items*) the operations of a frame will read, for `storage/prefetch.py`.
 
+A *frame* is a batch of operations, in *sections* that each belong to one shard and one client session
+(`wire/kv/frames.py`). An operation may read these items (`layout.py`):
+
+    d<key>              the value, unless the operation is a put that does not need it
+    x<key>              the expiry entry, unless it is a get, or no key of the group has a TTL (`any_ttls`)
+    s<shard><session>   the session entry, which a section of writes reads to recognize retries
+
+While the disk is slow, callers prefetch the whole prediction (`items_of_section`). Otherwise they only time a
+*sample* of it (`sample_of_reads`, `WriteSampler`), to notice when it becomes slow.
+
 A prediction affects only speed, so it may have too many items or too few. Of a range it has only the start.
 """
 
@@ -124,6 +134,7 @@ class WriteSampler:
             if first >= count:
                 self._skip -= count
                 continue
+            # With a stride of 64, the picks 10 and 74 of 100 operations are followed by pick 38 of the next.
             self._skip = (first - count) % TRIAL_KEYS
 
             # Without TTLs, a put reads nothing but its session entry, unless its key is retained.

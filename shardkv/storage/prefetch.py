@@ -1,8 +1,11 @@
 """Prefetching: threads load cold keys into the block cache, so that the event loop does not wait for the disk.
 
-A prefetch returns no values, and so changes no result. Its caller waits for it, then checks ownership and
-locks, and reads as usual. If the prefetch was incomplete or has failed, that read is merely slow, and it is the
-one that reports a fault.
+A key is *cold* if reading it would miss RocksDB's block cache. `Prefetcher` decides when to load such keys, and
+`RocksBlockCache` runs the threads. `state/read_sets.py` predicts which keys an operation will read.
+
+A prefetch returns no values, and so changes no result. Its caller waits for it, then checks that its group
+still serves the keys and that no transaction has locked them, and reads as usual. If the prefetch was
+incomplete or has failed, that read is merely slow, and it is the one that reports a fault.
 
 A key that misses the block cache is usually in the operating system's page cache, and then a thread costs more
 than the read. Only a clock can tell the two apart. So the prefetcher is in one of three modes:
@@ -10,6 +13,8 @@ than the read. Only a clock can tell the two apart. So the prefetcher is in one 
     idle        Callers read directly. They report slow reads, and take a sample before a long run of reads.
     on trial    A read was slow, but the process may only have lost the processor. The next keys are timed.
     offloading  Two of those were slow too, so all cache misses go to the threads. Later, another trial follows.
+
+The mode is not stored. It is idle unless `is_active`, offloading until `_offload_until`, and else on trial.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ SECONDS_PER_KEY, SECONDS_PER_BYTE = 20e-6, 2e-9
 # A trial times this many keys, and a sample has one key in this many. So that many reads are about the most
 # for which the event loop waits when the data turns cold.
 TRIAL_KEYS = 64
-# Offloading lasts for this many times a slow read, so that trials take 1% of the event loop's time.
+# Offloading lasts for this many times a slow read, so that trials take 1% of the event loop's time. For
+# example, a trial that ends after two reads of 5 ms is followed by 1 s of offloading.
 OFFLOAD_FACTOR = 200
 GOLDEN_RATIO = (1 + 5**0.5) / 2  # The fractions of its multiples are spread evenly, and have no period.
 
@@ -193,6 +199,9 @@ class RocksBlockCache:
 
     Of rocksdict's reads, only a get with a list of keys releases the GIL. The threads start when they are first
     needed, and take their work from a shared queue, so they go on while the event loop is busy.
+
+    A *worker* is a thread that has been woken. `_reading <= _workers <= THREADS` always holds. A request leaves
+    the queue when all its keys are taken, and is done when the last of their reads has ended.
     """
 
     def __init__(self, database: Any) -> None:

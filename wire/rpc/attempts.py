@@ -1,5 +1,8 @@
 """One attempt of a call, under a stall timeout: a limit that counts only the time in which nothing progresses.
 
+A *stream* is the one long-lived TCP connection on which a `Dialer` sends all its calls to an address. A
+*record* is one request, reply or message on it (`stream.py`).
+
 With a fixed timeout per attempt, a large request or reply never crosses a narrow link, because each attempt
 starts from scratch. So the limit starts again while the stream carries a large record in either direction. That
 includes the records of other calls, since this one may be queued behind them.

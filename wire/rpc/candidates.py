@@ -1,5 +1,8 @@
 """Happy Eyeballs (RFC 8305) for a host name with several addresses, which may belong to different machines.
 
+`dialer.py` calls `race` when it connects. The *welcome* is the server's reply in the handshake that follows TCP
+and TLS (`stream.py`). A *denial* is a welcome that rejects the client's login.
+
 Attempts start one after the other and overlap, and the first to succeed wins. Unlike in the RFC, an attempt
 lasts until the server's welcome, because the kernel of a paused process still accepts connections, and one
 machine may have the wrong certificate or secret.

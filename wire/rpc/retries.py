@@ -1,5 +1,9 @@
 """Repeated attempts at the replicas of a group: leader discovery (Raft thesis §6.2), growing timeouts, backoff.
 
+An attempt *stalls* if it makes no progress for its *stall timeout* (`attempts.py`). A `LeaderTracker` remembers
+which replica to try next. Below, 2.0 is the first stall timeout in seconds. At a replica where the call keeps
+stalling, it becomes 4, 8, 16 and at most 32.
+
 A caller's loop keeps only its own policy, which is what each reply means for it:
 
     retries = Retries(deadline, backoff_seconds, rng)

@@ -1,5 +1,13 @@
 """Hot reloading of TLS files, with a fallback to the last good version. Servers and clients both use it.
 
+`tls.py` (servers) and `client_contexts.py` (clients) supply the functions that load and validate the files.
+A *check* compares the files with the version in use, first by their *stamps* (metadata), and then by content:
+
+    the same contents             keep what is loaded, and forget any earlier problem
+    new and usable contents       use them, and call `on_reloaded`
+    unreadable or unusable        keep what is loaded, and call `on_problem` if the reason is new
+    changed again while loading   keep what is loaded, until the next check
+
 A check of unchanged files costs one `stat` for each. It follows symbolic links anew, so it also notices that
 Kubernetes has swapped a directory. Checks run on a daemon thread, because the file system may hang.
 

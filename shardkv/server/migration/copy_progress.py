@@ -1,4 +1,8 @@
-"""Estimates how much of an incoming shard is left to copy, for the status and for the choice of tables."""
+"""Estimates how much of an incoming shard is left to copy, for the status and for the choice of tables.
+
+A migrating shard arrives from its *source* group in *chunks* (`target.py`). Those of a large shard may be
+*tables*, which are SST files (`tables.py`).
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,8 @@ class CopyProgress:
         The estimate counts compressed bytes, and omits unflushed ones. So it is scaled by how much has arrived
         for each byte that it has fallen. That is measured only once it has fallen by 5 %, because it may hardly
         fall while the copy is in a table that also has another shard's keys.
+
+        For example, if 30 MB arrive while the estimate falls from 100 MB to 90 MB, then 270 MB are left.
         """
         self.remaining_bytes = remaining_bytes
         self._first_estimate = self._first_estimate or remaining_bytes

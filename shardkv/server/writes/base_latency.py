@@ -8,6 +8,9 @@ So the leader times one entry after another, until it is durable here, and until
 what the load may have caused: the time in which its event loop was busy, and the time that a slow disk or link
 would need for the waiting bytes. Backpressure (`backpressure.py`) does not count the remainder as queueing
 delay. Neither do clerks, which find it in their replies.
+
+For example, an entry waits 1 s for its sync, with an idle event loop and 400 kB of waiting writes. A slow disk
+needs 0.1 s for those bytes, so 0.9 s remain. A write may wait for two syncs, so the base latency is 1.8 s.
 """
 
 from __future__ import annotations

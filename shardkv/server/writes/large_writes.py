@@ -1,5 +1,9 @@
 """Large write frames in flight, which may take minutes to commit over narrow links.
 
+A *frame* is a batch of operations from a *clerk* (a client), in *sections* (`wire/kv/frames.py`). Each write
+has a session and a sequence number, by which its shard recognizes a retry. A transaction over several shards
+has one *part* for each, which is such a write. *Recovery* resolves a transaction whose clerk seems to be dead.
+
 Single flight: a clerk resends a frame if its connection breaks. Its session would discard the second copy, but
 only after that has crossed the links too. So a resent frame waits for the result of the first copy instead.
 Equal sections mean the same operations under the same sequence numbers, so that result is the right one.
@@ -25,7 +29,8 @@ from shardkv.wire.util.shield import shielded
 MIN_BYTES_PER_SECOND = 125_000  # A clerk's link is assumed to carry at least 1 Mbit/s.
 LARGE_FRAME_BYTES = 64 << 10  # A smaller frame crosses such a link in half a second.
 # After a frame has ended, the clerk has this multiple of its duration, from its issue time on, to deliver the
-# next one, which may be larger, or be rejected as busy once.
+# next one, which may be larger, or be rejected as busy once. So a frame that took 10 s to upload and commit
+# keeps its transaction active for another 30 s.
 GRACE_FACTOR = 3.0
 
 
