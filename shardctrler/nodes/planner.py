@@ -1,16 +1,38 @@
 """The planner: a pure function from the state and the observations to the next steps, like TiKV's schedulers.
 
-Its priorities are:
+It decides which machines run the replicas of each Raft group. The controllers' leader calls `plan` once in each
+*round*, commits the resulting change, and sends the requests (`executor.py`). Read these parts with it:
 
-1. Replace replicas that are dead, have lost their directory, keep failing, or cannot follow (`verdicts.py`).
-2. Empty the nodes that are being decommissioned.
-3. Repair unsafe placement.
-4. Use free slots: make room in three failure domains, create a group, and join it. Then even out the nodes.
+    survey.py        the input, as `Survey` and `PlacedGroup`, and the terms for the condition of a group
+    placement.py     `Site`, which is a node with its counts, and `Targets`, which finds a node for a replica
+    verdicts.py      when to give up a replica or a new group
+    bookkeeping.py   `Edits`, and `reconcile`, which records what the groups have done
+
+A *node* runs the replicas of one machine. A *slot* is room for one replica of a group; controllers use none. A
+node with more replicas than slots is *overcommitted*. A *domain* is a host or zone that may fail as a whole.
+The *map* (`config`) lists the groups that serve shards. A group is *forming* until it joins the map, and
+*departed* once it has left. Its `report` comes from its leader, and is None unless that has a majority.
+
+The priorities are:
+
+1. Replace replicas that are dead, have lost their directory, keep failing, or cannot follow.
+2. Empty the nodes that are being decommissioned, whose state is DRAINING.
+3. Repair unsafe placement, in which the loss of one domain would cost a group its majority.
+4. Use free slots: make room in three domains, create a group, and join it. Then even out the nodes.
 5. Spread the leaders.
 
 A replica moves in steps, each of which follows from the committed state and the group's report, so any leader
-can continue. The assignment is committed, the node creates the directory, the group adds it as a learner, and
-joint consensus swaps it for the old voter. A group has one such change at a time.
+can continue. Its *assignment* to a node is committed, the node creates the directory, the group adds it as a
+learner, and joint consensus swaps it for the old voter. A group has one such change at a time. The usual
+transitions of an assignment are below. This file sets JOINING and UNDECIDED, and `bookkeeping.py` the rest.
+
+    state       meaning                                       next
+    JOINING     the group's *pending* replica, catching up    MEMBER if promoted, UNDECIDED if cancelled
+    UNDECIDED   cancelled, but a promotion may be in flight   MEMBER if it was promoted, KEPT once it is out
+    MEMBER      a voter; a new group's replicas begin here    REMOVED if the planner replaced it, or else KEPT
+    REMOVED     replaced and stopped                          DELETING once its node is reachable
+    DELETING    its node must delete the directory            forgotten once the directory is gone
+    KEPT        given up; only an operator deletes its data   forgotten once the directory is gone
 
 Voluntary moves cannot cycle. A move for evenness leaves its target no fuller than its source, so it takes a
 node's last slot only from an overcommitted node. A move for room frees a slot in one more domain.
@@ -49,9 +71,10 @@ class MemberChange:
     """A request to a group's leader. It applies only to the membership in `report`."""
 
     report: pb.GroupReport
+    # These are the members after the change, as addresses by replica number.
     voters: dict[int, str]
     learners: dict[int, str]
-    incarnations: dict[int, int]
+    incarnations: dict[int, int]  # For a new replica, the id of the directory that its node has created.
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +82,7 @@ class Transfer:
     """A request to a group's leader to transfer the leadership."""
 
     report: pb.GroupReport
-    to: int
+    to: int  # The number of the replica that should lead.
 
 
 @dataclass
@@ -144,6 +167,7 @@ class _Round:
 
     def _wait(self, text: str, gids: Collection[Gid] = (), short_text: str = "") -> None:
         """Report why something cannot be done now. See `PlannerLine` for the arguments."""
+        # A `PlannerLine` is a `str` with extra fields, so it compares equal to its text.
         if len(self._plan.waits) < MAX_WAITS and text not in self._plan.waits:
             self._plan.waits.append(PlannerLine(text, gids, short_text=short_text))
 
@@ -159,7 +183,8 @@ class _Round:
     def _advance(self, group: PlacedGroup) -> bool:
         """Record what the group has done, and continue its change. Returns whether it has a majority."""
         survey, edits, gid = self._survey, self._edits, group.gid
-        before = len(edits.replicas), len(edits.events)
+        # Edits only accumulate, and each change of an assignment's state adds to one of these two collections.
+        counts_before = len(edits.replicas), len(edits.events)
         if self._retire(group):
             group.is_busy = True
             return False
@@ -172,7 +197,8 @@ class _Round:
             elif group.voters or gid in survey.config.groups:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False
-        if before != (len(edits.replicas), len(edits.events)):
+        has_new_edits = counts_before != (len(edits.replicas), len(edits.events))
+        if has_new_edits:
             group.is_busy = True  # Its assignments have just changed, which the survey does not show yet.
         if not group.is_busy:
             self._continue_change(group)
@@ -203,9 +229,11 @@ class _Round:
                 self._wait(f"{group.name} has left, but keeps running: {needed}", [gid, *needed.gids])
                 return False
             # After `leave --force` or `recover`, these directories may have data that exists nowhere else.
-            may_delete = gid not in table.forced and group.report is not None and not group.report.abandoned
+            # `report.abandoned` counts the replicas that `shardkv recover` has given up.
+            is_never_recovered = group.report is not None and group.report.abandoned == 0
+            may_delete = gid not in table.forced and is_never_recovered
             reason = "its group has left, and nothing needs it"
-        elif gid < table.settings.first_gid:
+        elif gid < table.settings.first_gid:  # It was created before the controllers were recovered.
             reason = "its group is not in the rebuilt map"
         elif table.settings.HasField("groups") and len(survey.config.groups) >= table.settings.groups:
             reason = "the number of groups was fixed before its group joined"
@@ -231,7 +259,8 @@ class _Round:
 
         pending = group.pending
         if pending is None:
-            if len(voters) + len(learners) < len(group.members):
+            has_unwanted_learner = len(voters) + len(learners) < len(group.members)
+            if has_unwanted_learner:
                 group.is_busy = True
                 self._plan.requests.append(MemberChange(group.report, voters, learners, {}))
             return
@@ -246,7 +275,7 @@ class _Round:
             if failure:
                 self._wait(f"{describe_replica(pending)} cannot catch up: {failure}", [group.gid])
             return
-        if pending.replica in group.members:
+        if pending.replica in group.members:  # It is a learner that has caught up.
             voters.pop(pending.replaces, None)
             voters[pending.replica] = pending.address
         else:
@@ -265,14 +294,15 @@ class _Round:
         return has_directory and not is_silent
 
     def _cancel(self, pending: pb.Assignment, reason: str) -> None:
-        # The replica keeps running, because its promotion may be in flight. Whether it becomes a probe is
-        # committed now, because another leader would not know for how long it has been silent.
+        # The replica keeps running, because its promotion may be in flight. As a *probe*, it runs even when it
+        # is KEPT, to show when its node works again. That is decided and committed now, because another leader
+        # would not know for how long it has been silent.
         needs_probe = self._survey.needs_probe(pending)
         self._edits.update(pending, state=State.UNDECIDED, reason=reason, is_probe=needs_probe)
         self._edits.record(f"the addition of {describe_replica(pending)} is cancelled", reason)
 
     def _update_nodes(self) -> None:
-        """Finish decommissions, and declare nodes dead."""
+        """Finish decommissions, and declare nodes dead. A node without a heartbeat is unreachable."""
         for site in self._survey.sites.values():
             if site.node.state == pb.Node.DRAINING:
                 self._finish_decommission(site)
@@ -310,7 +340,7 @@ class _Round:
             return False
         reachable = [table.nodes[id] for id in self._seen.heartbeats]
         at_same_address = [other for other in reachable if other.address == node.address]
-        # The real disk has registered earlier, or has replicas.
+        # The real disk has registered earlier (`since`), or has replicas.
         return any(other.since < node.since or table.replicas_on(other.id) for other in at_same_address)
 
     # ---- Priorities 1 to 3: necessary moves
@@ -327,7 +357,7 @@ class _Round:
     def _repair_voter(self, group: PlacedGroup, number: int, down_seconds: float) -> None:
         """Replace a voter that is down, or report why that waits."""
         survey = self._survey
-        if survey.outage:
+        if survey.outage:  # At least half of the nodes with replicas are unreachable.
             self._wait(survey.outage)
             return
         site = group.voters.get(number)
@@ -388,7 +418,8 @@ class _Round:
                     return
 
     def _drain(self, group: PlacedGroup) -> None:
-        # The map does not follow the addresses of a departed group, so its targets would not find it any more.
+        # The map does not follow the addresses of a departed group. If it moved, the groups that take over its
+        # shards would not find it any more.
         if self._survey.has_departed(group.gid):
             return
         for number, site in list(group.voters.items()):
@@ -426,8 +457,10 @@ class _Round:
             return
         others = group.others(number)
         replica = self._survey.table.replicas.get(number)
+        # `best` never returns a node in its last argument. The first search excludes all troubled nodes: those
+        # whose release is too old for the group (`outdated`), those where it has a KEPT replica, and that of
+        # the old voter, unless that has only lost its directory. The second excludes only the outdated ones.
         outdated = self._survey.outdated_sites(group)
-        # Nodes on which this group has had trouble, such as that of the old voter, are only the second choice.
         avoid = self._survey.troubled_sites(group)
         if replica is not None and not self._survey.is_missing(replica):
             avoid.append(self._survey.sites[replica.node])
@@ -446,6 +479,7 @@ class _Round:
     def _move(self, group: PlacedGroup, number: int, target: Site, reason: str) -> bool:
         """Begin to replace a voter by a replica on `target`. Returns False if a limit is reached."""
         assert group.report is not None and not group.is_busy
+        # Even if a limit postpones this move, no move of a lower priority may become the group's one change.
         group.is_busy = True
         if not self._has_steps_left:
             return False
@@ -466,6 +500,7 @@ class _Round:
         replica.state = State.JOINING
         replica.replaces = number
         replica.reason = reason
+        # If this count differs later, `shardkv recover` has run meanwhile, and the move is cancelled.
         replica.abandoned = group.report.abandoned
         group.voters[replica.replica] = target
         what = "is added" if number == NO_REPLICA else f"replaces replica {number}"
@@ -474,6 +509,7 @@ class _Round:
         return True
 
     def _assign(self, gid: Gid, site: Site, size: float) -> pb.Assignment:
+        """Create the assignment of a new replica that needs `size` bytes. Its state is the default, MEMBER."""
         number = self._edits.settings.next_replica
         self._edits.settings.next_replica += 1
         self._targets.reserve(site, 0 if gid == CONTROLLERS else 1, size)  # Controllers use no slots.
@@ -484,6 +520,12 @@ class _Round:
     # ---- Priority 4: free slots
 
     def _use_slots(self, joined: list[PlacedGroup]) -> None:
+        """Create groups until there are as many as wanted, and even out the nodes.
+
+        The *capacity* is the number of groups that fit into all slots, with each voter in another domain. Three
+        hosts with 4, 4 and 2 slots have a capacity of 2. That many are wanted, but at least one, unless an
+        operator has fixed the number. Only a group beyond the capacity is created on nodes without free slots.
+        """
         survey, settings = self._survey, self._survey.table.settings
         forming = [group for group in survey.groups.values() if survey.is_forming(group)]
         self._join(forming)
@@ -491,6 +533,7 @@ class _Round:
         count = len(survey.config.groups) + len(forming)
         wanted = settings.groups if settings.HasField("groups") else max(capacity, 1)
         for site in survey.sites.values():
+            # This finds an active node that is unreachable, or has a new disk beside its old one.
             if site.node.state == pb.Node.ACTIVE and site.obstacle and not site.is_unusable:
                 self._wait(f"no groups are created or evened out while node {site.address} {site.obstacle}")
                 return
@@ -500,11 +543,13 @@ class _Round:
             if not self._create_group(may_overcommit=count >= capacity):
                 break
             count += 1
-        if count < wanted and self._has_steps_left:
+        lacks_groups = count < wanted
+        if lacks_groups and self._has_steps_left:
             self._make_room(joined)
-        if count >= wanted or not self._plan.doing:
+        # Missing groups come first: while there are any, evening out waits until no change is in progress.
+        if not lacks_groups or not self._plan.doing:
             self._even_out(joined)
-        if count < wanted and not self._plan.doing:
+        if lacks_groups and not self._plan.doing:
             reason = f"{REPLICAS} nodes in different failure domains need a free slot and disk space"
             self._wait(f"the cluster has {count} of {plural(wanted, 'group')}: for another one, {reason}")
 
@@ -513,6 +558,7 @@ class _Round:
         ready = []
         is_any_starting = False  # Whether a group is not ready, but has not had the time to start either.
         for group in forming:
+            # `WHOLE_GROUP` has the time for which the group has had no report.
             keys = [(group.gid, number) for number in (WHOLE_GROUP, *group.members)]
             down_seconds = [self._seen.down_seconds[key] for key in keys if key in self._seen.down_seconds]
             if group.is_well and not down_seconds and len(group.members) >= group.wanted:
@@ -525,7 +571,7 @@ class _Round:
         if is_any_starting:
             return
         settings = self._survey.table.settings
-        room = len(forming)
+        room = len(forming)  # This many groups may join.
         if settings.HasField("groups"):
             room = settings.groups - len(self._survey.config.groups)
         for group in ready:

@@ -1,4 +1,19 @@
-"""The planner's input, joined and indexed: each group with its replicas, its report and its nodes. Pure."""
+"""The planner's input, joined and indexed: each group with its replicas, its report and its nodes. Pure.
+
+It joins the replicated `NodeTable` (`state.py`), the shard map `Config`, and the leader's `Observations`
+(`monitor.py`). `planner.py` defines nodes, slots and assignments, and has a table of an assignment's states. A
+`Site` is a node with its counts (`placement.py`). If it has an `obstacle`, it gets no new replicas.
+
+The controllers' leader calls each new replica, to learn whether it can be reached, and its *level*: the newest
+format of a group's state that its release knows. A new replica may be:
+
+    starting    It has not replied, and `start_seconds` have not passed yet.
+    overdue     It has not replied in that time.
+    blocking    It is overdue, and its node gets no further replicas because of that.
+    too old     Its level is below its group's. Its node is then *outdated* for that group.
+    missing     Its node has no directory for it. This can also happen to a voter.
+    a probe     It was given up (KEPT) while blocking or too old, but still runs, to show when that ends.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +34,9 @@ NO_MAJORITY = "has no majority that replies"
 
 
 def backed_off(seconds: float, replicas: Iterable[pb.Assignment]) -> float:
-    """A timeout that doubles for each of these replicas that was abandoned."""
-    abandoned = [each for each in replicas if each.state == pb.Assignment.KEPT]
-    return delay_after(len(abandoned), (seconds, inf))
+    """A timeout that doubles for each of these replicas that was given up: with two, 30 s become 120 s."""
+    given_up = [each for each in replicas if each.state == pb.Assignment.KEPT]
+    return delay_after(len(given_up), (seconds, inf))
 
 
 @dataclass(slots=True, eq=False)
@@ -33,7 +48,7 @@ class PlacedGroup:
     wanted: int  # The number of voters that it should have.
     replicas: list[pb.Assignment] = field(default_factory=list)  # Its assignments, in any state.
     members: dict[int, pb.MemberReport] = field(default_factory=dict)  # The members according to the report.
-    # The nodes of the voters, as they will be after the pending change.
+    # The nodes of the voters by replica number, as they will be after the pending change.
     voters: dict[int, Site] = field(default_factory=dict)
     leader: Site | None = None  # The node of the leader, which sends the copies to new replicas.
     pending: pb.Assignment | None = None  # The replica that is joining.
@@ -50,6 +65,7 @@ class PlacedGroup:
 
     @property
     def is_well(self) -> bool:
+        """Whether it has a report, in which all members have caught up with the leader."""
         return bool(self.members) and all(member.is_caught_up for member in self.members.values())
 
     @property
@@ -83,9 +99,12 @@ class Survey:
         self.known_groups = known_groups
         self.seen = seen
         self.options = options
-        self.replace_after = table.settings.replace_after_ms / 1000
+        self.replace_after = (
+            table.settings.replace_after_ms / 1000
+        )  # A replica is dead once it is down so long.
         # A new group may overcommit nodes if it is the first one, or if an operator has fixed the number.
         self.may_overcommit = table.settings.HasField("groups") or not config.groups
+        # These addresses are not free for new replicas.
         used = {each.address for each in table.replicas.values() if each.state in RUNNING or is_probe(each)}
         used.update(address for group in config.groups.values() for address in group.addresses)
         self.sites = make_sites(table.nodes.values(), seen.heartbeats, used)
@@ -103,7 +122,7 @@ class Survey:
             if not site.obstacle:
                 self._exclude_if_unusable(site)
         self.targets = Targets(self.sites.values())
-        # The new and abandoned replicas that have replied with their level. They show their nodes' versions.
+        # The new replicas and probes that have replied with their level. They show their nodes' versions.
         replied = [table.replicas[number] for number in seen.levels if number in table.replicas]
         self._with_known_level = [each for each in replied if each.state != pb.Assignment.MEMBER]
         self.outage = self._describe_outage()  # While this is not empty, nothing counts as dead.
@@ -123,6 +142,7 @@ class Survey:
         return groups
 
     def _describe_outage(self) -> str:
+        """A text if at least half of the nodes with voters are unreachable, and otherwise an empty string."""
         holders = {site for group in self.groups.values() for site in group.voters.values()}
         unreachable = len([site for site in holders if site.heartbeat is None])
         if not unreachable or 2 * unreachable < len(holders):
@@ -131,7 +151,7 @@ class Survey:
         return f"repair pauses, because {unreachable} of the {len(holders)} nodes with replicas are unreachable"
 
     def _exclude_if_unusable(self, site: Site) -> None:
-        """Give a node an obstacle if its own port or one of its new replicas does not reply."""
+        """Give a node an obstacle if its supervisor's own port or one of its new replicas does not reply."""
         node = site.node
         # This is None if the node's own port has replied.
         own_port_seconds = self.seen.unanswered_seconds.get((node.id, OWN_PORT))
@@ -196,7 +216,7 @@ class Survey:
 
     def is_overdue(self, replica: pb.Assignment) -> bool:
         """Whether a new replica has had the time to start, and does not reply."""
-        if is_probe(replica):
+        if is_probe(replica):  # It has had its time already, and has a level once it has replied.
             return replica.replica not in self.seen.levels
         seconds = self.seen.unanswered_seconds.get((replica.node, replica.replica), 0.0)
         return seconds >= self.options.start_seconds
@@ -204,7 +224,7 @@ class Survey:
     def is_starting(self, replica: pb.Assignment) -> bool:
         """Whether a new replica does not reply, but is not overdue yet.
 
-        Its timer begins with the first call, and so later than its group's. If it were abandoned before it is
+        Its timer begins with the first call, and so later than its group's. If it were given up before it is
         overdue, it would not become a probe, and its node would count as usable.
         """
         return (replica.node, replica.replica) in self.seen.unanswered_seconds and not self.is_overdue(replica)
@@ -226,7 +246,7 @@ class Survey:
         return self.seen.levels.get(replica.replica, inf) < group.level
 
     def needs_probe(self, replica: pb.Assignment) -> bool:
-        """Whether a replica that is abandoned should keep running, to show when its node becomes usable."""
+        """Whether a replica that is given up should keep running, to show when its node becomes usable."""
         return self.sites[replica.node].node.state == pb.Node.ACTIVE and (
             self.is_blocking(replica) or self.is_too_old(replica, self.groups[replica.gid])
         )
@@ -245,6 +265,7 @@ class Survey:
         return kept + self.outdated_sites(group)
 
     def has_departed(self, gid: Gid) -> bool:
+        """Whether the group was in the map, and has left it."""
         return gid in self.known_groups and gid not in self.config.groups
 
     def is_forming(self, group: PlacedGroup) -> bool:
@@ -255,12 +276,17 @@ class Survey:
         """Whether the node reports that it has no directory for the replica, and will never create one."""
         if replica.replica in self.local:
             return self.local[replica.replica].is_missing
-        # A node never creates a replica below the `next_replica` of the last orders that it has carried out.
+        # Replica numbers only rise. A heartbeat has the `next_replica` of the last assignments that the node
+        # has carried out, and the node never creates a replica below that later.
         heartbeat = self.seen.heartbeats.get(replica.node)
         return heartbeat is not None and heartbeat.settings.next_replica > replica.replica
 
     def decommission_obstacle(self, node: int) -> str:
-        """Why the nodes that are DRAINING cannot be emptied, or an empty string. This changes the counts."""
+        """Why the nodes that are DRAINING cannot be emptied, or an empty string.
+
+        It tries the moves of the groups that have a voter on `node`. That changes the counts, so do not plan
+        with this survey afterwards.
+        """
         for group in self.groups.values():
             if self.has_departed(group.gid) or self.sites[node] not in group.voters.values():
                 continue

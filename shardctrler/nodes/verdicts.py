@@ -1,9 +1,18 @@
 """When the planner gives up a voter, a new replica or a new group, and why. Pure.
 
+Read the docstrings of `planner.py` and `survey.py` first, which define the states of replicas and groups. A
+replica is *down* while it is unreachable for its group, keeps exiting, lacks disk space, or makes no progress.
+
+    what            given up when                                                   function
+    a voter         It is down for `replace_after`, or down without a directory.    death
+    a new replica   It fails, its plan is out of date, or a repair must go first.   cancel_reason
+    a new group     It gets no majority in time, or one of its nodes is not ACTIVE. has_failed_to_start
+
 A new replica that does not start may be slow, or its node may be unusable, and nothing tells which. So it is
-abandoned only if another attempt can do better, and each abandoned one doubles the timeout of the next. It then
-keeps running as a probe, and its node gets no further replicas until it replies (`Survey.is_blocking`). So slow
-replicas succeed in the end, and the abandoned directories grow at most with the logarithm of the time.
+given up only if another attempt can do better, and each one that is given up doubles the timeout of the next:
+30 s, 60 s, 120 s. It then keeps running as a *probe*, and its node gets no further replicas until it replies
+(`Survey.is_blocking`). So slow replicas succeed in the end, and the number of directories that are left behind
+grows at most with the logarithm of the time.
 """
 
 from __future__ import annotations
@@ -74,12 +83,12 @@ def hindrance(survey: Survey, group: PlacedGroup, replica: pb.Assignment) -> str
 
 
 def cancel_reason(survey: Survey, group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]) -> str:
-    """Why the addition of a replica must end, or an empty string."""
+    """Why the addition of `pending` must end, or an empty string. `voters` are those in the group's report."""
     if _is_overtaken(group, pending, voters):
         return "an operator has changed the group's members"
     if survey.sites[pending.node].node.state == pb.Node.DRAINING:
         return "its node is being decommissioned"
-    if survey.outage:
+    if survey.outage:  # So many nodes are unreachable that nothing counts as dead.
         return ""
     return _failure_of_pending(survey, group, pending) or _more_urgent_repair(survey, group, pending, voters)
 
@@ -87,9 +96,10 @@ def cancel_reason(survey: Survey, group: PlacedGroup, pending: pb.Assignment, vo
 def _is_overtaken(group: PlacedGroup, pending: pb.Assignment, voters: Collection[int]) -> bool:
     """Whether the membership is no longer the one for which a new replica was planned."""
     assert group.report is not None
+    # `abandoned` counts the replicas that `shardkv recover` has given up. `pending` has the count of its plan.
     if pending.abandoned != group.report.abandoned:
         return True  # `shardkv recover` has run since.
-    if pending.replaces:
+    if pending.replaces:  # This is the number of the old voter, or 0 if the new replica is only added.
         return pending.replaces not in voters
     return len(voters) >= group.wanted
 
@@ -155,7 +165,7 @@ def has_failed_to_start(survey: Survey, group: PlacedGroup) -> bool:
     sites = group.voters.values()
     if any(site.node.state != pb.Node.ACTIVE for site in sites):
         return True
-    # Each attempt is a new group, so the abandoned replicas are counted by node.
+    # Each attempt is a new group, so the replicas that were given up are counted by node.
     timeout = max(
         backed_off(survey.options.start_seconds, survey.table.replicas_on(site.node.id)) for site in sites
     )

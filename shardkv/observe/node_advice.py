@@ -1,17 +1,26 @@
 """Says what is wrong with the groups and the machines of a cluster of nodes, and what the operator should do.
 
+A *node* is the process that supervises the replicas of one machine. The *controllers* are the Raft group that
+keeps the *map* of the groups and the list of the nodes. Their *planner* replaces dead replicas.
+
 `diagnosis.py` calls these functions for `shardkv status`. They only read an `Overview`, with its three sources:
 
-- The replicas' statuses. A status is None if its replica has not replied.
-- The reports of the nodes, which supervise the replicas of one machine each (`overview.reports`).
-- The controllers' list of the nodes (`overview.nodes`), with the lines of their planner, which replaces dead
-  replicas. If the controllers do not serve, this list is empty, and `overview.failure` says why.
+- The replicas' statuses. A status is None if its replica is *silent*, which means that it has not replied.
+- The nodes' own reports (`overview.reports`). A report is None if its node is silent.
+- The controllers' list of the nodes (`overview.nodes`), with the lines in which the planner says what it does.
+  If the controllers do not serve, this list is empty, and `overview.failure` says why.
 
 The first two decide whether there is a problem, so the diagnosis works without controllers. What the planner
 does about a problem is only added to its text.
 
-An unreachable machine looks like a dead one. So each text begins with the remedy that loses nothing.
-`recovery_advice.py` has the steps for the case that disks are gone for good.
+An unreachable machine looks like a dead one. So each text begins with the remedy that loses nothing, which is
+to start the old disk. There is one exception. A *recovery*, such as `shardkv recover`, continues without some
+disks, and so *gives them up*. If they started again, they could form a second majority with outdated data.
+
+    old_disks.py         `judge_all_disks`: IN_DOUBT if a recovery has run, so texts must warn, or else WANTED
+    survivors.py         `find_survivors`: which replicas of a group without a leader are alive, and which lost
+    recovery_advice.py   the recoveries, for the case that disks are gone for good
+    pods.py              `pod_of`: the commands for a node in Kubernetes, or None for any other node
 """
 
 from __future__ import annotations
@@ -21,7 +30,7 @@ import shlex
 from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
 from shardkv.observe.node_reports import node_of
 from shardkv.observe.nodes import REVOKED_ADVICE, running_node_advice
-from shardkv.observe.old_disks import OldDisk, any_disk, empty_node_advice, silent_node_advice
+from shardkv.observe.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice
 from shardkv.observe.overview import Overview
 from shardkv.observe.pods import pod_of
 from shardkv.observe.replica_problems import (
@@ -112,11 +121,21 @@ def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     else:
         risk = "so it survives fewer failures than it should"
     text = f"{name} has only {plural(count, 'voter')} instead of {wanted}, {risk}"
+    # Despite its name, this kind stands for any lack of voters.
     return [Problem(ProblemKind.ONE_REPLICA, f"{text}. {planner_text(overview, gid)}")]
 
 
 def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
-    """Report a group without a leader. It may be electing one, lack a majority, or have no replica left."""
+    """Report a group without a leader.
+
+    A replica is *alive* if it runs on its own disk, or if it is silent but its node lists it without a fault,
+    as during its start. `lost` has the other voters, but is empty as long as the living are a majority.
+
+        alive   lost    problem
+        some    none    NO_LEADER: the group can still elect one.
+        some    some    NO_MAJORITY
+        none    any     SILENT_GROUP
+    """
     alive, lost = find_survivors(overview, gid)
     text = f"{name} has no leader that replies"
     if alive and not lost:
@@ -139,7 +158,7 @@ def _how_to_bring_back(overview: Overview, lost: list[str]) -> str:
     """The remedy that loses nothing, for the voters at these addresses."""
     machines_run = bool(lost) and all(report_of_node(overview, address) for address in lost)
     remedy = "First try to bring back their old directories" if machines_run else START_FIRST
-    if any_disk(overview) is OldDisk.IN_DOUBT:
+    if judge_all_disks(overview) is OldDisk.IN_DOUBT:
         remedy += ", but never start a disk that a recovery has given up"
     return remedy
 
@@ -202,15 +221,19 @@ def _explain_silence(overview: Overview, gid: Gid, address: str) -> str:
         return f": {_explain_from_report(report, hosted, address)}"
     if _has_own_node_problem(overview, gid, address):
         return ", and neither does its node"
-    advice = silent_node_advice(any_disk(overview), pod_of(address), START_NODE)
+    advice = silent_node_advice(judge_all_disks(overview), pod_of(address), START_NODE)
     return f", and neither does its node: {advice}"
 
 
 def _has_own_node_problem(overview: Overview, gid: Gid, address: str) -> bool:
-    """Whether another problem names the remedy for the silent node of this replica."""
+    """Whether another problem is expected to name the remedy for the silent node of this replica.
+
+    This only avoids giving the same advice twice. The silent replica is reported in either case.
+    """
     if overview.failure is not None:
         return True  # `machine_problems` reports every node that has not replied to us.
-    # `nodes.py` reports a node that the cluster cannot reach either. Then the leader misses its replica too.
+    # `nodes.py::node_problems` reports a node whose heartbeats no longer reach the controllers, but not one
+    # that only we cannot reach. If the group's leader misses the replica too, we assume the first case.
     leader = overview.leader(gid)
     if leader is None:
         return False
@@ -221,8 +244,10 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
     """Why a replica does not reply although its node does. `hosted` is its entry in the node's `report`."""
     pod = pod_of(address, report)
     if hosted is None:
-        # A node of an older release may reveal to this caller no more than that it is a member.
-        may_hide_replicas = report.is_member and not report.replicas and report.login is None
+        # A node that serves `node.status` always sets `login`, if only to an empty list. For an older release,
+        # `node_reports.py` makes up a report without it, which may say only that the node is in a cluster.
+        is_older_release = report.login is None
+        may_hide_replicas = is_older_release and report.is_member and not report.replicas
         if not may_hide_replicas:
             return f"node {report.address} runs, but its disk does not have this replica"
         log = "its log"
@@ -258,7 +283,7 @@ def machine_problems(overview: Overview) -> list[Problem]:
     has_members = any(report and report.is_member for report in overview.reports.values())
     # Replicas exit with their node. So a node runs if one of its replicas does.
     running_nodes = {node_of(overview.reports, replica) for replica in running_replicas(overview)}
-    old_disk = any_disk(overview)  # This says whether it is safe to advise starting a node's old disk.
+    old_disk = judge_all_disks(overview)  # This says whether it is safe to advise starting a node's old disk.
     if _is_controller_starting(overview):
         old_disk = OldDisk.IN_DOUBT  # `recover` may just have run, and only that controller could tell.
 
@@ -296,6 +321,6 @@ def _unreported_node_problem(overview: Overview, address: str, is_running: bool,
 
 
 def _is_controller_starting(overview: Overview) -> bool:
-    """Whether the nodes are starting enough controllers, but none has replied yet."""
+    """Whether the nodes list enough controllers as alive for a majority, but none has sent a status yet."""
     alive, lost = find_survivors(overview, CONTROLLERS)
     return bool(alive) and not lost and not reachable(overview.controllers)

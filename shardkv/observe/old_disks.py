@@ -1,7 +1,15 @@
 """Decides whether the disk of a node that is down or empty may start again, and words that advice.
 
-Starting the old disk is normally the remedy that loses nothing. But `recover`, `init --recover` and `leave
---data-is-lost` give disks up, and the replicas on those could form a second majority with outdated data.
+A *node* runs the replicas of one machine, and keeps them on one disk. Starting that old disk is normally the
+remedy that loses nothing. But a *recovery* goes on without some disks, and so *gives them up*. The replicas on
+those do not know this, and could form a second majority with outdated data. These commands are recoveries:
+
+    shardkv recover                      One survivor of a group continues without the other voters.
+    shardkv init --recover               Empty controllers replace the lost ones. Then `rebuild-map` runs.
+    shardkv admin leave --data-is-lost   The cluster continues without a whole group.
+
+`listed_disk` judges one node by the controllers' list of nodes, and `judge_all_disks` does without that list.
+A `Pod` words the commands for a node in Kubernetes (`pods.py`), and is None for any other node.
 """
 
 from __future__ import annotations
@@ -18,15 +26,18 @@ from shardkv.wire.status import reachable
 
 
 class OldDisk(Enum):
+    """The verdict on starting an old disk."""
+
     WANTED = auto()  # Starting it loses nothing.
     IN_DOUBT = auto()  # A recovery has run, and only the operator knows whether it has given up this disk.
     # The controllers list no running replica on it. It may have been given up, or be that of a spare. It may
     # also have voters that the controllers do not know, because it was down during `rebuild-map`.
     UNUSED = auto()
-    GIVEN_UP = auto()
+    GIVEN_UP = auto()  # `recover` has given up a replica on it, so it must never start again.
 
     @property
     def may_help(self) -> bool:
+        """Whether the advice may suggest starting the disk."""
         return self in (OldDisk.WANTED, OldDisk.IN_DOUBT)
 
 
@@ -49,13 +60,18 @@ def abandoned_replicas(overview: Overview) -> set[int]:
 def listed_disk(
     listed: pb.NodeList, status: pb.NodeStatus, abandoned: Collection[int], leaderless: Collection[Gid]
 ) -> OldDisk:
-    """The verdict on a node that the controllers list."""
+    """The verdict on the node with this `status` in the controllers' list.
+
+    `abandoned` is the result of `abandoned_replicas`, and `leaderless` has the groups without a leader.
+    """
+    # These are the replicas that the controllers want to run there, whether or not they do.
     running = [each for each in status.replicas if each.state in RUNNING]
     if any(each.replica in abandoned for each in status.replicas):
         # Another group may have no majority without this disk, and the operator may not have recovered it.
         is_needed = any(each.gid in leaderless and each.replica not in abandoned for each in running)
         return OldDisk.IN_DOUBT if is_needed else OldDisk.GIVEN_UP
-    # The planner keeps the directory of a replica that has left its group without the planner's doing.
+    # The controllers mark a replica as KEPT if it has left its group without their doing, as in a recovery.
+    # One without an `incarnation` has never reported a directory, and a probe is one that they gave up.
     has_dropped_replica = any(
         each.state == pb.Assignment.KEPT and each.incarnation and not each.is_probe for each in status.replicas
     )
@@ -66,9 +82,13 @@ def listed_disk(
     return OldDisk.IN_DOUBT if has_dropped_replica or listed.is_recovering else OldDisk.WANTED
 
 
-def any_disk(overview: Overview) -> OldDisk:
-    """The verdict without the controllers' list. Nothing else records where the abandoned replicas were."""
+def judge_all_disks(overview: Overview) -> OldDisk:
+    """One verdict for all disks: IN_DOUBT if there is a sign of any recovery, and otherwise WANTED.
+
+    It cannot be more precise, because only the controllers' list records where the abandoned replicas were.
+    """
     reports = [report for report in overview.reports.values() if report]
+    # `generation` counts the runs of `init --recover`, and `is_recovering` lasts until `rebuild-map`.
     has_new_controllers = any(report.generation or report.is_recovering for report in reports)
     has_recovered = has_new_controllers or overview.nodes.is_recovering or abandoned_replicas(overview)
     return OldDisk.IN_DOUBT if has_recovered else OldDisk.WANTED

@@ -1,5 +1,8 @@
 """The last resorts for a cluster of nodes, as commands with their real hosts and paths.
 
+A *node* is the process that supervises the replicas of one machine. The *controllers* are the Raft group that
+keeps the *map* of shards to groups. A node's *login* is its certificate or, without TLS, the cluster's secret.
+
 | what is lost for good               | command                     | where it runs               |
 | ----------------------------------- | --------------------------- | --------------------------- |
 | a majority of a group's voters      | `shardkv recover`           | on the best survivor's node |
@@ -7,6 +10,8 @@
 | perhaps the map, after one of those | `shardkv admin rebuild-map` | with any node's login       |
 
 The first two lose data, so their texts begin with "only if". `node_advice.py` names the harmless remedies.
+`survivors.py` finds a group's *survivors* (`alive`), and puts the *best* one first, which has the newest log.
+Its `lost` voters are empty unless the group lacks a majority. `pods.py` words the commands for Kubernetes.
 """
 
 from __future__ import annotations
@@ -51,6 +56,8 @@ def recovery_problems(overview: Overview) -> list[Problem]:
 
 def rebuild_problems(overview: Overview) -> list[Problem]:
     """Report controllers that wait for `rebuild-map`, after `recover` or `init --recover`."""
+    # After `recover`, controllers are `in_doubt`: their map may be outdated. After `init --recover`, they have
+    # none, which `is_recovering` shows.
     in_doubt = any(status.in_doubt for status in reachable(overview.controllers).values())
     # If the controllers have not sent their list of nodes, the nodes' own reports stand in for it.
     nodes_know = overview.failure is not None and any(report.is_recovering for report in _reports(overview))
@@ -98,7 +105,7 @@ def _new_controllers_step(overview: Overview) -> Problem:
 
 
 def _recover_step(overview: Overview, node: str, survivors: Mapping[Gid, list[str]]) -> Problem:
-    """The step for one node. For each of these groups, it has the first of the survivors."""
+    """The step for one node. `survivors` has the groups whose best survivor is on that node."""
     directories: list[str] = []
     forced: list[str] = []
     for gid, alive in survivors.items():
@@ -130,7 +137,7 @@ def _how_to_recover(report: NodeReport, directories: Sequence[str], forced: Sequ
     if forced:
         batched_commands.append(_recover_command(forced, is_forced=True))
     beside_running_node = _run_on(report, *batched_commands)
-    if report.can_pause:
+    if report.can_pause:  # The node itself stops the replicas while `recover` runs.
         return beside_running_node
 
     # Before 0.9, `recover` takes one directory, and needs a stopped node.
@@ -138,7 +145,7 @@ def _how_to_recover(report: NodeReport, directories: Sequence[str], forced: Sequ
         upgrade = "if its pod runs a release before 0.9, restart it with a newer image"
         return f"{upgrade}. Then {beside_running_node}"
     commands = [_recover_command([directory], directory in forced) for directory in directories]
-    if report.unit:
+    if report.unit:  # The node runs as this systemd unit.
         unit = shlex.quote(report.unit)
         return _run_on(report, f"systemctl stop {unit}", *commands, f"systemctl start {unit}")
     return f"stop the node {report.address}; {_run_on(report, *commands)}; and start the node again"
@@ -187,6 +194,7 @@ def _run_as_node(overview: Overview, command: str, with_all_nodes: bool = False)
     If a node has reported the options that name its login files, the command runs on that node, so that the
     operator need not search for a copy. `with_all_nodes` lists all nodes in --controllers even then.
     """
+    # A member is a node whose directory belongs to a cluster.
     members = [report for report in _reports(overview) if report.is_member]
     with_login = next((report for report in members if report.login is not None), None)
     if with_login is None or with_all_nodes:

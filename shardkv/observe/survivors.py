@@ -1,7 +1,15 @@
 """Finds out which replicas of a group have survived, in a cluster of nodes.
 
-There are two sources: a replica's own status, and the report of its node. The node also knows a replica that
-does not reply because it is still starting, keeps exiting, or has lost its directory.
+A *node* is the process that supervises the replicas of one machine. There are two sources in the `Overview`
+that `shardkv status` has collected: a replica's own status, and the report of its node. The node also knows a
+replica that does not reply because it is still starting, keeps exiting, or has lost its directory.
+
+For a group with the voters a, b and c:
+
+    down       alive       lost
+    c          a, b        none, because a and b are a majority
+    b, c       a           b, c
+    a, b, c    none        a, b, c
 """
 
 from __future__ import annotations
@@ -71,8 +79,9 @@ def _is_alive(overview: Overview, gid: Gid, address: str) -> bool:
     """Whether a replica runs on its own disk, or is being started."""
     status = overview.replicas(gid).get(address)
     if status:
-        return not status.has_wrong_disk
+        return not status.has_wrong_disk  # With another disk than its group knows, it cannot vote.
     if address in overview.rejections:
         return True  # It runs, but has rejected our login. Without a leader, it may be unable to check logins.
+    # It has not replied. If its node has its directory, and it does not keep exiting, it counts as starting.
     hosted = hosted_replica(overview, gid, address)
     return hosted is not None and not hosted.is_missing and not hosted.failure

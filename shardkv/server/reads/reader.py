@@ -1,11 +1,13 @@
 """Executes read frames with cooperative time slicing. The caller makes sure that the state is recent enough.
 
-A frame has a *section* of operations for each shard. It is executed in *slices*, and other tasks run between
-them. This file schedules the slices, and uses three parts:
+A *frame* is a batch of operations from one *clerk*, which is the client library. It has a *section* for each
+shard, with one kind and one key for each operation. It is executed in *slices*, and other tasks run between
+them. A slice may cover several sections, or end within one. It is *full* if it has spent its budget. This file
+schedules the slices, and uses three parts:
 
     budget.py        how much one slice and the whole reply may read
     prefetching.py   what a slice waits for while the disk is slow
-    operations.py    what each operation does
+    operations.py    what each operation does, and `FrameRead`, the progress of one frame
 
 A slice never waits, so it reads the state at one instant between the request and its reply. Two slices may see
 different states, and the shard may even migrate away between them, so each slice checks the ownership again.
@@ -53,10 +55,11 @@ class Reader:
         log_after: LogAfter = lambda index: None,
         upgrade_is_imminent: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`engine_guard` (`Replica.guard_read`) wraps every engine read. `now_ms` is this machine's clock.
+        """`engine_guard` (`Replica.guard_read`) wraps every read of the storage engine.
 
-        `log_after` gives the log's tail to the validation of transactions. While `upgrade_is_imminent`
-        (`LevelUpgrader.will_upgrade_soon`), an operation that needs a higher feature level is told to retry.
+        `now_ms` is this host's clock. Replies carry another time, the group's replicated `machine.clock_ms`.
+        `log_after` gives the log's tail to the validation of transactions. While `upgrade_is_imminent`, an
+        operation that needs a higher feature level (the version of the group's state) is told to retry.
         """
         self._machine = machine
         self._engine_guard = engine_guard
@@ -69,9 +72,10 @@ class Reader:
         self._ran_full_slice = False  # Whether a full slice has run in this iteration of the event loop.
 
     async def read(self, frame: bytes, is_stale: bool = False, deadline: float = inf) -> bytes:
-        """The reply to a plain read frame (see `check_frame`), including rejections.
+        """The reply to a read frame, including rejections. `path.py` has checked the frame.
 
-        Raises Busy if it would be ready only after `deadline`, which is a time of the event loop's clock.
+        With `is_stale`, the read ignores the locks of transactions. Raises Busy if the reply would be ready
+        only after `deadline`, which is a time of the event loop's clock.
         """
         read = FrameRead(frames.unpack_sections(frame), is_stale)
         try:
@@ -79,8 +83,8 @@ class Reader:
                 if self._must_yield_before(read.unread[0]):
                     await self._yield(read, deadline)
                 await prefetch_slice(self._machine, read, deadline, self._now_ms)
-                was_cut_off = self._run_slice(read)
-                if was_cut_off:
+                is_section_finished = self._run_slice(read)
+                if not is_section_finished:
                     await self._yield(read, deadline)
         finally:
             if self._long_frame is read:
@@ -88,22 +92,27 @@ class Reader:
         return frames.pack_reply(self._machine.clock_ms, read.replies)
 
     def get(self, shard: int, key: bytes) -> bytes:  # Hot path: runs per frame.
-        """The reply that `read` gives to a frame with only this get. Call it inside the engine guard."""
+        """A fast path for a frame with only this get. Call it inside the engine guard.
+
+        Its reply must equal that of `read` with `is_stale=False`. There is no such path for stale reads.
+        """
         machine = self._machine
-        descriptor = machine.ownership.descriptors.get(shard)
+        descriptor = machine.ownership.descriptors.get(shard)  # It has the shard's key range and state.
         if descriptor is None or not descriptor.serves:
             return frames.pack_reply(machine.clock_ms, [machine.wrong_group_reply(descriptor)])
         lock_table = machine.participants.lock_table(shard)
         value = None
-        if descriptor.restore_lock is not None:
+        if descriptor.restore_lock is not None:  # A backup is being restored into the shard.
             status = Status.RESTORING
         elif lock_table is not None and not lock_table.allows_read([key]):
             status = Status.LOCKED
         elif not descriptor.contains(key):
             status = Status.WRONG_SHARD
         else:
+            # This inlines `layout.data_key`: in the engine, the clients' keys have the prefix "d".
             value = value_in(machine.engine.get(b"d" + key), machine.has_versions)
             status = _NOT_FOUND if value is None else _OK
+        # `machine.clock_ms` is a property for `machine.clock.now_ms`, so this saves a call.
         reply = pack_single_result(machine.clock.now_ms, status, value or b"")
         machine.loads[shard].count_get(key, len(reply))
         return reply
@@ -111,11 +120,11 @@ class Reader:
     # ---- One slice
 
     def _run_slice(self, read: FrameRead) -> bool:
-        """Execute sections until the frame must yield. Returns whether the slice has ended within a section."""
+        """Execute sections until the frame must yield. Returns whether the last of them is finished."""
         while self._continue_section(read):
             if not read.unread or self._must_yield_before(read.unread[0]):
-                return False
-        return True
+                return True
+        return False
 
     def _continue_section(self, read: FrameRead) -> bool:
         """Execute as much of the current section as the budget allows. Returns whether it is finished."""
@@ -123,7 +132,7 @@ class Reader:
         section = read.unread[0]
         descriptor = machine.ownership.descriptors.get(section.shard)
         if descriptor is None or not descriptor.serves:
-            if not read.statuses:
+            if not read.statuses:  # None of the section's operations has run yet.
                 read.finish_section(machine.wrong_group_reply(descriptor))
                 return True
             # The shard migrated away between two slices. Reply as after a split, so the clerk reroutes.
@@ -155,7 +164,10 @@ class Reader:
 
         Another operation, such as a page of a scan, may by itself take as long as a slice.
         """
-        return self._ran_full_slice and section.kinds.count(GET) < len(section.keys)
+        if not self._ran_full_slice:
+            return False
+        has_only_gets = section.kinds.count(GET) == len(section.keys)
+        return not has_only_gets
 
     def _on_next_iteration(self) -> None:
         self._ran_full_slice = False
@@ -169,7 +181,7 @@ class Reader:
 
     async def _begin_turn(self, read: FrameRead, deadline: float) -> None:
         """Wait until no other long frame runs. Raises Busy if this one would then miss its deadline."""
-        has_waited = await self._long_frames.acquire(OWNER.get())
+        has_waited = await self._long_frames.acquire(OWNER.get())  # `OWNER` is the calling user.
         now = asyncio.get_running_loop().time()
         # Assume that this frame takes as long as the last one. A frame that did not have to queue always runs,
         # which measures whether the replica is still that slow.

@@ -1,4 +1,7 @@
-"""A *contender*: what a leader keeps for one transaction that waits for its turn, or has it (`turns.py`)."""
+"""A *contender*: what a leader keeps for one transaction that waits for its turn, or has it.
+
+`turns.py` has the protocol, and defines its terms. A `Body` is a transaction's reads, ranges and writes.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,8 @@ class Guard:
     """The state of a contender's guard (`turn_guards.py`). It has an effect only while it is in `Guards`."""
 
     needs: Needs
-    # A guard is closed from its beginning until its holder announces the commit.
+    # A guard is closed from its beginning until its holder announces the commit. So this is False before it
+    # has begun, after that announcement, and after it has ended.
     is_closed: bool = False
     checksums: frozenset[int] | None = None  # Those of the announced commit's writes, if the clerk sent them.
     proposed_index: int = 0  # The writes up to this log index were proposed before the guard was closed.
@@ -80,7 +84,7 @@ class Guard:
         return all(write_checksum(*write) in self.checksums for write in body.writes)
 
     def stops(self, prepared: Body) -> bool:
-        """Whether the guard aborts the prepare of this body."""
+        """Whether the guard aborts the prepare of this body, the first phase of a two-phase commit."""
         if self.needs.written_ranges:
             conflicts = self.needs.conflicts_with(Needs(prepared))
         else:  # This saves building a lock table for each prepare.
@@ -93,7 +97,7 @@ class Contender:
     """One entry in the line. If a request raises its ticket or changes its keys, a new entry replaces it."""
 
     id: bytes  # The clerk chooses it, and keeps it for all attempts of the transaction.
-    owner: str  # The user whose share of `MAX_WAITERS` it takes.
+    owner: str  # The user, whose share of the room in the line it takes. A user may have many clients.
     client: Hashable  # The connection on which it has joined.
     packed_footprint: bytes  # Comparing this shows whether a request has other keys, without unpacking them.
     needs: Needs

@@ -1,7 +1,8 @@
 """The fairness policy of the line (`turns.py`): round-robin scheduling among clients, with a time quantum.
 
 A *client* is a connection. It may have many transactions in the line, and if it is slow, their turns must not
-add up. Three rules prevent that:
+add up. The *holder* is the contender that has the turn, and its *followers* are those that wait for it,
+directly or through others (`turn_contender.py`). `turns.py` has a timeline of the three rules:
 
 1. **Quantum.** A turn's length is charged to the holder, and to its client's contenders that wait for it. Once
    one of them has been charged `QUANTUM_SECONDS`, they all get new tickets at the end of the line, oldest

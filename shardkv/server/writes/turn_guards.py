@@ -1,7 +1,8 @@
 """Guards: they protect a transaction in its turn (`turns.py`) from writes that do not take turns.
 
 Plain writes and the transactions of older clerks ignore the line. If one of them makes the holder of a turn
-fail, the holder requests a guard for its next attempt. The guard goes through three steps:
+fail, the holder requests a guard for its next attempt. The guard (`turn_contender.py::Guard`) goes
+through three steps:
 
 1. It is *closed* as soon as the holder is first in line. The leader now holds back conflicting writes before
    it proposes them. It aborts conflicting prepares instead, which must never wait (`reservations.py`).

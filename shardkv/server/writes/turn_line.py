@@ -1,7 +1,7 @@
 """The line of contending transactions: a ticket queue in which only those that conflict wait for each other.
 
 The line knows nothing of time or of fairness. `turns.py` decides who joins and leaves, and `turn_fairness.py`
-who goes to the end.
+who goes to the end. `turn_contender.py` has the `Contender`, and says when two of them conflict.
 """
 
 from __future__ import annotations

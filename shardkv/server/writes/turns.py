@@ -1,22 +1,42 @@
 """Serves `kv.reserve`: a ticket queue in which contending transactions take turns instead of colliding.
 
-A transaction that has lost a conflict joins the leader's *line* as a *contender*, before it reads again. The
-order is by age, as in wound-wait: each contender has a ticket, and it has its *turn* when no contender with a
-lower ticket needs a conflicting key. Across groups it uses the highest of the tickets that their leaders have
-proposed (Skeen's algorithm). So all groups agree on one order, and contenders cannot deadlock. The clerk keeps
-the ticket across attempts, leader changes and migrations, because the line is only in the leader's memory.
+Transactions are optimistic, and are run by a *clerk*, which is the client library. One that has lost a conflict
+joins the leader's *line* as a *contender*, before it reads again. It sends its *footprint*: the keys and ranges
+that it reads and writes. The order is by age, as in wound-wait: each contender has a ticket, and it has its
+*turn* when no contender with a lower ticket needs a conflicting key. The clerk keeps the ticket across
+attempts, leader changes and migrations, because the line is only in the leader's memory.
 
 A turn is advice: the transaction still validates its reads, so safety never depends on this module.
 
-This file handles the requests, which are long polls (`wire/kv/reservations.py`). It uses three parts:
+This file handles the requests, which are long polls (`wire/kv/reservations.py`). It uses four parts:
 
+    turn_contender.py   the records: `Contender`, its `Needs` and its `Guard`
     turn_line.py        who waits for whom
-    turn_fairness.py    what happens to a client, which is a connection, if its turns are slow
-    turn_guards.py      how a turn is protected from writes that ignore the line
+    turn_fairness.py    what happens to a *client*, which is one connection, if its turns are slow
+    turn_guards.py      how a *guard* protects a turn, by holding back writes that ignore the line
+
+A request has one of five actions. Each of the first three puts the contender in line if it is not there.
+
+    JOIN     Get a ticket, without waiting. Only a transaction that spans several groups begins with this.
+    WAIT     Wait for the turn, for one poll at most.
+    GUARD    The same, with a guard. A clerk asks for one after losing in its turn, or if it has very many keys.
+    COMMIT   Announce the commit, so that it may pass its own guard. The commit itself is a normal write.
+    LEAVE    Leave the line, which ends the turn.
+
+A reply has the ticket and one of four outcomes. The reply to COMMIT and LEAVE is always DROPPED, and is unused.
+
+    WAITING  The clerk must ask again.
+    TURN     The turn has come, after a wait. The clerk queues its next transactions on these keys too.
+    FREE     The turn has come without a wait. Unless it has met a conflict, the clerk stops queueing for them.
+    DROPPED  The contender is not in line, and makes its attempt without a turn.
+
+Across groups, the clerk sends JOIN to each leader, and gets, say, the tickets 4 and 9. It then sends WAIT to
+both with the highest, 9, so the first leader moves it back (Skeen's algorithm). Thus all groups agree on one
+order, and contenders cannot deadlock. The clerk polls all leaders until all give it the turn at once.
 
 In this example, client A has the transactions A1 to A3, and client B has B1 and B2. All write the same key. A
-poll lasts 250 ms, a client's quantum is 250 ms, and a turn runs out after 500 ms. The reply to LEAVE is left
-out. `tests/server/test_turn_rules.py` replays the table.
+poll lasts 250 ms, and a turn runs out after 500 ms. A client goes to the end of the line once its turns have
+taken 250 ms, its *quantum*. The reply to LEAVE is left out. `tests/server/test_turn_rules.py` replays this.
 
     ms  | request  | replies             | line     | why
     0   | A1 WAIT  | A1 FREE             | A1       | Nobody is ahead, so the turn of A1 begins.
@@ -52,14 +72,16 @@ from shardkv.wire.util.tasks import cancel, resolve
 class Turns:
     """The turns at one leader. While there are `settling` contenders, call `on_state_change`.
 
-    Being first in line is not enough for a turn, because an attempt would fail while a transaction has locked
-    its keys. So a contender that is first *settles* before its turn begins: see `_is_settled`.
+    A contender is *first* if none ahead conflicts with it, so that its `blocker` is None. That is not enough
+    for a turn, because an attempt would fail while a two-phase commit has locked its keys. So a contender that
+    is first *settles* before its turn begins: see `_is_settled`.
     """
 
     def __init__(self, replica: Replica, machine: ShardMachine, waiters: Waiters) -> None:
         self._replica = replica
         self._machine = machine
-        self._waiters = waiters  # The reservations of blocked operations, which go before any turn.
+        # Plain operations that locks keep rejecting reserve their keys here, and go before any turn.
+        self._waiters = waiters
         self._loop = asyncio.get_running_loop()
         self._line = Line(on_overtaken=self._end_guard, on_removed=self._on_removed)
         self._fairness = Fairness(self._line)
@@ -91,7 +113,7 @@ class Turns:
 
     async def serve(self, request: Request) -> tuple[Outcome, int]:
         """Return the outcome and the ticket. Raises MalformedFrame or NotLeader."""
-        contender = self._line.find(request.waiter)
+        contender = self._line.find(request.waiter)  # `waiter` is the transaction's id.
         if request.action in (Action.COMMIT, Action.LEAVE):
             if contender is not None:
                 self._commit_or_leave(contender, request)
@@ -109,21 +131,28 @@ class Turns:
             if contender is None:
                 return Outcome.DROPPED, request.ticket
 
+        # The poll ends early if the ticket is no longer this one, because the other groups need the new one.
         known_ticket = contender.ticket if request.ticket == NO_TICKET else request.ticket
         outcome = await self._wait(contender, request.action, known_ticket)
         return outcome, contender.ticket
 
     def _commit_or_leave(self, contender: Contender, request: Request) -> None:
         if request.action is Action.COMMIT:
+            # A COMMIT has no footprint. That field is empty, or has a checksum of each key and value that the
+            # transaction writes, by which the guard tells its commit from those of others.
             self._guards.let_commit_pass(contender, packed_checksums=request.footprint)
         else:
             self._fairness.end_turn(contender, is_leaving=True)
             self._line.drop(contender)
 
     def _give_up_turn(self, contender: Contender, action: Action) -> None:
-        """End the turn of a contender that waits again, if it has one."""
+        """End the turn of a contender that waits again, if it has one. Only a used turn counts for the quantum.
+
+        A guard is *closed* from when its contender is first until the COMMIT.
+        """
         if action is Action.GUARD and not contender.guard.is_closed:
-            # It asks for a new guard, so it has made an attempt in its turn, and has failed.
+            # Its turn had no guard, or it has sent COMMIT. Either way it asks for a new guard, so its attempt
+            # has failed. One that has lost its guard by being overtaken looks the same, and is charged too.
             self._fairness.end_turn(contender, is_leaving=False)
         else:
             # It could not use the turn, because it still waits in another group.
@@ -151,7 +180,8 @@ class Turns:
             usage = self._fairness.carry_over(previous, ticket)
         return Contender(
             id=request.waiter,
-            owner=OWNER.get(),
+            # The room in the line is shared fairly among users, and the time of the turns among connections.
+            owner=OWNER.get(),  # The user who has sent the request.
             client=CONNECTION.get() or request.waiter,  # Without a connection, it is a client of its own.
             packed_footprint=request.footprint,
             needs=needs,
@@ -164,7 +194,7 @@ class Turns:
     # ---- Waiting
 
     async def _wait(self, contender: Contender, action: Action, known_ticket: int) -> Outcome:
-        """Run one poll, and then give the clerk a limited time for its next request."""
+        """Run one poll, and then give the clerk a limited time for its next request, or drop the contender."""
         self._expire_after(contender, POLL_SECONDS + TURN_SECONDS)
         outcome = await self._poll(contender, action, known_ticket)
         if contender.is_dropped:
@@ -173,7 +203,7 @@ class Turns:
         if outcome is Outcome.WAITING:
             self._expire_after(contender, TURN_SECONDS)
         else:
-            self._expire_after(contender, contender.turn_seconds)
+            self._expire_after(contender, contender.turn_seconds)  # It is longer for one with very many keys.
             self._fairness.begin_turn(contender)
         return outcome
 
@@ -223,6 +253,7 @@ class Turns:
         if contender.blocker is not None:
             return False
         if wants_guard and not contender.guard.is_closed:
+            # The guard cannot stop the writes that are proposed already, so the turn waits for them.
             proposed_index = self._machine.applied.index + self._replica.waiting_proposals
             self._guards.close(contender, proposed_index)
         self._waiters.expire()
@@ -238,9 +269,11 @@ class Turns:
         )
 
     def _is_locked(self, contender: Contender) -> bool:
-        """Whether a prepared transaction has locked one of the contender's keys.
+        """Whether a transaction that is prepared in a two-phase commit has locked one of the contender's keys.
 
-        Without a guard, its writes do not count: they will follow its predecessor's decision in the log.
+        Such a lock usually belongs to the holder of the previous turn, and ends when its decision to commit or
+        abort is applied. The contender reads at once, so the keys that it reads must be free. It writes only
+        later, behind that decision in the log, so the keys that it only writes count only if it has a guard.
         """
         needs = contender.needs
         writes, reads, ranges = needs.footprint
@@ -249,12 +282,17 @@ class Turns:
             locks = participants.lock_table
             if not locks.allows(writes if has_guard else (), reads, ranges):
                 return True
+            # A contender with very many keys names ranges that cover them. These are the ranges that it writes.
             if has_guard and needs.covers_lock_in(locks):
                 return True
         return False
 
     def _drop_locked(self) -> None:
-        """Drop the contenders whose keys stay locked, so that they do not hold up others in other groups."""
+        """Drop all contenders with a locked key, so that they do not hold up others in other groups.
+
+        This runs when one contender has failed to settle for a whole poll, which is taken as the sign of a lock
+        that lasts. The others are not timed one by one. If one is dropped needlessly, it only loses its turn.
+        """
         for contender in self._line.last_to_first():
             if self._is_locked(contender):
                 self._line.drop(contender)
