@@ -6,10 +6,22 @@
 
 Any number of tasks may share a clerk.
 
+This file defines only `namespace`. The other calls come from a chain of base classes, each of which adds one
+feature to the one below it. So `AsyncQueues` is the direct base only because it is the last link.
+The paths are those of the handwritten sources in `client/`, from which the blocking classes are generated.
+
+- `AsyncQueues` (`queues/api.py`): queue.
+- `AsyncKeys` (`keys.py`): get, put, delete, cas, scan, batch, watch, history, lock and all other calls on keys.
+- `AsyncUndo` (`undo/api.py`): undo.
+- `AsyncTransactions` (`transactions.py`): atomic, transaction, transact, transactional, read_atomic, settle.
+- `AsyncSnapshots` (`snapshots/api.py`): snapshot.
+- `AsyncDriver` (`_async/driver.py`, handwritten for each kind of clerk): close.
+- `ClerkBase` (`endpoint.py`): the constructor's settings, from_url, from_env.
+
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
-which the driver passes to the clerk's core. The core routes it, batches it with other operations for the same
-group, and retries it. Writes to one key take effect in the order of the calls. docs/client.md explains errors,
-timeouts and cancelled calls.
+which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
+key, batches it with other operations for that group, and retries it. Writes to one key take effect in the order
+of the calls. docs/client.md explains errors, timeouts and cancelled calls.
 """
 
 from __future__ import annotations

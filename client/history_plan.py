@@ -1,13 +1,17 @@
 """Chooses the part of each group's log that `history` lists, so that the parts end at a consistent cut.
 
-A cross-group transaction is acknowledged once it is prepared everywhere, but each group logs its writes only
-when it resolves it. So the logs' present ends may omit it, or divide it.
+`history` (`history.py`) merges the change logs of the Raft groups that held some keys. `history_survey.py`
+finds those groups, and defines *trail*, *gap* and *arrival*. A *cut* is one last entry for each log. It is
+consistent if it includes all or none of each transaction's writes.
+
+A cross-group transaction (two-phase commit) is acknowledged once it is prepared everywhere, but each group logs
+its writes only when it *resolves* (applies) it. So the logs' present ends may omit it, or divide it.
 
 The ends are first tried by a double collect, which disturbs nobody: the planner asks the groups twice for
-summaries of their logs (two *surveys*, see `history_survey.py`). A transaction that is acknowledged, or
+summaries of their logs (two *surveys*, see `wire/kv/log_summary.py`). A transaction that is acknowledged, or
 resolved anywhere, before the first survey ends was prepared everywhere by then. If the second survey finds
-nothing prepared and no new rows, all its writes lie before the ends. Otherwise a read snapshot, which waits for
-prepared transactions and cannot starve, provides the cut. It is closed at once.
+nothing prepared and no log grown, all its writes lie before the ends. Otherwise a read snapshot, which waits
+for prepared transactions and cannot starve, provides the cut. It is closed at once.
 """
 
 from __future__ import annotations

@@ -1,15 +1,31 @@
 """Finds the groups that held some keys during a period, by following their migrations backwards.
 
+The client's call `history` lists the changes of a key range in a *period*: from the wall time `since_ms` until
+now. A *shard* (a range of keys) can migrate from one Raft group, its *source*, to another, its *target*. But
+each change stays in the change log of the group that made it. So `history_plan.py` runs a `Survey` to learn
+which logs to read. The replies are defined in `wire/kv/log_summary.py` and `wire/kv/history.py`.
+
 Every group is asked for a summary of its log, but only those on the *trail* are awaited. The trail begins at
-the groups that serve the keys. Each one knows when its keys arrived, and from where. If that was within the
-period, the trail continues at the source. So no other group can cause a gap, or hold up the listing.
+the groups that serve the keys. Each one has recorded when its keys came, and from where: an *arrival*. If that
+was within the period, the trail continues at the source. So no other group can cause a gap or a delay.
 
 For example, a shard has moved from group 1 to 2 before the period, and from 2 to 3 during it. The trail begins
-at group 3, whose *arrival* leads to group 2. The arrival at group 2 is older than the period, so the trail ends
+at group 3, whose arrival leads to group 2. The arrival at group 2 is older than the period, so the trail ends
 there, and group 1 may be down.
 
 A *gap* is a time for which a group's log lacks changes of the keys. The trail is *broken* if it is also unknown
-which groups held the keys then, for example because the source of a migration has left the cluster.
+which groups held the keys then, for example because the source of a migration has left the cluster. Only
+the period matters: a gap or a break that ends before `since_ms` is ignored.
+
+There are three kinds of `Arrival`:
+
+    source  entry  meaning
+    a gid   > 0    A migration from that group, which this log entry completed.
+    a gid   0      A migration that is not complete.
+    0       > 0    The keys' earlier changes are lost: by a restore, a recovery or the loss of a shard.
+
+A *gid* is a group's id. A *configuration* is a numbered version of the shard map. These are such numbers: the
+*epoch* of a migration (in which it began), and the *first join* of a group (in which it was first added).
 """
 
 from __future__ import annotations
@@ -47,7 +63,8 @@ class Trail:
     """The groups that held the keys during the period."""
 
     summaries: dict[Gid, LogSummary] = field(default_factory=dict)
-    held_after: dict[Gid, int] = field(default_factory=dict)  # The entry after which each first held some.
+    # The index of the log entry after which each group first held some of the keys. 0 means from the start.
+    held_after: dict[Gid, int] = field(default_factory=dict)
     gaps: dict[Gid, int] = field(default_factory=dict)  # The wall time at which each group's last gap ends.
     is_broken: bool = False  # Whether a gap may hide further groups.
 
@@ -61,7 +78,7 @@ class _Reply(NamedTuple):
 
 
 class _Tenure(NamedTuple):
-    """A group's last possession of some keys before a migration."""
+    """A stretch of time for which one group held some keys. It lasts until now, or until they migrated away."""
 
     gid: Gid
     keys: KeyRanges
@@ -99,7 +116,7 @@ class Survey:
         return [gid for gid in self._tasks if await self._reply_within(gid, BROKEN_TRAIL_SECONDS)]
 
     async def first_joins(self) -> list[tuple[Gid, int]]:
-        """The first join of each group that reports it. This waits for all groups."""
+        """The gid and the first join (a configuration number) of each group that reports it. Waits for all."""
         pages = {gid: (await self._reply(gid)).page for gid in self._tasks}
         return [(gid, page.first_join) for gid, page in pages.items() if page.first_join]
 
@@ -150,12 +167,15 @@ class Survey:
         summary = await self._summary(gid)
         self._trail.summaries[gid] = summary
         reply = await self._reply(gid)
+        # From this wall time on, the log has every change that this group has made to the keys.
         covered_from_ms = reply.page.covered_from_ms
         keys = tenure.keys  # The keys whose arrival has not been found yet, going backwards in the log.
         earlier: list[_Tenure] = []
         for arrival in reversed(summary.arrivals):
             if not arrival.source:
-                # A recovery may have lost a whole tenure, so it counts even if the keys arrived later.
+                # A *recovery* restarts a group that has lost its quorum from one replica, which may lack the
+                # last entries. In those, the keys may have arrived, changed and left again. So this checks all
+                # of `tenure.keys`, even those whose later arrival has been found.
                 if tenure.keys.overlaps(*arrival.span):
                     self._break_trail(gid, arrival.wall_ms)
             elif arrival.entry and arrival.epoch < tenure.until_epoch and keys.overlaps(*arrival.span):
@@ -169,6 +189,9 @@ class Survey:
         if keys:  # The group had these before its log begins.
             self._add_holder(gid, 0)
             self._add_gap(gid, covered_from_ms)
+            # The log drops (*trims*) its oldest part, so an arrival before `trimmed_ms` may be missing, and
+            # with it the source. If `covered_from_ms` is later, changes are missing but no arrivals: a mere
+            # gap. If it is earlier, the server has found that `trimmed_ms` is from a clock that ran ahead.
             self._break_trail(gid, min(summary.trimmed_ms, covered_from_ms))
         return earlier
 
@@ -181,15 +204,22 @@ class Survey:
         elif arrival.source in self._tasks:
             source = await self._reply_within(arrival.source, CLOCK_CHECK_SECONDS)
         if source is None or self._has_left(arrival):
+            # This does nothing if the arrival is older than the period, so a slow source of it does no harm.
             self._break_trail(gid, arrival.wall_ms)
             return False
-        # The source has dated its changes by its own clock, which may be ahead of the target's.
+        # The source has dated its changes by its own clock. If that is 60 s ahead of the target's, an arrival
+        # 10 s before the period may follow changes that are dated within it. Only the lead that the replies
+        # prove counts: by the upper bound, their latency would make even an equal clock seem ahead.
         target = await self._reply(gid)
-        skew_ms = source.min_offset_ms - target.max_offset_ms
-        return is_in_period or arrival.wall_ms + skew_ms >= self._request.since_ms
+        proven_lead_ms = source.min_offset_ms - target.max_offset_ms
+        return is_in_period or arrival.wall_ms + proven_lead_ms >= self._request.since_ms
 
     def _has_left(self, arrival: Arrival) -> bool:
-        """Whether the source is known to have left. Another group may have joined with its id since."""
+        """Whether the source is known to have left the cluster.
+
+        Its gid may have been reused. If the source joined in configuration 3, and the group with that gid first
+        joined in 8, then that is another group, without the source's log.
+        """
         if arrival.source not in self._tasks:
             return True
         reply = self._reply_so_far(arrival.source)
@@ -249,7 +279,7 @@ class Survey:
 
     async def _wait(self, tasks: Iterable[asyncio.Task[_Reply]], seconds: float | None = None) -> None:
         await asyncio.wait(list(tasks), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        self._calls.check_open()  # Closing the clerk cancels the tasks.
+        self._calls.check_open()  # Closing the client cancels the tasks.
 
 
 async def read_page(calls: GroupCalls, gid: Gid, request: HistoryRequest, deadline: float) -> HistoryPage:

@@ -1,14 +1,32 @@
 """Claims: how a worker keeps its jobs, and how it gives them up.
 
-The claim's key only keeps other workers away, and expires if the worker dies. What decides who has a job is the
-*version of its stamp*. Taking a job writes a new stamp, and every later transaction of that worker expects the
-version of that write. Versions never repeat, so:
+A work queue is made of ordinary keys, which clients change by conditional transactions. A *worker* takes jobs
+from one queue for the application (the *program*), through a client object (the *clerk*). `worker.py` takes the
+jobs, `store.py` sends the transactions, and `keys.py` names the three keys of a job:
+
+    JOB    payload  The job's data.
+    JOB/c  claim    An empty value with a TTL, which the worker renews while it has the job.
+    JOB/n  stamp    The number of attempts so far and a random token, such as "2 9f3c0a51d27be648".
+
+    action   payload          claim    stamp
+    take     stays            written  new, with one more attempt
+    renew    stays            written  stays
+    abandon  stays            deleted  stays, so the attempt counts
+    release  stays            deleted  new, with one attempt less
+    retry    moved (new JOB)  deleted  new, at the new JOB
+    finish   deleted          deleted  deleted
+    bury     moved            deleted  deleted (a *buried* job has no attempts left)
+
+The servers give each write of a key a new number, its *version*. The claim's key only keeps other workers away,
+and expires if the worker dies. What decides who has a job is the *version of its stamp*. Taking a job writes a
+new stamp, and every later transaction of that worker expects the version of that write. Versions never repeat,
+so:
 
 - At most one worker can renew, finish, retry or release a job: the one that has written the stamp last.
 - A worker that was paused beyond its TTL keeps the job, unless another one has taken it meanwhile.
 - Finishing deletes the stamp, so it succeeds once, and so do the writes that go with it.
-- A restore, a put-back or an undo writes a stamp under a new version. So no earlier holder has the job again,
-  although the stamp has the value that it once wrote.
+- An operator may bring old keys back, from a backup (`restore`, `put-back`) or from their history (`undo`).
+  That writes the stamp's old value under a new version, so no earlier holder has the job again.
 
 A transaction does not report the versions of its writes. So a worker reads the stamp back before the program
 gets the job. Until then, the claim is *unconfirmed*, and only the stamp's random token identifies it.
@@ -45,16 +63,17 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class JobClaim:
-    """A worker's claim on one job. Its times are those of `boot_time`."""
+    """A worker's claim on one job. Its times are seconds of the monotonic `platform.boot_time`."""
 
     job: bytes  # The key of the job's payload.
-    attempt: int
-    stamp: bytes
+    attempt: int  # The first attempt is 1.
+    stamp: bytes  # The value that this worker has written to the stamp's key.
     keep_alive: ClaimKeepAlive
     version: int | None = None  # The version of the stamp. It is None while the claim is unconfirmed.
-    job_object: ref[Any] | None = None  # The program's `Job`. It is None until `take` returns one.
+    # A weak reference to the program's `Job` (`jobs.py`). It is None until the queue's `take` returns that.
+    job_object: ref[Any] | None = None
     has_ended: bool = False  # Any thread may set this. The claim is not renewed afterwards.
-    valid_until: float = -inf
+    valid_until: float = -inf  # Until then, the claim's key cannot have expired.
     renew_at: float = inf  # It is `inf` while the claim is unconfirmed, and during a renewal.
     time_limit: float = inf  # At this time, the job has run for the queue's `max_duration`.
 
@@ -136,7 +155,8 @@ async def write_if_held(
 ) -> list[JobClaim]:
     """Commit `writes` for each claim that is still the latest on its job, and return the others.
 
-    A lost claim does not stop the writes for the others. After an error, those of some claims may be applied.
+    Those others are *lost*, and do not stop the writes for the rest. After an error, some of the writes may
+    have been applied. `writes` must add no expectations, and may be called several times for one claim.
     """
     deadline = store.loop.time() + timeout
     lost: list[JobClaim] = []
@@ -149,6 +169,8 @@ async def write_if_held(
                 writes(transaction, claim)
             if await transaction.commit(deadline - store.loop.time(), is_upkeep=True):
                 break
+            # The batch shrinks each time: the commit expects only its stamps, so `unexpected` is one of them,
+            # and `find_lost` always returns that claim.
             newly_lost = await find_lost(store, batch, transaction.unexpected, deadline - store.loop.time())
             lost += newly_lost
             batch = [claim for claim in batch if claim not in newly_lost]
@@ -204,7 +226,9 @@ async def find_lost(
 class ClaimKeepAlive:
     """Holds the claims of one worker, and renews them when the clerk's `RenewalScheduler` calls it.
 
-    Everything except `is_inherited` and `forget_soon` runs on the core's event loop.
+    Everything except `is_inherited` and `forget_soon` runs on the clerk's event loop, `store.loop`. The
+    scheduler is in `client/coordination/renewals.py`. The timing (`LEASES`) is the same as for locks: with a
+    TTL of 30 s, a claim is renewed every 10 s, or up to 2.5 s earlier, and each renewal is valid for 27 s.
     """
 
     def __init__(
@@ -233,7 +257,10 @@ class ClaimKeepAlive:
         self._store.clerk_core.renewals.add(self)
 
     def confirm(self, claim: JobClaim, version: int, sent_at: float) -> None:
-        """Begin to renew a claim, whose transaction was first sent at `sent_at`."""
+        """Begin to renew a claim, whose transaction was first sent at `sent_at`.
+
+        The scheduler needs no wake-up: since `add`, it calls `renew_due` at least once a second.
+        """
         claim.version = version
         claim.time_limit = platform.boot_time() + self._options.max_duration
         self._extend(claim, sent_at)
@@ -256,18 +283,27 @@ class ClaimKeepAlive:
         self._end_in_background(claims, release_writes(self._store.clerk_core.rng))
 
     async def end_all(self, counts_attempts: bool, timeout: float) -> None:
-        """Give all jobs back, and wait up to `timeout` seconds for the replies."""
+        """Give all jobs back, and wait up to `timeout` seconds for the replies.
+
+        With `counts_attempts`, the jobs that the program has received are abandoned. All others are released.
+        """
         held = [claim for claim in self._claims.values() if not claim.has_ended]
         # A job that `take` has not returned yet cannot have failed.
         failed = [claim for claim in held if counts_attempts and claim.job_object is not None]
         self._end_in_background(failed, abandon_writes)
-        self.release_in_background([claim for claim in held if not claim.has_ended])  # These are the others.
+        # That call has set `has_ended` on the failed claims, so this selects the rest.
+        self.release_in_background([claim for claim in held if not claim.has_ended])
         if self._endings:
             await asyncio.wait(self._endings, timeout=timeout)
 
     # ---- For the scheduler
 
     def renew_due(self, now: float) -> float | None:
+        """Start the renewals that are due, and return the time at which the scheduler should call again.
+
+        It calls within a second anyway, so `inf` means that nothing is scheduled yet. None means that nothing
+        is held: the scheduler then stops calling until the next `add`.
+        """
         self._drop_ended_and_unwanted()
         self._abandon_overdue(now)
         # Claims are renewed slightly early, so that most of them share a transaction.
@@ -317,7 +353,8 @@ class ClaimKeepAlive:
         ttl = self._options.ttl
 
         def renewal_writes(transaction: AtomicBuilder, claim: JobClaim) -> None:
-            # An abandoned job keeps its stamp, so a repeated commit would bring its claim back.
+            # `write_if_held` commits again if another claim of the batch was lost. This job may have been
+            # abandoned meanwhile. That keeps its stamp, so the commit would succeed, and bring its claim back.
             if not claim.has_ended:
                 transaction.put(claim_key(claim.job), b"", ttl=ttl)
 

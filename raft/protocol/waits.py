@@ -1,5 +1,14 @@
 """Latency measurement: how long the work of one replica waits, and for what. `pace.py` acts on the results.
 
+A *sample* is the duration of one wait. For example, a `Wait` whose samples last from time 1 to 4 and from 4 to
+5 gives these estimates:
+
+    now  low  high
+    3    2    2     The running sample counts with its age.
+    4    0    3     One long sample raises only `high`.
+    5    1    3
+    7    0    0     The samples have expired, `HOLD_SECONDS` after the last one ended.
+
 The module is pure. All times are seconds on one monotonic clock.
 """
 
@@ -104,7 +113,8 @@ class RoundTrips:
         self.awaited_seq: float = inf
         self._sent_at = 0.0
         self.standing = StandingWait()
-        # These are the times of the first and the last receipt of the latest series.
+        # A *receipt* reports that entries are still crossing the link (`on_receipt`). These are the times of
+        # the first and the last one of the latest unbroken series.
         self._saturated_at = -inf
         self._receipt_at = -inf
 

@@ -1,32 +1,46 @@
 """Estimates the wall time at which each log entry was written, rejecting outliers from wrong clocks.
 
-Each entry has the group's time, which is monotonic and runs at the right speed, and the leader's wall clock,
-which may be wrong (`raft/protocol/clock.py`). Such a pair is a *sample*. Its *offset*, the wall clock minus the
-group's time, reveals wrong clocks. The estimate has four steps:
+A point-in-time restore uses this to find the last entry of a Raft group's archived log that it must replay.
+Each entry has two times (`raft/protocol/clock.py`): its leader's wall clock, which may be wrong, and the
+*group's time*, a replicated monotonic clock. Such a pair is a *sample*. Its *offset* is the wall clock minus
+the group's time. Normally that is about 0. A wrong wall clock changes it, but so do three legitimate events:
+
+    outage  It rises, because the group's time stands still while there is no leader.
+    slew    It moves slowly towards 0, as the leader corrects the group's time by up to 1% (`SLEW`).
+    jump    It falls at once, as the group's time catches up when a client confirms the leader's wall clock.
+
+An *anchor* is a sample without an entry, whose wall time several machines agree on. `archive_history.py` adds
+one for the backup, and one for the *watermark*: the record of the time up to which the archive is complete.
+
+The estimate has four steps:
 
 1. A sliding median filter over the offsets removes single wrong entries of a leader.
 2. That leaves *plateaus*: sequences of one leader's entries with about the same offset.
-3. An offset may rise permanently, because the group's time stands still while there is no leader. So dynamic
-   programming finds the longest chain of plateaus with the fewest changes. A plateau outside that chain has a
-   wrong wall clock, and gets the offset of a neighbour in the chain.
+3. Dynamic programming finds the *chain* (subsequence) of plateaus with the best score: 1 for each plateau, less
+   0.6 for each change of the offset (`_cost` has the exceptions). A plateau outside that chain is an *outlier*.
+   It has a wrong wall clock, and gets the offset of a neighbour in the chain.
 4. An entry's estimate is the group's time plus that offset. If its wall clock agrees with the estimate within
    `TOLERANCE_MS`, or with the wall clock of an adjacent entry which does, the wall clock is used instead.
 
-For example, here the second leader's clock is an hour ahead, and a minute without a leader precedes the fourth:
+For example, in seconds, with one entry per plateau. The best chain scores 4 - 0.6 for the outage:
 
-    term               1       2     3      4
-    offset             0  3600 s     0   60 s
-    in the best chain  yes    no   yes    yes
-    estimated offset   0       0     0   60 s
+    term  group's time  wall clock  offset  in the chain  result
+    1              100         100       0  yes              100
+    2              110        3710    3600  no               110  This leader's clock is an hour ahead.
+    3              120         120       0  yes              120
+    4              130         190      60  yes              190  An outage of 60 s came before it.
+    4              200         200       0  yes              200  The group's time has jumped.
 
-After such an outage, the offset falls again: slowly, as the leader slews the group's time, or in a *jump*, when
-a client confirms the leader's wall clock. Neither is a wrong clock. If it were taken for one, the later entries
-would be dated too late by the length of the outage, and a restore of the latest time would lack them.
+If the jump were taken for a wrong clock, the last entry would be dated 260. A restore of the latest time would
+then lack it.
 
-Limitations: a new leader whose clock is ahead looks like an outage of the group, until a later leader or the
-archive's watermark contradicts it. Conversely, an outage looks like such a leader if only one leader follows it
-before the next one's first entry jumps. That leader's entries are then dated too early, but none is lost.
-If a leader whose clock is ahead does outvote the watermark, a restore of the latest time lacks its last writes.
+Limitations:
+
+- A new leader whose clock is ahead looks like an outage, until a later leader or the watermark contradicts it.
+  If its plateaus outscore the watermark, a restore of the latest time lacks its last writes.
+- An outage can look like such a leader. Suppose that terms 1, 2 and 3 have the offsets 0, 60 and 0, because an
+  outage preceded term 2, and the first entry of term 3 jumped. The chain scores 2 without term 2, and 1.8 with
+  it. So the entries of term 2 are dated 60 s too early, but none is lost.
 
 This module does no I/O.
 """
@@ -47,10 +61,10 @@ ROUNDING_MS = 2  # Both clocks of a sample are rounded to whole milliseconds.
 MEDIAN_WINDOW = 31  # The median of this many entries ignores up to 15 consecutive wrong ones.
 # Each plateau is compared with this many earlier ones, so the run time is linear in the log's length.
 MAX_LOOKBACK = 64
-# A change of the offset costs this much, and a plateau scores 1. So a plateau that needs two changes loses.
+# A plateau scores 1, so a chain gains by one that needs one change of the offset, and loses if it needs two.
 CHANGE_COST = 0.6
 # An anchor scores more, because several clocks agree on it. Otherwise a leader whose clock is ahead would
-# outvote the watermark with the two plateaus around a jump, which together score 2 - CHANGE_COST.
+# outscore the watermark with its two plateaus around a jump: they add 2 - CHANGE_COST = 1.4 to a chain.
 ANCHOR_SCORE = 1.5
 ANCHOR_INDEX = 0  # An anchor is a sample without an entry. No entry has this index.
 
@@ -69,7 +83,7 @@ class _Chain(NamedTuple):
 
     score: float
     samples: int  # Of two chains with the same score, the one with more samples is better.
-    previous: int | None  # The number of the last plateau but one, or None if the chain has only one.
+    previous: int | None  # The list index (*number*) of the last plateau but one, or None if there is only one.
 
 
 class EntryTimes:
@@ -158,7 +172,8 @@ class EntryTimes:
         is_correct = bytearray(
             abs(self._offset(position) - offset) <= TOLERANCE_MS for position, offset in enumerate(offsets)
         )
-        # While the offset is slewed, the median of rare entries differs from the offsets at its window's ends.
+        # Slewing moves the offset by 6 s in 10 minutes. If entries are that far apart, correct offsets at the
+        # ends of a median's window differ from it by more than the tolerance.
         # So each correct sample vouches for its neighbours, first forwards and then backwards.
         for later in range(1, len(offsets)):
             if is_correct[later - 1] and not is_correct[later]:
@@ -171,15 +186,20 @@ class EntryTimes:
     def _is_slewed(self, earlier: int, later: int) -> bool:
         """Whether one leader has stamped both samples, and slewing explains the change of the offset."""
         change = self._offset(later) - self._offset(earlier)
-        # The group's time runs faster or slower than the wall clock meanwhile, so twice the rate is allowed.
+        # `SLEW` is a fraction of real time, but we know only the group's time, which may have run 1% slower. So
+        # the exact bound is SLEW / (1 - SLEW). The factor 2 merely rounds that up generously.
         max_change = 2 * SLEW * (self._clock[later] - self._clock[earlier])
         return self._term[earlier] == self._term[later] and abs(change) <= max_change + ROUNDING_MS
 
     def _runs(self) -> Iterator[tuple[int, int]]:
-        """Like `_terms`, but a jump begins a new run. A median across it would hide its shorter side."""
+        """Divide each of the `_terms` at its jumps, into *runs* that the median filter treats separately.
+
+        A median across a jump would replace the offsets on its shorter side by those of the longer side.
+        """
         for start, end in self._terms():
             for position in range(start + 1, end):
-                # A return to the run's first offset is no jump: it follows an entry whose clock was ahead.
+                # A jump falls below both the previous offset and the run's first one. So 60, 60, 0 (in seconds)
+                # ends in a jump, but 0, 3, 0 does not: its middle entry had a clock that was ahead.
                 offset_before = min(self._offset(start), self._offset(position - 1))
                 offset = self._offset(position)
                 has_fallen = offset_before - offset > TOLERANCE_MS
@@ -257,7 +277,8 @@ class EntryTimes:
                 next_correct = plateaus[best_chain[following]].first
                 next_correct_ms = self._clock[next_correct] + offsets[next_correct]
                 estimated_end_ms = self._clock[plateau.last] + correct_offset
-                # An offset that dates the outlier after the next correct sample is from before a jump.
+                # An offset that dates the outlier after the next correct sample is from before a jump. Any
+                # further outliers up to that sample follow the jump too, so they keep the new offset.
                 if estimated_end_ms > next_correct_ms + TOLERANCE_MS:
                     correct_offset = offsets[next_correct]
             samples = plateau.last - plateau.first + 1
@@ -266,7 +287,9 @@ class EntryTimes:
     def _has_caught_up(self, plateau: _Plateau, offset_before: int, offsets: array[int]) -> bool:
         """Whether the plateau follows a jump, with which the group's time has caught up with the wall clock.
 
-        Between two outages of about the same length, such a plateau is outside the best chain.
+        Such a plateau is correct even if the best chain omits it. That happens between two outages of about the
+        same length: if three leaders have the offsets 60, 0 and 60, the chain scores 2 without the middle one,
+        and only 3 - 2 * 0.6 = 1.8 with it.
         """
         first = plateau.first
         wall_continues = first > 0 and self._wall[first] >= self._wall[first - 1]
@@ -275,16 +298,29 @@ class EntryTimes:
         return wall_continues and was_behind and is_on_time
 
     def _cost(self, earlier: _Plateau, later: _Plateau, is_adjacent: bool, offsets: array[int]) -> float | None:
-        """The cost of assuming that both plateaus are correct. None if that is impossible."""
+        """The cost of assuming that both plateaus are correct. None if that is impossible.
+
+        `is_adjacent` says that no plateau lies between them. In these examples, a sample is written as
+        (group's time, wall clock) in seconds, and the first row that applies decides:
+
+            earlier      later         offset     explanation                         cost
+            (100, 100)   (110, 111)    0 to 1     within the tolerance                0
+            (100, 100)   (110, 170)    0 to 60    an outage                           0.6
+            (100, 160)   (170, 170)    60 to 0    a jump, adjacent and in one term    0
+            (100, 160)   (170, 170)    60 to 0    any other jump                      0.6
+            (100, 100)   (1100, 1092)  0 to -8    slewing, at most 1% of 1000 s       0.6
+            (100, 3700)  (110, 110)    3600 to 0  none: the wall clock has gone back  None
+        """
         change = offsets[later.first] - offsets[earlier.last]
         if abs(change) <= TOLERANCE_MS:
             return 0.0
         if change > 0:
             return CHANGE_COST  # An outage explains any rise.
 
-        # The offset has fallen. A jump explains that only if the wall clock has not gone back meanwhile.
+        # The offset has fallen. A jump explains that only if the wall clock has not gone back meanwhile. This
+        # compares the two wall times that the filtered offsets give (the group's time plus the offset).
         estimate_continues = self._clock[later.first] + change >= self._clock[earlier.last] - TOLERANCE_MS
-        # During slewing, a run's median is below its first offset, so the samples themselves count too.
+        # During slewing, a run's median is below its first offset, so the raw wall clocks may show it instead.
         wall_continues = estimate_continues or self._wall[later.first] >= self._wall[earlier.last]
         if is_adjacent and earlier.term == later.term and wall_continues:
             return 0.0  # The group's time has jumped, while one leader's wall clock ran normally.
@@ -295,7 +331,7 @@ class EntryTimes:
 
 
 def _can_follow_jump(offset: int) -> bool:
-    """The group's time never jumps beyond the leader's wall clock."""
+    """A jump never takes the group's time beyond the leader's wall clock, so it leaves no negative offset."""
     return offset >= -TOLERANCE_MS
 
 

@@ -1,4 +1,9 @@
-"""The wire format of a group's summary, from which a clerk chooses the logs that `history` reads. Pure."""
+"""The wire format of a Raft group's summary of its change log. This module is pure.
+
+`server/history.py` builds it. From these summaries, a client chooses the logs that `history` reads
+(`client/history_survey.py`). An *entry* is a Raft log index, and a *configuration* is the number of a version
+of the shard map. The *period* lasts from the request's `since_ms` until now.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +18,13 @@ class Arrival(NamedTuple):
     """A range that has migrated to the group, or is about to. Its earlier changes are in the source's log."""
 
     span: Span
-    source: int  # It is 0 if the earlier changes are lost: after a restore, a recovery or the loss of a shard.
+    # The id of the group that had the range. It is 0 if the earlier changes are lost: after a restore, a
+    # recovery or the loss of a shard. Then `joined` and `epoch` are 0 too.
+    source: int
     joined: int  # The configuration in which the source joined.
     epoch: int  # The configuration in which the migration began.
     entry: int  # The entry that completed it, or 0 if it is not complete.
-    wall_ms: int  # The time of that entry, or 0.
+    wall_ms: int  # The wall time of that entry, or 0 if there is none.
 
 
 class LogSummary(NamedTuple):
@@ -27,8 +34,8 @@ class LogSummary(NamedTuple):
     arrivals: Sequence[Arrival]  # Those that overlap the requested keys. Complete ones are in log order.
     after: int  # The changes of the period come after this entry.
     through: int  # The last applied entry.
-    trimmed_ms: int  # Neither changes nor arrivals from this wall time on were trimmed.
-    tail: tuple[int, int]  # The log's size and the time of its newest row, which show whether it has grown.
+    trimmed_ms: int  # The log drops its oldest changes and arrivals, but none from this wall time on.
+    tail: tuple[int, int]  # The log's size and the time of its last change, which show whether it has grown.
     has_prepared: bool  # Whether an unresolved transaction writes one of the served keys.
 
     def pack(self) -> bytes:

@@ -3,6 +3,20 @@
 OpenSSL judges the chain, the dates, the usages, the host names and the revocation list, exactly as it does on a
 real connection. This file explains its verdict, and adds the checks that come after a handshake, and those of
 gRPC's TLS library. `client_defect` needs only the standard library, so clients can use it.
+
+    client_defect   Would a server accept this client's files?
+    server_defect   Would peers accept this process's files? It is both a server and a client to them.
+    switch_defect   May a running process replace its files? `TlsFiles` in `tls.py` asks this when they change.
+
+The *files* are a certificate, its key, the trusted CAs and an optional revocation list (`Tls` in
+`tls_contexts.py`). A user's certificate has the user as its common name. A process's certificate has a URI
+among its subject alternative names (`NodeName` in `auth.py`):
+
+    shardkv://CLUSTER                    Any process. A *node*, which runs a machine's replicas, needs this.
+    shardkv://CLUSTER/group/1            Any replica of Raft group 1.
+    shardkv://CLUSTER/group/1/replica/2  Only that replica.
+
+A *Redis proxy* is a server to Redis clients, but only a client to the cluster.
 """
 
 from __future__ import annotations
@@ -131,7 +145,7 @@ class Presented:
     """One version of a server's files, as its peers see it."""
 
     tls: Tls
-    server: ssl.SSLContext
+    server: ssl.SSLContext  # The process accepts connections with this context, and dials with `client`.
     client: ssl.SSLContext
     certificate: Certificate
 
@@ -157,6 +171,8 @@ def loaded_client_defect(tls: Tls, client: ssl.SSLContext) -> Defect | None:
 
     This reads no file, so it also works after the files `tls` have been replaced.
     """
+    # The client's context plays the server too, because it holds the CAs and the revocation list. Only those
+    # and its certificate are used: `_borrowing_end` supplies the settings of a server.
     return _client_auth_defect(tls, client, server=client)
 
 
@@ -232,11 +248,12 @@ def continuity_defect(
     if defect is not None:
         return defect
     if not holder.is_member:
-        # The servers' CA file may differ from a proxy's, so its old one proves nothing about the new issuer.
+        # The issuer is not checked for a Redis proxy. Its own old CA file may differ from that of the servers,
+        # so it does not show whether they trust the new issuer.
         return _lost_all_hosts(old, new)
     if _is_for_all_processes(old) and not _is_for_all_processes(new):
-        # Forwarding gRPC calls without a token needs such a certificate, and the process checks that only when
-        # it starts (`may_assert_users`).
+        # A process needs such a certificate to forward the gRPC calls of a user who has no token
+        # (`may_assert_users` in `auth.py`). It checks that only when it starts.
         text = f"certificate {new.tls.cert} is no longer valid for every process of the cluster: {_RESTART}"
         return Defect(DefectKind.IDENTITY, text)
     return _issuer_unknown_to_peers(old, new)
@@ -283,6 +300,7 @@ def _issuer_unknown_to_peers(old: Presented, new: Presented) -> Defect | None:
 
 
 def _is_for_all_processes(files: Presented) -> bool:
+    """Whether the certificate has a URI without a group: `shardkv://CLUSTER`."""
     names = node_names_in(summarize(files.certificate))
     return any(name.group is None for name in names)
 
@@ -325,7 +343,8 @@ def _borrowing_end(
     """One end of a connection that has the certificate and the CAs of `context`, but checks no host name.
 
     `context` must not be changed, because real connections use it. So the connection takes its settings from an
-    empty context, and then switches to `context` as a server does for SNI, which keeps those settings.
+    empty context, and then switches to `context` as a server does for SNI (Server Name Indication).
+    The switch replaces the certificate and the CAs, and keeps those settings.
     """
     settings = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     settings.check_hostname = False
@@ -345,7 +364,8 @@ def _shake_hands(
     for end in (client_end, server_end) * 3:
         try:
             with suppress(ssl.SSLWantReadError):
-                # This bypasses the hooks of `TlsFiles`, which are meant for real peers.
+                # The contexts from `tls.py` make a subclass of `SSLObject`, whose `do_handshake` also checks
+                # for revoked peers. That is meant for real connections, so call the base class's method.
                 ssl.SSLObject.do_handshake(end)
         except ssl.SSLCertVerificationError as error:
             usage = "serverAuth" if end is client_end else "clientAuth"
