@@ -182,15 +182,15 @@ class Wal:
     async def set_base(self, index: Index, term: Term) -> None:
         """Record that the state machine is durable up to `index`, and remove obsolete segments.
 
-        A segment is removed once all of its entries are *below* the base. So every record of the base's entry
-        and of later ones stays. From the term of the base's entry, recovery can determine whether the entries
-        after it belong to the log (it was compacted) or were replaced (a snapshot was installed, or another
-        leader's entry arrived).
+        A segment is removed once all of its entries are *below* the base. So the base's own entry stays, and
+        recovery can compare its term with the base's. If they are equal, the log was only compacted, and the
+        later entries belong to it. Otherwise the later entries are obsolete, because a snapshot or another
+        leader's entry has replaced them.
         """
         self._base = (index, term)
         base = BASE.pack(RECORD_BASE, index, term)
         if self._file is None or self._size >= self._segment_bytes // 2:
-            await self._roll()  # Roll over, so that the previous segment can be removed once it is compacted.
+            await self._roll()  # The new segment begins with the base, and the old one can be removed later.
         else:
             batch = self._pack_batch(base)
             await self._file.append(batch)

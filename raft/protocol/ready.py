@@ -63,8 +63,8 @@ class Write:
     """State that must be persisted, and the messages that may be sent only afterwards.
 
     Votes, vote requests and acknowledgements of entries must remain true after a crash. They are part of the
-    write, so a driver cannot send them too early (thesis §3.8). The section "Outbox" below gives the reason for
-    each kind of message.
+    write, so a driver cannot send them too early (thesis §3.8). The section "Outbox" of `ready.py` gives the
+    reason for each kind of message.
     """
 
     hard_state: HardState | None

@@ -136,5 +136,6 @@ class WalScript:
             for number, records, end in batches_of(segment):
                 remark = "  (only in the page cache)" if end > synced_bytes else ""
                 self.output.append(f"  batch {number}: {show_records(records)}{remark}")
-            if end < len(segment):
-                self.output.append(f"  {len(segment) - end} bytes of an incomplete batch")
+            used_bytes = len(segment.rstrip(b"\0"))  # Recovery does not count trailing zeros either.
+            if end < used_bytes:
+                self.output.append(f"  {used_bytes - end} bytes of an incomplete batch")

@@ -79,7 +79,7 @@ class Content:
         self._dirty.clear()
 
     def lose_power(self, rng: Random) -> None:
-        """The first part of each dirty range may survive, possibly with a sector of garbage at its end."""
+        """The first part of each dirty range may survive, possibly with a wrong last byte."""
         for start, end in self._dirty:
             kept = rng.randrange(end - start + 1)
             if kept == 0 or start > len(self.durable):

@@ -85,7 +85,9 @@ async def scenario(seed: int) -> None:
         await asyncio.sleep(rng.uniform(0, rng.choice([0.01, 0.1, 0.5])))
         _step(world, rng, proposals)
         for replica in world.replicas.values():
-            assert replica.node.fault is None, replica.node.fault
+            if replica.node.fault is not None:
+                # The cause's traceback shows which check or which code has stopped the replica.
+                raise AssertionError(replica.node.fault) from replica.node.fault
     world.network.heal()
     world.network.faults = NetworkFaults()
     for node in world.ids:
