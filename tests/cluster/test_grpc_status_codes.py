@@ -63,7 +63,8 @@ async def test_rejections_of_a_group(world: World) -> None:
                 raise rejection
             return frames.pack_reply(server.now_ms(), [frames.pack_results(bytes([rejection]), None)])
 
-        server.write, server.group_commit.submit = write, lambda *_: False
+        server.write = server._writes.write = write  # For its own gateway, and for calls from elsewhere.
+        server.group_commit.submit = lambda *_: False
         for service in (service_at(world, server), service_at(world, follower(world, 2))):
             assert await failure(service.Put(pb.PutRequest(key=HERE), Context(1))) == of_put
             assert await failure(service.Txn(puts(HERE), Context(1))) == of_txn
