@@ -7,7 +7,9 @@ which logs to read. The replies are defined in `wire/kv/log_summary.py` and `wir
 
 Every group is asked for a summary of its log, but only those on the *trail* are awaited. The trail begins at
 the groups that serve the keys. Each one has recorded when its keys came, and from where: an *arrival*. If that
-was within the period, the trail continues at the source. So no other group can cause a gap or a delay.
+was within the period, the trail continues at the source. So no other group can cause a gap. There are two
+bounded waits for other groups: 0.5 s for the source of an older arrival, whose clock is checked, and 5 s for
+all groups if the trail is broken (see below).
 
 For example, a shard has moved from group 1 to 2 before the period, and from 2 to 3 during it. The trail begins
 at group 3, whose arrival leads to group 2. The arrival at group 2 is older than the period, so the trail ends
@@ -147,6 +149,8 @@ class Survey:
             if KeyRanges.of(served + orphaned) == self._keys:
                 for gid, _ in orphans:  # These keys are still at a group whose log cannot be read.
                     self._trail.summaries[gid] = await self._summary(gid)
+                    # The target has not received them, but it reports the gap, so it is on the trail. The
+                    # planner needs a `held_after` for each such group, and 0 excludes none of its log.
                     self._add_holder(gid, 0)
                     reply = await self._reply(gid)
                     self._break_trail(gid, reply.page.now_ms)
@@ -175,7 +179,10 @@ class Survey:
             if not arrival.source:
                 # A *recovery* restarts a group that has lost its quorum from one replica, which may lack the
                 # last entries. In those, the keys may have arrived, changed and left again. So this checks all
-                # of `tenure.keys`, even those whose later arrival has been found.
+                # of `tenure.keys`, even those whose later arrival has been found. It ignores `until_epoch`,
+                # because such an arrival has no epoch. That is right for a restore or a lost shard too: only
+                # the keys' owner records those. If one follows this tenure, the keys had come back by then,
+                # and the break in their history is just as real.
                 if tenure.keys.overlaps(*arrival.span):
                     self._break_trail(gid, arrival.wall_ms)
             elif arrival.entry and arrival.epoch < tenure.until_epoch and keys.overlaps(*arrival.span):
@@ -191,7 +198,9 @@ class Survey:
             self._add_gap(gid, covered_from_ms)
             # The log drops (*trims*) its oldest part, so an arrival before `trimmed_ms` may be missing, and
             # with it the source. If `covered_from_ms` is later, changes are missing but no arrivals: a mere
-            # gap. If it is earlier, the server has found that `trimmed_ms` is from a clock that ran ahead.
+            # gap. It is earlier only if all that remains of the log is dated before `trimmed_ms`, which then
+            # comes from a clock that ran ahead. The server corrects `covered_from_ms` for that, to the end of
+            # the oldest remaining part (`complete_from_ms` in `state/change_log_reader.py`).
             self._break_trail(gid, min(summary.trimmed_ms, covered_from_ms))
         return earlier
 

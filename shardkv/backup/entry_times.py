@@ -6,8 +6,9 @@ Each entry has two times (`raft/protocol/clock.py`): its leader's wall clock, wh
 the group's time. Normally that is about 0. A wrong wall clock changes it, but so do three legitimate events:
 
     outage  It rises, because the group's time stands still while there is no leader.
-    slew    It moves slowly towards 0, as the leader corrects the group's time by up to 1% (`SLEW`).
-    jump    It falls at once, as the group's time catches up when a client confirms the leader's wall clock.
+    slew    It moves towards 0 by the leader's own wall clock, at up to 1% of the elapsed time (`SLEW`).
+    jump    It falls at once. The group's time catches up with the time that a client has seen at any group,
+            but does not pass the leader's wall clock.
 
 An *anchor* is a sample without an entry, whose wall time several machines agree on. `archive_history.py` adds
 one for the backup, and one for the *watermark*: the record of the time up to which the archive is complete.
@@ -17,8 +18,8 @@ The estimate has four steps:
 1. A sliding median filter over the offsets removes single wrong entries of a leader.
 2. That leaves *plateaus*: sequences of one leader's entries with about the same offset.
 3. Dynamic programming finds the *chain* (subsequence) of plateaus with the best score: 1 for each plateau, less
-   0.6 for each change of the offset (`_cost` has the exceptions). A plateau outside that chain is an *outlier*.
-   It has a wrong wall clock, and gets the offset of a neighbour in the chain.
+   0.6 for each change of the offset (`_cost` has the exceptions). A plateau outside that chain is an *outlier*,
+   unless `_has_caught_up` applies. An outlier has a wrong wall clock, and gets a correct neighbour's offset.
 4. An entry's estimate is the group's time plus that offset. If its wall clock agrees with the estimate within
    `TOLERANCE_MS`, or with the wall clock of an adjacent entry which does, the wall clock is used instead.
 
@@ -41,6 +42,8 @@ Limitations:
 - An outage can look like such a leader. Suppose that terms 1, 2 and 3 have the offsets 0, 60 and 0, because an
   outage preceded term 2, and the first entry of term 3 jumped. The chain scores 2 without term 2, and 1.8 with
   it. So the entries of term 2 are dated 60 s too early, but none is lost.
+- A leader's clock that is set back by less than the pause between two of its entries can look like a jump.
+  Its later entries are then dated too early, so a restore may include writes from after the requested time.
 
 This module does no I/O.
 """
@@ -65,6 +68,8 @@ MAX_LOOKBACK = 64
 CHANGE_COST = 0.6
 # An anchor scores more, because several clocks agree on it. Otherwise a leader whose clock is ahead would
 # outscore the watermark with its two plateaus around a jump: they add 2 - CHANGE_COST = 1.4 to a chain.
+# Such a leader jumps too, up to a client's correct time. If it is 900 s ahead after an outage of 78 s, its
+# offsets are 978 and then 900.
 ANCHOR_SCORE = 1.5
 ANCHOR_INDEX = 0  # An anchor is a sample without an entry. No entry has this index.
 
@@ -220,6 +225,8 @@ class EntryTimes:
 
     def _slack_ms(self, one: int, other: int) -> float:
         """How much the offset may change between two samples if both clocks are correct."""
+        # Unlike in `_is_slewed`, `SLEW` is not rounded up. The tolerance covers the difference from the exact
+        # bound (0.01% of the time) for samples up to 5 hours apart.
         return TOLERANCE_MS + SLEW * max(0, self._clock[other] - self._clock[one])
 
     def _plateaus(self, offsets: array[int]) -> list[_Plateau]:
@@ -310,6 +317,9 @@ class EntryTimes:
             (100, 160)   (170, 170)    60 to 0    any other jump                      0.6
             (100, 100)   (1100, 1092)  0 to -8    slewing, at most 1% of 1000 s       0.6
             (100, 3700)  (110, 110)    3600 to 0  none: the wall clock has gone back  None
+
+        Slewing leads away from 0, as in the fifth row, if a leader between the two plateaus had a clock that
+        was ahead, and pulled the group's time towards it.
         """
         change = offsets[later.first] - offsets[earlier.last]
         if abs(change) <= TOLERANCE_MS:
@@ -320,10 +330,14 @@ class EntryTimes:
         # The offset has fallen. A jump explains that only if the wall clock has not gone back meanwhile. This
         # compares the two wall times that the filtered offsets give (the group's time plus the offset).
         estimate_continues = self._clock[later.first] + change >= self._clock[earlier.last] - TOLERANCE_MS
-        # During slewing, a run's median is below its first offset, so the raw wall clocks may show it instead.
+        # That estimate can be too early, so the raw wall clocks count too. Suppose a jump from (100, 160) to
+        # (131, 161), after which the offset slews from 30 to 0 over 31 entries. Their median is 15, which
+        # dates the first one 131 + 15 = 146. That is before 160, although its wall clock shows 161.
         wall_continues = estimate_continues or self._wall[later.first] >= self._wall[earlier.last]
         if is_adjacent and earlier.term == later.term and wall_continues:
-            return 0.0  # The group's time has jumped, while one leader's wall clock ran normally.
+            # One leader's wall clock has not gone back, so this counts as a jump. `_can_follow_jump` is not
+            # checked, so a clock that was set back during a pause passes too (the module's last limitation).
+            return 0.0
         # A later leader's first entry may have jumped too. But the earlier one may as well have been ahead.
         may_have_jumped = wall_continues and _can_follow_jump(offsets[later.first])
         may_have_slewed = -change <= self._slack_ms(earlier.last, later.first)

@@ -11,19 +11,24 @@ backups, so a new one is due at once.
 
 `cli/commands/archive.py` creates the schedule, whose `run_once` and `wait` are called in turn.
 
-The schedule keeps its state in the store, so a restart or a second copy reaches the same
-decisions. These rules keep a restorable backup:
+The schedule decides by what the store contains, so a restart or a second copy continues the same schedule. But
+the results of verification are only in memory. A restart verifies the current backup again. An older corrupt
+one then counts towards `keep` again, if none of its chunks is missing.
+
+These rules keep a restorable backup:
 
 - Only this cluster's backups count and are deleted. Its groups' random incarnations identify them, because a
   cluster that was founded again may have the same name.
 - The *current* backup is the latest one that is not dated in the future, by the groups' clocks, which also date
   the backups. This machine's clock is never used.
-- Nothing is deleted before the current backup has been read and verified, and then only backups that precede it
-  in the groups' logs. That order is total and needs no clock, so of the backups that several copies have
-  verified, the last one survives.
+- No backup is deleted before the current one has been read and verified, and then only those that precede it
+  in the groups' logs (`_position`). That order is total and needs no clock, so of the backups that several
+  copies have verified, the last one survives. If a wrong clock makes an earlier backup the current one, those
+  that follow it in the logs are neither deleted nor counted.
 - The last intact backup before a recovery or the loss of a group is held (`holds.py`), and does not count.
 
-If a backup fails, the schedule still prunes by these rules, because the store may be full.
+If a backup fails, the schedule still prunes by these rules, because the store may be full. Collecting garbage
+needs no verification, because it deletes nothing that a remaining backup needs.
 """
 
 from __future__ import annotations
@@ -204,8 +209,9 @@ class Schedule:
         self._own.append(self._current)
         self._current_at = began_at
         self._must_rewrite = False
-        # Another backup could do no more about the earlier breaks, even if the groups' logs were rolled back.
-        # So only those remain that the archiver has found during this backup.
+        # Forget the breaks that were known before this backup began, and keep those found since. Normally the
+        # backup lies beyond the old ones anyway. But if a recovery has shortened a log to before its gap, no
+        # backup does, and that break would make one backup after another due.
         self.archiver.breaks = {
             group: found for group, found in self.archiver.breaks.items() if found != earlier_breaks.get(group)
         }
@@ -244,7 +250,9 @@ class Schedule:
         lacks a chunk, it stays without counting, so C stays too.
         """
         backups = sorted(self._own, key=_position)
-        # The joins are read after `current` was made, so they show every loss that precedes it.
+        # A *join* is the controllers' record that a group has entered the cluster. A lost group's join is
+        # flagged or missing (`incidents.py`). The joins are read after `current` was made, so they show every
+        # loss that precedes it.
         joins = await self.controller.joins(QUERY_TIMEOUT_SECONDS)
         incidents = await find_incidents(self.store, backups, joins, self.archiver.last_terms)
         held = await self._holds.update(incidents, backups)
@@ -264,7 +272,14 @@ class Schedule:
 
 
 def _position(manifest: Manifest) -> tuple[int, int, int, str]:
-    """Orders the backups of one cluster. Terms come before indexes, which `shardkv recover` may lower."""
+    """A sort key that puts the backups of one cluster in the order of the groups' logs.
+
+    Backups of one configuration (version of the shard map) have the same groups. If one began after another
+    had ended, none of its terms is lower, so neither is their sum. If the sums are equal, so is each term.
+    Then no `shardkv recover` came between, which may lower an index but raises the term, so the indexes have
+    only grown. Backups that ran at the same time may each be ahead in some group. Their order is arbitrary,
+    but the same for every copy of the schedule.
+    """
     terms = sum(part.term for part in manifest.groups.values())
     indexes = sum(part.index for part in manifest.groups.values())
     return manifest.config_num, terms, indexes, manifest.id

@@ -6,8 +6,8 @@ RTT, so distance is not a problem either.
 
 The input is each replica's `PaceStatus`, and the leader's `LinkStatus` for each follower (`wire/status.py`). A
 *sync* is an fsync of the Raft log. A link is *saturated* while large messages keep it full, and *narrow* if it
-lacks bandwidth. A leader *gives way*, or makes a *handover*, when it transfers the leadership because it is
-slow (`raft/protocol/pace.py`).
+lacks bandwidth. A leader *gives way*, or makes a *handover*, when it is slow, and so steps down at once and
+tells a faster follower to campaign (`raft/protocol/pace.py`).
 
 `diagnosis.py` calls this module for each group. A *problem* comes with advice, and a *note* only informs.
 """
@@ -142,7 +142,11 @@ def _slow_reads(replicas: Statuses) -> list[str]:
 
 
 def _narrow_uplinks(replicas: Statuses) -> list[str]:
-    """A follower sends little, so only its handover as a leader shows that its uplink is narrow."""
+    """Describe the replicas that recently gave way because of their links.
+
+    A follower sends little, so only such a handover shows that its uplink is narrow. A long RTT causes the same
+    `Reason.LINK`, and this does not tell the two apart, so the advice names both.
+    """
     return [
         f"{address} {_describe_handover(pace.gave_way)}. Its links were slow: check their bandwidth and RTT"
         for address, pace in _paces(replicas).items()
@@ -151,7 +155,11 @@ def _narrow_uplinks(replicas: Statuses) -> list[str]:
 
 
 def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
-    """Blame the leader if all its links are saturated, and a follower only while another link is not."""
+    """Blame the leader if all its links are saturated, and a follower only while another link is not.
+
+    A single link counts as all, so that a narrow uplink is named while the other follower is down. The fault
+    may then be at the follower's end, so the advice only begins at the leader.
+    """
     statuses, links = reachable(replicas), _links(replicas)
     shared_seconds = min((link.saturated_seconds for link in links.values()), default=0.0)
     if shared_seconds > OPTIONS.max_saturated_seconds:
@@ -172,6 +180,10 @@ def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
 
 
 def _slow_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
+    """Describe the links with a long RTT, as one problem of the leader if it has several and all are slow.
+
+    A single link does not show which end is at fault, so its advice covers the network between both.
+    """
     statuses, links = reachable(replicas), _links(replicas)
     slow = [address for address, link in links.items() if _is_slow_link(link, leader, statuses[address])]
     rtts = {address: link.rtt_seconds for address, link in links.items()}
