@@ -8,13 +8,16 @@ separate list, which no worker reads. `store.py` sends the requests, and `option
    rarely want the same jobs.
 2. Read the payloads and the stamps.
 3. Commit a transaction that expects both to be unchanged and the claims to be absent. It writes the claims, and
-   new stamps that count one more attempt. A job without attempts left is buried instead.
+   new stamps that count one more attempt. Jobs without attempts left are not in it: each is buried just before,
+   in a transaction of its own with the same expectations.
 4. Read the stamps back, to learn their versions (`claims.py`).
 
 If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background.
 
 A job that kills its worker uses up an attempt of every job in that worker's batch. So a worker holds only one
-job that is on its last attempt, and *postpones* the others. Then each death buries at most one job.
+job that is on its last attempt, and *postpones* the others. Then each death of a worker buries at most one
+job. The exception is `max_attempts=1`: a first attempt never counts as the last (`options.py`), so jobs are
+still taken in batches, and a death buries all that the worker holds.
 """
 
 from __future__ import annotations

@@ -24,7 +24,8 @@ The priorities are:
 A replica moves in steps, each of which follows from the committed state and the group's report, so any leader
 can continue. Its *assignment* to a node is committed, the node creates the directory, the group adds it as a
 learner, and joint consensus swaps it for the old voter. A group has one such change at a time. The usual
-transitions of an assignment are below. This file sets JOINING and UNDECIDED, and `bookkeeping.py` the rest.
+transitions of an assignment are below. This file creates assignments, as JOINING or for a new group as MEMBER,
+and sets UNDECIDED. `bookkeeping.py` makes the other transitions.
 
     state       meaning                                       next
     JOINING     the group's *pending* replica, catching up    MEMBER if promoted, UNDECIDED if cancelled
@@ -34,8 +35,13 @@ transitions of an assignment are below. This file sets JOINING and UNDECIDED, an
     DELETING    its node must delete the directory            forgotten once the directory is gone
     KEPT        given up; only an operator deletes its data   forgotten once the directory is gone
 
-Voluntary moves cannot cycle. A move for evenness leaves its target no fuller than its source, so it takes a
-node's last slot only from an overcommitted node. A move for room frees a slot in one more domain.
+The moves of priority 4 cannot cycle while the nodes, the groups and the disks' room stay the same, because each
+improves one of these measures, and worsens none above it:
+
+1. Fewer replicas beyond their nodes' slots. A move for evenness (`_even_out`) leaves its target no fuller than
+   its source. So it takes a node's last free slot only to relieve an overcommitted node, which improves this.
+2. More domains with a free slot. A move for room (`_make_room`) adds one, and takes no domain's last slot.
+3. More even nodes, as a lower sum of `load ** 2 / slots`. Every move for evenness improves this.
 """
 
 from __future__ import annotations
@@ -224,6 +230,10 @@ class _Round:
         if gid in self._lost_groups:
             reason = "an admin has declared its data lost"
         elif gid in survey.known_groups:
+            # The group has left the map. `departed` has the reason why it must keep running, which is empty
+            # once it has been unneeded for `departed_seconds` (`monitor.py`). It is *needed* while it has
+            # shards or snapshots, another group may ask it about a migration, an archiver has yet to read its
+            # log, or it has no leader to tell (`retention.py`).
             needed = self._seen.departed.get(gid, JUST_LEFT)
             if needed:
                 self._wait(f"{group.name} has left, but keeps running: {needed}", [gid, *needed.gids])
@@ -390,6 +400,8 @@ class _Round:
             return
         survey, others = self._survey, group.others(number)
         target = self._targets.best(others, group.wanted, group.size, [site, *survey.outdated_sites(group)])
+        # The successor may go to a full node only if the map has no group yet, or their number is fixed. Unlike
+        # the rule for creating a group (`_use_slots`), this holds even if the group is within the capacity.
         if target is not None and not target.free_slots and not survey.may_overcommit:
             target = None
         local = survey.local.get(number)
@@ -402,10 +414,17 @@ class _Round:
             self._stuck.append((group, number))
 
     def _free_stuck_slots(self) -> None:
-        """Give up one of the new groups that wait for a slot, if another of them can use what it frees."""
+        """Give up one of the new groups that wait for a slot, if another of them can use what it frees.
+
+        Otherwise they would hold each other's slots. Say that all nodes are full, group 2 is on the nodes a, b
+        and c, group 3 is on d, e and f, and the voters on c and f do not start. Then group 3 is given up, and
+        in a later round group 2 moves its voter from c to d. None of these groups has data, so any could give
+        way. Only the last is considered, which is the newest, because the groups are in the order of their ids.
+        """
         if len(self._stuck) < 2:
             return
         *earlier, (last, broken) = self._stuck
+        # `load` still includes the voter of `last`. An overcommitted node would be full even without that.
         freed = [site for site in last.others(broken) if not site.obstacle and site.load <= site.slots]
         for group, number in earlier:
             for site in freed:
@@ -540,6 +559,7 @@ class _Round:
         if any(site.node.state == pb.Node.DRAINING for site in self._leaving):
             return  # The replicas that must move get the free slots first.
         while count < wanted and self._has_steps_left:
+            # This is stricter than `survey.may_overcommit`: a group that fits waits for `_make_room` instead.
             if not self._create_group(may_overcommit=count >= capacity):
                 break
             count += 1
@@ -628,6 +648,7 @@ class _Round:
     def _make_room(self, joined: list[PlacedGroup]) -> None:
         """Move replicas out of full domains into those with several free slots, until enough have one."""
         free = self._free_by_domain()
+        # One move frees a slot only on a node that is exactly full. Overcommitted ones are left to `_even_out`.
         sources = [site for site in self._targets.sites if not free[site.domain] and site.load == site.slots]
         for group, number, source in self._movable(joined, sources):
             domains_with_room = [domain for domain, slots in free.items() if slots]
@@ -691,6 +712,8 @@ class _Round:
             source_share = (source.leaders - 1) / source.slots
             if target_share > source_share or not self._is_calm(group):
                 continue
+            # Transfers do not count in `_steps`, but each adds an event to the round's log entry, whose size
+            # `max_steps` bounds. So the same number limits them here, together with the round's other requests.
             if len(self._plan.requests) >= self._options.max_steps:
                 return
             reason = f"node {source.address} leads {source.leaders} groups"

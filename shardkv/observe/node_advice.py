@@ -10,8 +10,9 @@ keeps the *map* of the groups and the list of the nodes. Their *planner* replace
 - The controllers' list of the nodes (`overview.nodes`), with the lines in which the planner says what it does.
   If the controllers do not serve, this list is empty, and `overview.failure` says why.
 
-The first two decide whether there is a problem, so the diagnosis works without controllers. What the planner
-does about a problem is only added to its text.
+The first two suffice to find problems, so the diagnosis works without controllers. The third adds to the texts,
+and gives `missing_voters` the wanted number of controllers, which is otherwise taken to be `REPLICAS`. While
+the controllers serve, `nodes.py` reports the machines from their list, in place of `machine_problems`.
 
 An unreachable machine looks like a dead one. So each text begins with the remedy that loses nothing, which is
 to start the old disk. There is one exception. A *recovery*, such as `shardkv recover`, continues without some
@@ -128,8 +129,9 @@ def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
 def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     """Report a group without a leader.
 
-    A replica is *alive* if it runs on its own disk, or if it is silent but its node lists it without a fault,
-    as during its start. `lost` has the other voters, but is empty as long as the living are a majority.
+    A replica is *alive* if it runs on its own disk, if it rejects our login, which shows that it runs, or if it
+    is silent but its node lists it without a fault, as during its start. `lost` has the other voters, but is
+    empty as long as the living are a majority.
 
         alive   lost    problem
         some    none    NO_LEADER: the group can still elect one.
@@ -244,8 +246,9 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
     """Why a replica does not reply although its node does. `hosted` is its entry in the node's `report`."""
     pod = pod_of(address, report)
     if hosted is None:
-        # A node that serves `node.status` always sets `login`, if only to an empty list. For an older release,
-        # `node_reports.py` makes up a report without it, which may say only that the node is in a cluster.
+        # From release 0.8 on, a node serves `node.status`, and always sets `login`, if only to an empty list.
+        # For a node of 0.7.1, `node_reports.py` makes up a report without it. Unless we are an admin, that
+        # lists no replicas, so it does not show that this one is absent.
         is_older_release = report.login is None
         may_hide_replicas = is_older_release and report.is_member and not report.replicas
         if not may_hide_replicas:

@@ -33,8 +33,8 @@ from typing import Any, Protocol
 # A read counts as slow if it takes this much longer than its keys and bytes would take from the page cache.
 SLOW_READ_SECONDS = 200e-6
 SECONDS_PER_KEY, SECONDS_PER_BYTE = 20e-6, 2e-9
-# A trial times this many keys, and a sample has one key in this many. So that many reads are about the most
-# for which the event loop waits when the data turns cold.
+# A trial lasts for this many keys, and a sample times one key out of this many. When the data turns cold, the
+# event loop therefore waits for roughly this number of disk reads at most, before the threads take over.
 TRIAL_KEYS = 64
 # Offloading lasts for this many times a slow read, so that trials take 1% of the event loop's time. For
 # example, a trial that ends after two reads of 5 ms is followed by 1 s of offloading.
@@ -48,7 +48,8 @@ MAX_KEYS_PER_READ = 4
 LARGE_VALUE_BYTES = 16 << 10
 # A request lets later ones pass for this long per key. So short ones go first, and long ones do not starve.
 YIELD_SECONDS_PER_KEY = 0.001
-# If no read ends for this long, clients' reads stop waiting for their prefetch. They then hang the replica, so
+# The interval of the check for a hanging disk. If no read has ended between two checks, which is one to two
+# intervals after the hang began, clients' reads stop waiting for their prefetch. They then hang the replica, so
 # that another one takes over. Committed entries keep waiting, which `raft/protocol/pace.py` notices.
 HANG_SECONDS = 2.0
 
@@ -140,7 +141,11 @@ class Prefetcher:
         self._trial_seconds = 0.0
 
     def _continue_trial(self, keys: Sequence[bytes]) -> None:
-        """Time some of these keys. A second slow read begins offloading, and many fast ones end the trial."""
+        """Time some of these keys. A second slow read begins offloading, and many fast ones end the trial.
+
+        `_trial_keys` is reduced in two places. The loop subtracts an extra amount for each large value, so that
+        it stops after a few of them. Afterwards, every key of the call counts once, whether timed or not.
+        """
         for key in _spread_sample(keys):
             slow_seconds, size = self._time_read(key)
             if slow_seconds and self._trial_seconds:
@@ -149,6 +154,7 @@ class Prefetcher:
                 return
             self._trial_seconds = self._trial_seconds or slow_seconds
             self._trial_keys -= size // LARGE_VALUE_BYTES  # A large value counts as several keys.
+            # After a slow read, the call's next key is timed even beyond the limit: it may be the second one.
             if self._trial_keys <= 0 and not slow_seconds:
                 break
         self._trial_keys -= len(keys) or 1  # Calls without keys must end the trial too.

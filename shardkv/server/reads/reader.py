@@ -15,10 +15,14 @@ Clerks know which frames need only one slice (`client/transport/replies.py`).
 
 Operations that do not fit into the reply get the status `NOT_ANSWERED`, and the clerk sends them again at once.
 
-A frame that has to yield is *long*. Long frames run one at a time, so that a short read waits for one slice,
-and not for a slice of every long frame. They wait in a fair queue by user, so that one user with many long
-frames does not delay the others. As load shedding, a frame that would finish after its callers' deadline is
-rejected; otherwise an overloaded replica would only produce replies that arrive too late.
+A frame that has to yield is *long*. Long frames run one at a time, so that other tasks do not wait for a slice
+of every long frame. They wait in a fair queue by user, so that one user's many long frames do not all go before
+another's. As load shedding, a frame that would finish after its callers' deadline is rejected; otherwise an
+overloaded replica would only produce replies that arrive too late.
+
+This does not limit a short read's wait to one slice. A frame with only gets runs its first slice without
+queueing, even a full one, so many of those may run in a row. Any other frame has to yield if a full slice has
+just run (`_must_yield_before`). However small it is, it then counts as long, and queues behind whole frames.
 """
 
 from __future__ import annotations
@@ -95,6 +99,8 @@ class Reader:
         """A fast path for a frame with only this get. Call it inside the engine guard.
 
         Its reply must equal that of `read` with `is_stale=False`. There is no such path for stale reads.
+
+        It does not prefetch. While the disk is slow, `batched_gets.py` first has an uncached key loaded.
         """
         machine = self._machine
         descriptor = machine.ownership.descriptors.get(shard)  # It has the shard's key range and state.

@@ -8,16 +8,24 @@ attempts, leader changes and migrations, because the line is only in the leader'
 
 A turn is advice: the transaction still validates its reads, so safety never depends on this module.
 
-This file handles the requests, which are long polls (`wire/kv/reservations.py`). It uses four parts:
+This file handles the requests, which are long polls (`wire/kv/reservations.py`). It uses five parts,
+which are all in this directory:
 
     turn_contender.py   the records: `Contender`, its `Needs` and its `Guard`
     turn_line.py        who waits for whom
     turn_fairness.py    what happens to a *client*, which is one connection, if its turns are slow
     turn_guards.py      how a *guard* protects a turn, by holding back writes that ignore the line
+    reservations.py     `Waiters`: the operations outside the line that wait for the same keys
+
+A *waiter* is an ordinary read or write that was rejected because a two-phase commit has locked its key. It is
+not a contender. On its second rejection it *reserves* its keys, until a retry is served or the reservation
+expires. No turn begins on reserved keys, so a series of turns cannot starve it. Despite their names, the field
+`Request.waiter` is the id of a contender, and `wire/kv/reservations.py` is about contenders too.
 
 A request has one of five actions. Each of the first three puts the contender in line if it is not there.
 
-    JOIN     Get a ticket, without waiting. Only a transaction that spans several groups begins with this.
+    JOIN     Get a ticket, without waiting. If the turn can begin at once, it does, and the reply is FREE. Only
+             a transaction that spans several groups begins with this. A later JOIN ends the contender's guard.
     WAIT     Wait for the turn, for one poll at most.
     GUARD    The same, with a guard. A clerk asks for one after losing in its turn, or if it has very many keys.
     COMMIT   Announce the commit, so that it may pass its own guard. The commit itself is a normal write.
@@ -32,7 +40,8 @@ A reply has the ticket and one of four outcomes. The reply to COMMIT and LEAVE i
 
 Across groups, the clerk sends JOIN to each leader, and gets, say, the tickets 4 and 9. It then sends WAIT to
 both with the highest, 9, so the first leader moves it back (Skeen's algorithm). Thus all groups agree on one
-order, and contenders cannot deadlock. The clerk polls all leaders until all give it the turn at once.
+order, and contenders cannot deadlock. The clerk polls all leaders until all give it the turn at once. So
+it needs no WAIT if all have answered its JOIN with FREE.
 
 In this example, client A has the transactions A1 to A3, and client B has B1 and B2. All write the same key. A
 poll lasts 250 ms, and a turn runs out after 500 ms. A client goes to the end of the line once its turns have
@@ -80,17 +89,18 @@ class Turns:
     def __init__(self, replica: Replica, machine: ShardMachine, waiters: Waiters) -> None:
         self._replica = replica
         self._machine = machine
-        # Plain operations that locks keep rejecting reserve their keys here, and go before any turn.
-        self._waiters = waiters
+        self._waiters = waiters  # It is shared with the read and write paths, which record the rejections.
         self._loop = asyncio.get_running_loop()
         self._line = Line(on_overtaken=self._end_guard, on_removed=self._on_removed)
         self._fairness = Fairness(self._line)
         self._guards = Guards(waiters)
         # The callers on the hot path test these two collections, and skip their call if one is empty.
         self.settling: dict[Contender, None] = {}  # An ordered set of the contenders that wait to settle.
-        self.guarded = self._guards.holders
+        self.guarded = self._guards.holders  # The guards in effect. Without any, writes skip `wait_for_guards`.
+        # The prepare of a two-phase commit must never wait, so a guard cannot hold it back. `Waiters` aborts
+        # the prepares that conflict with a reservation, and with this live dict it does so for the guards too.
         waiters.guards = self.guarded
-        waiters.on_release = self.on_state_change
+        waiters.on_release = self.on_state_change  # The end of a reservation may let a contender settle.
 
     def __len__(self) -> int:
         return len(self._line)
@@ -126,6 +136,8 @@ class Turns:
             needs = Needs(unpack(request.footprint))
             is_first_request = contender is None and request.ticket == NO_TICKET
             if is_first_request and self._fairness.is_on_probation(CONNECTION.get(), needs):
+                # The clerk keeps this ticket. If the attempt without a turn loses, its next request therefore
+                # is not a first one, and joins the line despite the probation.
                 return Outcome.DROPPED, self._line.new_ticket()
             contender = self._join(request, needs, previous=contender)
             if contender is None:
@@ -146,16 +158,25 @@ class Turns:
             self._line.drop(contender)
 
     def _give_up_turn(self, contender: Contender, action: Action) -> None:
-        """End the turn of a contender that waits again, if it has one. Only a used turn counts for the quantum.
+        """End the turn of a contender that waits again, if it has one, and perhaps charge it to the quantum.
 
-        A guard is *closed* from when its contender is first until the COMMIT.
+        A turn should be charged if the clerk has made an attempt in it, and not if the clerk was still waiting
+        in another group. The request does not say which, so this guesses from the action and the guard. A guard
+        is *closed*, and so stops all conflicting writes, from when its contender is first until the COMMIT.
+
+            the contender has               is_closed   on WAIT       on GUARD
+            no turn                         either      no effect     no effect
+            a turn without a guard          False       not charged   charged: it has lost, so it wants a guard
+            a guarded turn, before COMMIT   True        not charged   not charged: it is only polling again
+            a guarded turn, after COMMIT    False       not charged   charged: its commit has failed
+
+        A wrong guess affects only fairness. An unused turn is charged if GUARD follows a JOIN that got FREE, or
+        if the contender has lost its guard by being overtaken. A used turn is not charged if WAIT follows it,
+        or if a guarded attempt has failed before its COMMIT.
         """
         if action is Action.GUARD and not contender.guard.is_closed:
-            # Its turn had no guard, or it has sent COMMIT. Either way it asks for a new guard, so its attempt
-            # has failed. One that has lost its guard by being overtaken looks the same, and is charged too.
             self._fairness.end_turn(contender, is_leaving=False)
         else:
-            # It could not use the turn, because it still waits in another group.
             self._fairness.cancel_turn(contender)
 
     def _join(self, request: Request, needs: Needs, previous: Contender | None) -> Contender | None:
@@ -254,14 +275,17 @@ class Turns:
             return False
         if wants_guard and not contender.guard.is_closed:
             # The guard cannot stop the writes that are proposed already, so the turn waits for them.
+            # This index is a lower bound: `waiting_proposals` counts only the commands that this leader has
+            # proposed, and not, for example, an earlier leader's entries that are still to be applied. Just
+            # after an election the turn may thus begin too early, which at worst makes its attempt fail.
             proposed_index = self._machine.applied.index + self._replica.waiting_proposals
             self._guards.close(contender, proposed_index)
-        self._waiters.expire()
+        self._waiters.expire()  # Reservations have no timers, so those that have run out are released here.
         self.settling[contender] = None
         return self._is_settled(contender)
 
     def _is_settled(self, contender: Contender) -> bool:
-        """Whether the writes from before its guard are applied, and its keys are not locked or reserved."""
+        """Whether its guard's `proposed_index` (or 0) is applied, and its keys are not locked or reserved."""
         return (
             self._machine.applied.index >= contender.guard.proposed_index
             and not self._is_locked(contender)
