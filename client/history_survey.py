@@ -9,7 +9,7 @@ Every group is asked for a summary of its log, but only those on the *trail* are
 the groups that serve the keys. Each one has recorded when its keys came, and from where: an *arrival*. If that
 was within the period, the trail continues at the source. So no other group can cause a gap. There are two
 bounded waits for other groups: 0.5 s for the source of an older arrival, whose clock is checked, and 5 s for
-all groups if the trail is broken (see below).
+all groups if the trail is broken (see below). Only `first_joins`, the fallback for older servers, awaits all.
 
 For example, a shard has moved from group 1 to 2 before the period, and from 2 to 3 during it. The trail begins
 at group 3, whose arrival leads to group 2. The arrival at group 2 is older than the period, so the trail ends

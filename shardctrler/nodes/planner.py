@@ -187,7 +187,10 @@ class _Round:
     # ---- Changes in progress
 
     def _advance(self, group: PlacedGroup) -> bool:
-        """Record what the group has done, and continue its change. Returns whether it has a majority."""
+        """Record what the group has done, and continue its change.
+
+        Returns whether the group stays in the cluster and has a majority.
+        """
         survey, edits, gid = self._survey, self._edits, group.gid
         # Edits only accumulate, and each change of an assignment's state adds to one of these two collections.
         counts_before = len(edits.replicas), len(edits.events)

@@ -21,7 +21,8 @@ The estimate has four steps:
    0.6 for each change of the offset (`_cost` has the exceptions). A plateau outside that chain is an *outlier*,
    unless `_has_caught_up` applies. An outlier has a wrong wall clock, and gets a correct neighbour's offset.
 4. An entry's estimate is the group's time plus that offset. If its wall clock agrees with the estimate within
-   `TOLERANCE_MS`, or with the wall clock of an adjacent entry which does, the wall clock is used instead.
+   `TOLERANCE_MS`, the wall clock is used instead. So are those of the neighbours in the same term, for as long
+   as each differs from the one before by no more than slewing explains.
 
 For example, in seconds, with one entry per plateau. The best chain scores 4 - 0.6 for the outage:
 

@@ -20,7 +20,7 @@ These rules keep a restorable backup:
 - Only this cluster's backups count and are deleted. Its groups' random incarnations identify them, because a
   cluster that was founded again may have the same name.
 - The *current* backup is the latest one that is not dated in the future, by the groups' clocks, which also date
-  the backups. This machine's clock is never used.
+  the backups. This machine's wall clock is never used.
 - No backup is deleted before the current one has been read and verified, and then only those that precede it
   in the groups' logs (`_position`). That order is total and needs no clock, so of the backups that several
   copies have verified, the last one survives. If a wrong clock makes an earlier backup the current one, those
@@ -80,7 +80,7 @@ class Schedule:
         self._has_foreign = False  # Whether the store also has backups of other clusters.
         self._current: Manifest | None = None
         self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
-        self._verified = ""  # The id of the last current backup that was read back, so that it is read once.
+        self._verified = ""  # The last backup that was verified. It is read again only before a deletion.
         self._corrupt: set[str] = set()  # The ids of the backups that have failed their verification.
         # The current backup was corrupt, so the next one must write its chunks again instead of reusing them.
         self._must_rewrite = False

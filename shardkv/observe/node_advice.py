@@ -131,7 +131,7 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
 
     A replica is *alive* if it runs on its own disk, if it rejects our login, which shows that it runs, or if it
     is silent but its node lists it without a fault, as during its start. `lost` has the other voters, but is
-    empty as long as the living are a majority.
+    empty as long as the living are a majority, or if all of them are still starting.
 
         alive   lost    problem
         some    none    NO_LEADER: the group can still elect one.
@@ -324,6 +324,6 @@ def _unreported_node_problem(overview: Overview, address: str, is_running: bool,
 
 
 def _is_controller_starting(overview: Overview) -> bool:
-    """Whether the nodes list enough controllers as alive for a majority, but none has sent a status yet."""
+    """Whether a node lists a controller as starting, and no controller has sent a status yet."""
     alive, lost = find_survivors(overview, CONTROLLERS)
     return bool(alive) and not lost and not reachable(overview.controllers)

@@ -52,7 +52,7 @@ class Action(IntEnum):
 class Outcome(IntEnum):
     WAITING = 0
     TURN = 1  # It is the waiter's turn, after a wait.
-    FREE = 2  # It is the waiter's turn, and nobody was ahead of it.
+    FREE = 2  # It is the waiter's turn, and this poll did not have to wait.
     DROPPED = 3  # The waiter is not in the queue, and must go on without a turn.
 
 

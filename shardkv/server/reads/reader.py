@@ -168,7 +168,8 @@ class Reader:
     def _must_yield_before(self, section: Section) -> bool:
         """After any frame's full slice, only gets may run in the same iteration of the event loop.
 
-        Another operation, such as a page of a scan, may by itself take as long as a slice.
+        Another operation, such as a page of a scan, may by itself take as long as a slice. A frame that has
+        just yielded does not check again, so it may still run right after another frame's full slice.
         """
         if not self._ran_full_slice:
             return False

@@ -8,8 +8,8 @@ attempts, leader changes and migrations, because the line is only in the leader'
 
 A turn is advice: the transaction still validates its reads, so safety never depends on this module.
 
-This file handles the requests, which are long polls (`wire/kv/reservations.py`). It uses five parts,
-which are all in this directory:
+This file handles the requests, which are long polls (`wire/kv/reservations.py`). `Reservation` in
+`client/txn/reservations.py` sends them. This file uses five parts, which are all in this directory:
 
     turn_contender.py   the records: `Contender`, its `Needs` and its `Guard`
     turn_line.py        who waits for whom
@@ -25,7 +25,7 @@ expires. No turn begins on reserved keys, so a series of turns cannot starve it.
 A request has one of five actions. Each of the first three puts the contender in line if it is not there.
 
     JOIN     Get a ticket, without waiting. If the turn can begin at once, it does, and the reply is FREE. Only
-             a transaction that spans several groups begins with this. A later JOIN ends the contender's guard.
+             a transaction that spans several groups begins with this.
     WAIT     Wait for the turn, for one poll at most.
     GUARD    The same, with a guard. A clerk asks for one after losing in its turn, or if it has very many keys.
     COMMIT   Announce the commit, so that it may pass its own guard. The commit itself is a normal write.
@@ -34,9 +34,22 @@ A request has one of five actions. Each of the first three puts the contender in
 A reply has the ticket and one of four outcomes. The reply to COMMIT and LEAVE is always DROPPED, and is unused.
 
     WAITING  The clerk must ask again.
-    TURN     The turn has come, after a wait. The clerk queues its next transactions on these keys too.
-    FREE     The turn has come without a wait. Unless it has met a conflict, the clerk stops queueing for them.
+    TURN     The turn has come, after a wait in this poll.
+    FREE     The turn has come, without a wait in this poll.
     DROPPED  The contender is not in line, and makes its attempt without a turn.
+
+The clerk treats TURN and FREE alike, except that it remembers whether it got any WAITING or TURN. If so, or if
+it has met a conflict, the keys are contended, and it queues its next transactions on them too.
+
+These are the requests of one transaction that loses twice:
+
+    1. Its first attempt, outside the line, loses a conflict. It sends WAIT until it has the turn.
+    2. It reads again and commits, but loses to a plain write, which ignores the line.
+    3. It stays in line, and sends GUARD until it has the turn again. Conflicting writes are now held back.
+    4. It reads again, sends COMMIT, and commits. Then it sends LEAVE, and the held writes go on.
+
+In step 4, the commit may have to follow an earlier write of the same clerk, which the guard is holding back.
+The clerk then sends JOIN after COMMIT. That is the one request which ends a guard without ending the turn.
 
 Across groups, the clerk sends JOIN to each leader, and gets, say, the tickets 4 and 9. It then sends WAIT to
 both with the highest, 9, so the first leader moves it back (Skeen's algorithm). Thus all groups agree on one
@@ -83,7 +96,21 @@ class Turns:
 
     A contender is *first* if none ahead conflicts with it, so that its `blocker` is None. That is not enough
     for a turn, because an attempt would fail while a two-phase commit has locked its keys. So a contender that
-    is first *settles* before its turn begins: see `_is_settled`.
+    is first *settles* before its turn begins: see `_is_settled`. A contender goes through these states:
+
+        state      how it is recorded                  it ends when
+        blocked    `blocker` is set                    all conflicting contenders ahead have left
+        settling   it is in `settling` during a poll   `_is_settled` holds, and the poll returns the turn
+        in turn    `usage.turn_began` is set           it sends WAIT, GUARD or LEAVE, or its `expiry` fires
+        dropped    `is_dropped`                        never: a later request creates a new contender
+
+    A contender with a lower ticket from another group can block it again in any of the first three. Its clerk
+    learns that only from its next poll, so a turn that has begun goes on, but loses its guard. The guard is
+    independent of the state otherwise: it can be in effect while the contender settles, and during its turn.
+
+    Until it is dropped, a contender always has an `expiry` timer, so a dead clerk cannot hold up the line. A
+    clerk sends one poll at a time. If two overlap nevertheless, the older one is no longer woken, and ends at
+    its deadline.
     """
 
     def __init__(self, replica: Replica, machine: ShardMachine, waiters: Waiters) -> None:
@@ -130,6 +157,7 @@ class Turns:
             return Outcome.DROPPED, request.ticket
 
         self._replica.check_leader()
+        # WAIT and GUARD ask for a new turn, and so end the present one. JOIN keeps it (step 4 at the top).
         if contender is not None and request.action is not Action.JOIN:
             self._give_up_turn(contender, request.action)
         if contender is None or _is_outdated(contender, request):
