@@ -116,7 +116,7 @@ class Contender:
 
     @property
     def turn_seconds(self) -> float:
-        """The longest that its turn may last. A wide turn is longer, less what its client has used already."""
+        """How long its turn lasts after a reply. A wide turn is longer, less what its client has used."""
         if not self.needs.is_wide:
             return TURN_SECONDS
         return max(TURN_SECONDS, WIDE_TURN_SECONDS - self.usage.client_seconds)

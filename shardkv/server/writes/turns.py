@@ -92,7 +92,10 @@ from shardkv.wire.util.tasks import cancel, resolve
 
 
 class Turns:
-    """The turns at one leader. While there are `settling` contenders, call `on_state_change`.
+    """The turns at one leader.
+
+    While there are `settling` contenders, `GroupServer` calls `on_state_change` after entries were applied.
+    Nothing is cleared when the leadership is lost: new polls are rejected, and the contenders expire.
 
     A contender is *first* if none ahead conflicts with it, so that its `blocker` is None. That is not enough
     for a turn, because an attempt would fail while a two-phase commit has locked its keys. So a contender that
@@ -101,12 +104,12 @@ class Turns:
         state      how it is recorded                  it ends when
         blocked    `blocker` is set                    all conflicting contenders ahead have left
         settling   it is in `settling` during a poll   `_is_settled` holds, and the poll returns the turn
-        in turn    `usage.turn_began` is set           it sends WAIT, GUARD or LEAVE, or its `expiry` fires
+        in turn    `usage.turn_began` is set           it sends WAIT or GUARD, or it is dropped
         dropped    `is_dropped`                        never: a later request creates a new contender
 
-    A contender with a lower ticket from another group can block it again in any of the first three. Its clerk
-    learns that only from its next poll, so a turn that has begun goes on, but loses its guard. The guard is
-    independent of the state otherwise: it can be in effect while the contender settles, and during its turn.
+    A contender with a lower ticket can overtake it, by arriving from another group or by changing its own keys.
+    It is then blocked again, and loses its guard. But it stays in `settling` until its poll ends, and a turn
+    that has begun goes on until its clerk polls again. A guard can be in effect from settling on.
 
     Until it is dropped, a contender always has an `expiry` timer, so a dead clerk cannot hold up the line. A
     clerk sends one poll at a time. If two overlap nevertheless, the older one is no longer woken, and ends at
@@ -133,6 +136,7 @@ class Turns:
         return len(self._line)
 
     def stop(self) -> None:
+        """Drop all contenders, because the replica is stopping."""
         for contender in self._line.last_to_first():
             self._line.drop(contender)
 
@@ -190,7 +194,7 @@ class Turns:
 
         A turn should be charged if the clerk has made an attempt in it, and not if the clerk was still waiting
         in another group. The request does not say which, so this guesses from the action and the guard. A guard
-        is *closed*, and so stops all conflicting writes, from when its contender is first until the COMMIT.
+        is *closed*, and so stops conflicting writes, from when its contender is first until the COMMIT.
 
             the contender has               is_closed   on WAIT       on GUARD
             no turn                         either      no effect     no effect
@@ -222,7 +226,8 @@ class Turns:
         if previous is None:
             ticket = self._line.new_ticket() if request.ticket == NO_TICKET else request.ticket
             joined_at = self._loop.time()
-            usage = Usage(spans_groups=request.action is Action.JOIN)  # Only such transactions begin with JOIN.
+            # Only such transactions begin with JOIN. After a drop it may be wrong, at a cost in fairness.
+            usage = Usage(spans_groups=request.action is Action.JOIN)
         else:
             ticket = max(request.ticket, previous.ticket)
             joined_at = previous.joined_at
