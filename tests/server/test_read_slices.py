@@ -13,6 +13,8 @@ from shardkv.server.reads.budget import REPLY_BYTES
 from shardkv.server.reads.operations import MAX_MULTI_GET_KEYS
 from shardkv.server.reads.reader import Reader
 from shardkv.storage.prefetch import TRIAL_KEYS, Prefetcher
+from shardkv.wire.kv.entries import FOR_TRANSACTION
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import COMPARE, GET, IF_VERSION, PUT, RANGE, SLICE_PAIRS, TTL, Status, pack_range
 from shardkv.wire.kv.transactions import NO_LOG_POSITION, Body, pack, pack_as_expected, pack_comparison
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
@@ -186,3 +188,23 @@ def test_a_validation_that_has_read_its_limit_leaves_the_other_reads_to_the_next
     machine = OneReplica(PAIRS[:3]).machine
     _, result, _ = validation.validate_reads(machine, comparison(*PAIRS[:3]), lambda index: None)
     assert result == pack_as_expected((machine.incarnation, machine.applied.index), left)
+
+
+# ---- Feature levels
+
+
+@pytest.mark.parametrize(
+    ("level", "is_imminent", "expected"),
+    [
+        (Feature.EXACT_DEADLINES.level - 1, True, Status.NOT_YET),
+        (Feature.EXACT_DEADLINES.level - 1, False, Status.OK),
+        (Feature.EXACT_DEADLINES.level, True, Status.OK),
+    ],
+)
+@in_virtual_time
+async def test_a_transactions_read_of_a_ttl_waits_only_for_its_level(level, is_imminent, expected):
+    replica = OneReplica(PAIRS[:1])
+    replica.machine.level = level
+    reader = reader_of(replica, upgrade_is_imminent=lambda: is_imminent)
+    reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_TRANSACTION)))
+    assert statuses_in(reply) == [expected]
