@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from shardkv.server import watching
@@ -15,13 +17,14 @@ def a_watch_begins_at_the_present_after_a_move(patch: pytest.MonkeyPatch) -> Non
 
 
 def a_gap_in_the_change_buffer_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    original = ChangeBuffer.changes_after
+    original = WatchService._changes_after
+
+    def as_if_the_buffer_had_everything(self, *arguments):  # type: ignore[no-untyped-def]
+        with mock.patch.object(self._machine.change_buffer, "base", 0):
+            return original(self, *arguments)
+
+    patch.setattr(WatchService, "_changes_after", as_if_the_buffer_had_everything)
     patch.setattr(ChangeBuffer, "check", lambda self, index, term: None)
-    patch.setattr(
-        ChangeBuffer,
-        "changes_after",
-        lambda self, ranges, after, *rest: original(self, ranges, max(after, self.base), *rest),
-    )
 
 
 def the_current_pairs_are_read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
