@@ -137,7 +137,7 @@ class _Failures:
         self.by_address: dict[str, Rejection] = {}  # The last failure at each address.
         self.replied: set[str] = set()  # The controllers whose last failure is a reply.
         self.is_outcome_unknown = False  # An attempt may have been executed.
-        self.retry_after = 0.0  # The seconds that a busy controller has told us to wait.
+        self.retry_after = 0.0  # The delay in seconds that a busy controller has requested.
 
     def record_no_reply(self, address: str, error: Unreachable | ValueError, had_full_time: bool) -> None:
         """Record an attempt without a valid reply. A ValueError stands for a malformed one."""

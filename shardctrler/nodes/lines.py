@@ -24,7 +24,7 @@ class PlannerLine(str):
 
     kind: LineKind
     gids: frozenset[Gid]  # The groups that it names. Without any, it concerns the whole cluster.
-    short_text: str  # The text without "group 1 has only 2 voters", for a message that has just said that.
+    short_text: str  # The text without "group 1 has only 2 voters", for a message that has that already.
 
     def __new__(
         cls, text: str, gids: Iterable[Gid] = (), kind: LineKind = pb.LineFields.OTHER, short_text: str = ""
