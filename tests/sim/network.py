@@ -25,7 +25,7 @@ from random import Random
 from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
-from shardkv.wire.calls import Handler, Unreachable
+from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, Unreachable
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
@@ -75,6 +75,8 @@ class SimNetwork:
         self.blocked_links: set[tuple[str, str]] = set()
         # A firewall drops the connections for which this is false. Replies on other connections still pass.
         self.may_connect: Callable[[str, str], bool] = lambda source, target: True
+        # On these (caller, server) links, the server rejects the caller's certificate.
+        self.revoked_links: set[tuple[str, str]] = set()
         # Messages on these (source, target) links take this many extra seconds.
         self.slow: dict[tuple[str, str], float] = {}
         self.bytes_per_second: dict[tuple[str, str], float] = {}  # These links have limited bandwidth.
@@ -128,6 +130,13 @@ class SimNetwork:
             asyncio.get_running_loop().call_soon(process.on_break, address, context=process.host.context)
 
         self.transmit(address, process.host.name, arrive, once=True)
+
+    def revoke(self, caller: str, server: str) -> None:
+        """Let `server` learn that the caller's certificate is revoked. It closes their connection at once."""
+        self.revoked_links.add((caller, server))
+        for _, where, source, broke in list(self._serving.values()):
+            if (source, where) == (caller, server):
+                self.transmit(server, caller, broke, once=True, lost=broke)
 
     # ---- Partitions
 
@@ -292,14 +301,18 @@ class SimNetwork:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
 
-        def fail(reason: str, has_left: bool = True) -> None:
+        def fail(reason: str, has_left: bool = True, kind: type[Unreachable] = Unreachable) -> None:
             if not answer.done():
                 if self._is_silent(source, target):
                     self._streams.discard((source, target))
-                answer.set_exception(Unreachable(f"{target}: {reason}", has_left))
+                answer.set_exception(kind(f"{target}: {reason}", has_left))
 
         def broke() -> None:
-            fail("the connection broke")
+            is_revoked = (source, target) in self.revoked_links
+            fail("the connection broke", kind=ConnectionBroken if is_revoked else Unreachable)
+
+        def rejected() -> None:
+            fail("the server closed the connection before the login", has_left=False, kind=CertificateRejected)
 
         def reply(payload: bytes) -> None:
             if not answer.done():
@@ -316,13 +329,15 @@ class SimNetwork:
                 result = await process.handler(method, payload)
             finally:
                 del self._serving[number]
-            if process.host.alive:
+            if process.host.alive and (source, target) not in self.revoked_links:
                 self.transmit(target, source, lambda: reply(result), lost=broke, size=len(result))
 
         def arrive() -> None:
             process = self._processes.get(target)
             if process is None or process.handler is None:
                 self.transmit(target, source, lambda: fail("connection refused", has_left=False), lost=broke)
+            elif (source, target) in self.revoked_links:
+                self.transmit(target, source, rejected, lost=broke)
             else:
                 self.on_arrival(method, source, target, payload)
                 self._served = number = self._served + 1
