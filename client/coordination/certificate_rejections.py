@@ -4,15 +4,22 @@ Watches and lock waiters outlast any outage. A revoked or expired certificate lo
 server just closes the connection during the handshake, as it does when it crashes or sheds connections. So a
 rejection is final only once a majority of the replicas have repeated it over some seconds. Every attempt
 reloads the TLS files, so a renewal during that time prevents the error.
+
+Only polls are counted. A lock's waiter also sends reads and writes, which the clerk repeats until their
+timeout. `unless_rejected` ends the wait for those, so that the waiter returns to its polls.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.wire.calls import CertificateRejected, Code, ConnectionBroken, HandshakeFailed
+from shardkv.client.errors import Unavailable
+from shardkv.client.operations import Operation
+from shardkv.wire.calls import CertificateRejected, Code, ConnectionBroken, HandshakeFailed, Reason, Rejection
 from shardkv.wire.rpc.retries import CallResult
 
 
@@ -70,3 +77,36 @@ class CertificateRejections:
             for address, streak in self._streaks.items()
             if now - streak.last_at <= OPTIONS.max_gap_seconds
         }
+
+
+class CertificateSuspected(Unavailable):
+    """A replica has rejected the clerk's certificate during an operation. That is not final yet."""
+
+
+@asynccontextmanager
+async def unless_rejected(operation: Operation) -> AsyncIterator[None]:
+    """Cancel the block, and raise CertificateSuspected, if a rejected certificate is what delays `operation`.
+
+    It checks at the interval at which rejections count, so each poll that follows is counted.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        last_failure = operation.reason
+        if isinstance(last_failure, Rejection) and last_failure.reason is Reason.CERTIFICATE_REJECTED:
+            scope.reschedule(loop.time())
+        else:
+            timer = loop.call_later(OPTIONS.min_gap_seconds, check)
+
+    timer = loop.call_later(OPTIONS.min_gap_seconds, check)
+    try:
+        async with asyncio.timeout(None) as scope:
+            yield
+    except TimeoutError:
+        if not scope.expired():
+            raise  # The operation itself has timed out.
+        raise CertificateSuspected(str(operation.reason)) from None
+    finally:
+        timer.cancel()

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -25,6 +26,7 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client import legacy
+from shardkv.client.coordination.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.coordination.renewals import RenewalScheduler
@@ -277,7 +279,7 @@ class LeaseKeepAlive:
         self._rng = rng
         self._session = LeaseSession(clerk)  # It numbers the renewals and the releases.
         self.loop = asyncio.get_running_loop()
-        self._queues = QueueClient(send_request, router, self._get, rng)
+        self._queues = QueueClient(send_request, router, self._probe, rng)
         self._leases: dict[Lease, None] = {}
         self._locks: dict[bytes, Lease] = {}  # The newest lease of each lock that is held, by its key.
         self._scheduler = scheduler
@@ -326,7 +328,8 @@ class LeaseKeepAlive:
         """Wait in the lock's queue, and try to acquire a key whenever the queue allows it.
 
         Unreachable servers cause an error only until it is known that others hold the lock. After that, the
-        caller has to wait anyway, so transient errors are retried.
+        caller has to wait anyway, so transient errors are retried. A rejected certificate then ends a read or
+        a write early, because only the queue's polls can confirm the rejection (`certificate_rejections.py`).
         """
         deadline = inf if request.wait is None else self.loop.time() + request.wait
         action = Action.TRY if request.wait == 0 else Action.WAIT
@@ -351,9 +354,9 @@ class LeaseKeepAlive:
                     # With WAITING, `slot` is a flag: other groups serve some slots, and one may be free.
                     if outcome is Outcome.WAITING and slot and not is_waiting and deadline < inf:
                         outcome, slot = await self._wait_while_a_slot_is_free(request, place)
-                    for key in await self._keys_to_try(request, outcome, slot):
+                    for key in await self._keys_to_try(request, outcome, slot, is_waiting):
                         lease = new_lease(key)
-                        if await self._try_acquire(lease):
+                        if await self._try_acquire(lease, ends_if_rejected=is_waiting):
                             if not place.has_queue:
                                 lease.streak_start = self.loop.time() if is_waiting else streak_start
                             return lease
@@ -406,26 +409,30 @@ class LeaseKeepAlive:
             count += len(batch)
         return False
 
-    async def _keys_to_try(self, request: LockRequest, outcome: Outcome, slot: int) -> list[bytes]:
+    async def _keys_to_try(
+        self, request: LockRequest, outcome: Outcome, slot: int, is_waiting: bool
+    ) -> list[bytes]:
         """Return the keys that the queue allows this waiter to try. Raises ValueError if one is not a lock."""
         if outcome is Outcome.NOT_A_LOCK:
             raise _not_a_lock(request.keys[slot])
         if outcome is not Outcome.FIRST:
             return [request.keys[slot]] if outcome is Outcome.TURN else []
-        holders = await asyncio.gather(*[self.holder(key, request.timeout) for key in request.keys])
+        reads = [self.holder(key, request.timeout, ends_if_rejected=is_waiting) for key in request.keys]
+        holders = await asyncio.gather(*reads)
         free = [key for key, holder in zip(request.keys, holders, strict=True) if holder is None]
         self._rng.shuffle(free)
         return free
 
-    async def holder(self, key: bytes, timeout: float) -> Holder | None:
+    async def holder(self, key: bytes, timeout: float, ends_if_rejected: bool = False) -> Holder | None:
         """Return the holder of a lock, or None if it is free.
 
         Raises ShardKVError, or ValueError if the key is not a lock.
         """
         deadline = self.loop.time() + timeout
         try:
-            _, reply = self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)
-            status, data = await reply
+            operation, reply = self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)
+            async with unless_rejected(operation) if ends_if_rejected else nullcontext():
+                status, data = await reply
         except BadRequest:
             status, data = legacy.NO_TTL_REPLY
         if status == Status.NOT_FOUND:
@@ -517,14 +524,40 @@ class LeaseKeepAlive:
         status, value = await reply
         return None if status == Status.NOT_FOUND else value
 
-    async def _try_acquire(self, lease: Lease) -> bool:
+    async def _probe(self, key: bytes, deadline: float) -> None:
+        """See `lock_queue.Probe`."""
+        operation, reply = self._submit(GET, key, b"", READ_TRAFFIC, deadline)
+        with suppress(CertificateSuspected):
+            async with unless_rejected(operation):
+                await reply
+
+    async def _try_acquire(self, lease: Lease, ends_if_rejected: bool = False) -> bool:
         """Try once to acquire the key, and return whether that succeeded."""
         sent_at = boot_time()
         request = lease.request
         operation, reply = self._submit_acquire(lease, request.flags)
+        async with unless_rejected(operation) if ends_if_rejected else nullcontext():
+            status, fence = await self._wait_for_acquisition(lease, operation, reply)
+        if status != Status.OK:
+            return False
+        lease.extend(sent_at, fence)
+        if self._closed or not lease.is_valid:
+            self._release(lease)
+            return False
+        self._leases[lease] = None
+        if not request.slots and not request.is_registration:
+            self._locks[lease.key] = lease
+        self._scheduler.add(self)
+        return True
+
+    async def _wait_for_acquisition(
+        self, lease: Lease, operation: Operation, reply: ReplyFuture
+    ) -> tuple[int, bytes]:
+        """Return the reply. If the wait ends first, the key is released in case it is still acquired."""
+        request = lease.request
         try:
             async with asyncio.timeout(request.timeout):
-                status, fence = await asyncio.shield(reply)
+                return await asyncio.shield(reply)
         except (TimeoutError, asyncio.CancelledError) as error:
             if isinstance(error, ShardKVError):
                 raise  # This error is the operation's own result.
@@ -537,17 +570,6 @@ class LeaseKeepAlive:
             reason = operation.reason or "no reply in time"
             late = DeadlineExceeded(f"{request.name}: not held before the timeout: {reason}")
             raise with_certificate_reason(late, reason) from None
-        if status != Status.OK:
-            return False
-        lease.extend(sent_at, fence)
-        if self._closed or not lease.is_valid:
-            self._release(lease)
-            return False
-        self._leases[lease] = None
-        if not request.slots and not request.is_registration:
-            self._locks[lease.key] = lease
-        self._scheduler.add(self)
-        return True
 
     def _on_late_reply(self, lease: Lease, reply: ReplyFuture) -> None:
         """Release a key whose acquisition succeeded after its caller had stopped waiting."""

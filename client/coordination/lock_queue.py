@@ -26,15 +26,7 @@ from shardkv.client.errors import (
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import (
-    CertificateRejected,
-    Code,
-    ConnectionBroken,
-    Reason,
-    Rejection,
-    StartCall,
-    Unreachable,
-)
+from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     WAITER_BYTES,
@@ -71,7 +63,8 @@ class QueueOptions:
 
 
 OPTIONS = QueueOptions()
-# Reads a key before a deadline. That loads the shard map, follows redirects, and explains an outage.
+# Reads a key before a deadline. That loads the shard map, follows redirects, and explains an outage. It
+# returns early if a replica rejects the clerk's certificate, so that further polls can confirm the rejection.
 Probe = Callable[[bytes, float], Awaitable[object]]
 
 
@@ -113,8 +106,6 @@ class Place:
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
         self._is_poller = False
-        # Whether the last round has had no reply, and a server has closed its connection instead.
-        self._may_be_revoked = False
         self.has_queue = True  # False while the group's leader runs a version without queues.
         client.places[self] = None
 
@@ -137,12 +128,7 @@ class Place:
                 if result.retry_after:
                     raise Busy(text, result.retry_after)
                 raise with_certificate_reason(DeadlineExceeded(text), result)
-            if self._may_be_revoked:
-                # With a revoked certificate, a probe would block until the deadline. Retry instead, so that
-                # `certificate_rejections` sees further attempts.
-                client.router.refresh()
-            else:
-                await client.probe(self._first_key, deadline)
+            await client.probe(self._first_key, deadline)
 
     async def wait(self, timeout: float) -> QueueReply:
         """Wait until the outcome is not WAITING. `timeout` bounds an outage. Raises ShardKVError."""
@@ -202,8 +188,6 @@ class Place:
         outdated: set[str] = set()  # The replicas that run a version without lock queues.
         named_leader = ""  # The leader according to the last replica that was none itself.
         rejection = Rejection("no group serves the lock")
-        # The clerk's certificate may be revoked if a replica has closed the connection, and none has replied.
-        has_reply = was_closed = self._may_be_revoked = False
         while untried and self._loop.time() < deadline:
             # A leader that a replica has named may be missing from the cached shard map.
             if not address or address in tried:
@@ -214,9 +198,6 @@ class Place:
             denial = client.certificate_rejections.record(result, addresses, self._loop.time())
             if denial:
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
-            has_reply |= result.error is None
-            was_closed |= isinstance(result.error, ConnectionBroken | CertificateRejected)
-            self._may_be_revoked = was_closed and not has_reply
             code = result.code
             if code is Code.OK:
                 if address in addresses:
