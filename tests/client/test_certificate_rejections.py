@@ -1,18 +1,29 @@
 """When the rejections of a clerk's certificate count as final."""
 
+import asyncio
+
 import pytest
 
-from shardkv.client.coordination.certificate_rejections import CertificateRejections
+from shardkv import DeadlineExceeded
+from shardkv.client.coordination.certificate_rejections import (
+    CertificateRejections,
+    CertificateSuspected,
+    unless_rejected,
+)
+from shardkv.client.operations import Operation
 from shardkv.wire.calls import (
     CertificateRejected,
     Code,
     ConnectionBroken,
     HandshakeFailed,
+    Rejection,
     Unreachable,
     ok_reply,
     reject,
 )
+from shardkv.wire.kv.frames import GET
 from shardkv.wire.rpc.retries import CallResult
+from tests.sim.loop import run
 
 REPLICAS = ("a", "b", "c")
 REJECTED, DOWN, REPLY = CertificateRejected("closed"), Unreachable("refused"), ok_reply(b"")
@@ -57,3 +68,26 @@ def test_rejections_count_only_if_they_are_neither_too_close_nor_too_far_apart(s
 def test_servers_that_close_connections_at_other_steps_too_are_only_overloaded(shed):
     assert not is_final([[REJECTED] * 3, [REJECTED] * 3, [shed] * 3] * 3)
     assert is_final([[shed] * 3] + [[REJECTED] * 3] * 3)
+
+
+@pytest.mark.parametrize(
+    ("last_failure", "expected", "seconds"),
+    [
+        (Rejection.of_error(REJECTED), CertificateSuspected, 3),
+        (Rejection.of_error(DOWN), DeadlineExceeded, 10),
+        ("no group serves the shard", DeadlineExceeded, 10),
+    ],
+)
+def test_only_a_rejected_certificate_ends_the_wait_for_an_operation(last_failure, expected, seconds):
+    async def main():
+        loop = asyncio.get_running_loop()
+        began, reply = loop.time(), loop.create_future()
+        operation = Operation(GET, b"key", b"", began + 10, reply)
+        loop.call_later(2.5, setattr, operation, "reason", last_failure)
+        loop.call_later(10, reply.set_exception, DeadlineExceeded("late"))
+        with pytest.raises(expected):
+            async with unless_rejected(operation):
+                await reply
+        return loop.time() - began
+
+    assert run(main()) == pytest.approx(seconds, abs=0.01)

@@ -327,3 +327,37 @@ async def test_a_semaphore_over_two_groups_admits_as_many_callers_as_it_has_slot
             await caller.release()
         await (await waiting).release()
         await asyncio.sleep(0.1)
+
+
+@in_world(replicas=1, controllers=1, shards=1)
+async def test_a_waiter_follows_its_lock_to_another_group_at_once(world: World) -> None:
+    async with world.clerk().lock("a", ttl=60):
+        waiter = asyncio.create_task(take(world.clerk()))
+        await asyncio.sleep(0.5)
+        shard = (await world.config()).lookup(b"a")
+        await world.move(shard.id, 3 - shard.gid)
+        await world.settle()
+        released_at = world_time()
+    assert await waiter < released_at + 1
+
+
+@in_world(**ONE_GROUP)
+async def test_a_lock_whose_reply_comes_after_its_ttl_is_acquired_again(world: World) -> None:
+    clerk = world.clerk()
+    await take(clerk)
+    link = ((await world.leader(1)).address, world.host_of(clerk).name)
+
+    def delay_the_first_write(what: str, source: str, target: str, payload: bytes) -> None:
+        if what == "kv.write":
+            world.network.slow[link] = 1.9
+            world.network.on_arrival = lambda *message: None
+            asyncio.get_running_loop().call_later(0.5, world.network.heal)
+
+    await asyncio.sleep(0.1)
+    world.network.on_arrival = delay_the_first_write
+    lock = clerk.lock("a", ttl=2)
+    acquiring = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(1)
+    first = await world.clerk().holder("a")
+    await acquiring
+    assert lock.held and lock.fence > first.fence

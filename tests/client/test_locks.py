@@ -337,9 +337,9 @@ async def test_a_paused_holder_loses_its_lock_and_writes_nothing_afterwards(worl
 async def test_waiters_are_served_in_order_and_try_one_at_a_time(world: World) -> None:
     order, attempts, original = [], [], LeaseKeepAlive._try_acquire
 
-    async def attempt(self: LeaseKeepAlive, held: Lease) -> bool:
+    async def attempt(self: LeaseKeepAlive, held: Lease, **options) -> bool:
         attempts.append(held.key)
-        return await original(self, held)
+        return await original(self, held, **options)
 
     async def work(number: int) -> None:
         async with world.clerk().lock("a"):
