@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.client.errors import Unavailable
+from shardkv.client.errors import Unavailable, with_reason
 from shardkv.client.operations import Operation
 from shardkv.wire.calls import CertificateRejected, Code, ConnectionBroken, HandshakeFailed, Reason, Rejection
 from shardkv.wire.rpc.retries import CallResult
@@ -87,15 +87,14 @@ class CertificateSuspected(Unavailable):
 async def unless_rejected(operation: Operation) -> AsyncIterator[None]:
     """Cancel the block, and raise CertificateSuspected, if a rejected certificate is what delays `operation`.
 
-    It checks at the interval at which rejections count, so each poll that follows is counted.
+    It checks every `min_gap_seconds`, so the rejections of the next poll count.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer
-        last_failure = operation.reason
-        if isinstance(last_failure, Rejection) and last_failure.reason is Reason.CERTIFICATE_REJECTED:
+        if _is_delayed_by_rejection(operation):
             scope.reschedule(loop.time())
         else:
             timer = loop.call_later(OPTIONS.min_gap_seconds, check)
@@ -107,6 +106,15 @@ async def unless_rejected(operation: Operation) -> AsyncIterator[None]:
     except TimeoutError:
         if not scope.expired():
             raise  # The operation itself has timed out.
-        raise CertificateSuspected(str(operation.reason)) from None
+        suspected = CertificateSuspected("a replica has rejected this client's certificate")
+        raise with_reason(suspected, Reason.CERTIFICATE_REJECTED) from None
     finally:
         timer.cancel()
+
+
+def _is_delayed_by_rejection(operation: Operation) -> bool:
+    if not operation.reason:
+        # A write is not sent while an earlier one to its key, such as an abandoned acquisition, is unfinished.
+        operation = operation.unfinished_predecessor() or operation
+    last_failure = operation.reason
+    return isinstance(last_failure, Rejection) and last_failure.reason is Reason.CERTIFICATE_REJECTED

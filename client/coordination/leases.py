@@ -426,7 +426,8 @@ class LeaseKeepAlive:
     async def holder(self, key: bytes, timeout: float, ends_if_rejected: bool = False) -> Holder | None:
         """Return the holder of a lock, or None if it is free.
 
-        Raises ShardKVError, or ValueError if the key is not a lock.
+        Raises ShardKVError, or ValueError if the key is not a lock. With `ends_if_rejected`, a rejected
+        certificate raises CertificateSuspected before the timeout.
         """
         deadline = self.loop.time() + timeout
         try:
@@ -532,7 +533,7 @@ class LeaseKeepAlive:
                 await reply
 
     async def _try_acquire(self, lease: Lease, ends_if_rejected: bool = False) -> bool:
-        """Try once to acquire the key, and return whether that succeeded."""
+        """Try once to acquire the key, and return whether that succeeded. See `holder` for the option."""
         sent_at = boot_time()
         request = lease.request
         operation, reply = self._submit_acquire(lease, request.flags)

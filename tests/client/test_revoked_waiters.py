@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from shardkv import DeadlineExceeded, PermissionDenied
+from shardkv.wire.rpc.fairness import CONNECTION
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
@@ -109,6 +110,35 @@ async def test_a_renewal_during_a_turn_does_not_leave_the_lock_with_nobody(world
     began = world_time()
     assert await waiter
     assert world_time() - began < PROMPT_SECONDS
+
+
+@in_world(controllers=1, shards=1)
+async def test_a_waiter_whose_write_waits_behind_an_abandoned_one_is_denied_promptly(world):
+    await spread_the_slots_over_two_groups(world)
+    holder, clerk = world.clerk(), world.clerk()
+    slots = [holder.semaphore("s", 8, ttl=60) for _ in range(8)]
+    for slot in slots:
+        await slot.acquire()
+    waiter = asyncio.create_task(clerk.semaphore("s", 8).acquire())
+    await asyncio.sleep(2)
+    # The last slot is not in the queue's group. Its leader drops the waiter's write, and then rejects it.
+    leader = await world.leader((await world.config()).lookup(b"s/7").gid)
+    server, name = world.network._processes[leader.address], world.host_of(clerk).name
+    handle = server.handler
+
+    async def revoke_at_the_write(method, payload):
+        if method == "kv.write" and CONNECTION.get() == name:
+            revoke(world, clerk, [leader])
+            return b""
+        return await handle(method, payload)
+
+    server.handler = revoke_at_the_write
+    fence = (await holder.holder("s/7")).fence
+    await next(slot for slot in slots if slot.fence == fence).release()
+    await asyncio.sleep(6)
+    assert world.network.revoked_links
+    revoke(world, clerk, [*world.of(0), *world.of(1), *world.of(2)])
+    await assert_denied_promptly(waiter)
 
 
 @in_world(**ONE_GROUP)
