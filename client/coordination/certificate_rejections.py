@@ -17,7 +17,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.client.errors import Unavailable, with_reason
 from shardkv.client.operations import Operation
 from shardkv.wire.calls import CertificateRejected, Code, ConnectionBroken, HandshakeFailed, Reason, Rejection
 from shardkv.wire.rpc.retries import CallResult
@@ -79,8 +78,8 @@ class CertificateRejections:
         }
 
 
-class CertificateSuspected(Unavailable):
-    """A replica has rejected the clerk's certificate during an operation. That is not final yet."""
+class CertificateSuspected(Exception):
+    """A replica has rejected the clerk's certificate. That is not final, so a waiter catches it and polls."""
 
 
 @asynccontextmanager
@@ -106,8 +105,7 @@ async def unless_rejected(operation: Operation) -> AsyncIterator[None]:
     except TimeoutError:
         if not scope.expired():
             raise  # The operation itself has timed out.
-        suspected = CertificateSuspected("a replica has rejected this client's certificate")
-        raise with_reason(suspected, Reason.CERTIFICATE_REJECTED) from None
+        raise CertificateSuspected("a replica has rejected this client's certificate") from None
     finally:
         timer.cancel()
 

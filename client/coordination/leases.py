@@ -343,7 +343,7 @@ class LeaseKeepAlive:
         spare_turns = request.slots
         try:
             while True:
-                last_error: ShardKVError | None = None
+                last_error: Exception | None = None
                 try:
                     # The caller's `wait` applies only once it waits for others. Until then, `timeout` does.
                     async with asyncio.timeout_at(deadline if is_waiting and deadline < inf else None):
@@ -363,6 +363,8 @@ class LeaseKeepAlive:
                 except TRANSIENT_ERRORS as error:
                     if not is_waiting:
                         raise
+                    last_error = error
+                except CertificateSuspected as error:
                     last_error = error
                 except TimeoutError:
                     deadline = -inf  # The wait is over, even if the timer has fired slightly early.
