@@ -153,6 +153,10 @@ class OnSmallDisks(LiveCluster):
     def replicas(self) -> list[dict[str, Any]]:
         return list(self.json("admin", "status")["groups"]["1"].values())
 
+    def leader_position(self) -> int:
+        """The position of the leader's disk in `disks`."""
+        return [each["role"] for each in self.replicas()].index("leader")
+
 
 @pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system takes root")
@@ -161,9 +165,13 @@ def test_real_disks_fill_up_and_get_space_again(monkeypatch: pytest.MonkeyPatch)
     with OnSmallDisks() as cluster, cluster.clerk() as clerk:
         clerk.put("before", "1")
         ballast = [disk / "somebody-elses-file" for disk in cluster.disks]
-        for disk, file in zip(cluster.disks, ballast, strict=True):
-            fill(disk, file, leave=20 << 20)
+        # The leader's disk fills last, once it knows of the others. Otherwise it would hand over to a replica
+        # that has not noticed its own full disk yet, and `status` could see that election.
+        leader = cluster.leader_position()
+        for follower in {0, 1, 2} - {leader}:
+            fill(cluster.disks[follower], ballast[follower], leave=20 << 20)
         until_writes_are_rejected(clerk)
+        fill(cluster.disks[leader], ballast[leader], leave=20 << 20)
         assert clerk.get("before") == b"1"
         reported = cluster.run("admin", "status")
         assert "! group 1 is READ-ONLY except for deletes: the disks of a majority are nearly full" in reported
