@@ -98,7 +98,7 @@ def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
         )
         stack.callback(frozen.kill)
         until(lambda: psutil.Process(frozen.pid).status() == psutil.STATUS_STOPPED)
-        assert not nodes.replicas(0)
+        until(lambda: not nodes.replicas(0))  # A replica unlocks its files before its process exits.
         assert_fails(recover, "in use by another command")
         until(lambda: f"has locked {group}" in nodes.run("status --timeout 1").stdout)
         nodes.kill(0)
