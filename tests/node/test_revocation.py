@@ -13,8 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION
 from shardkv.observe.node_reports import fetch_node_report
 from shardkv.process.local_cluster import free_port_base
+from shardkv.raft.checked_file import unpack_file
+from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.testing import SHARDKV
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
@@ -156,7 +159,8 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         assert all(connects(address, "pki/app", token) for address in ports)
 
         # Without a majority of the controllers, each process has only its stored copy.
-        until(lambda: len(list(Path("data").glob("*/controller-*/accounts"))) == 3)
+        for copies in ("*/accounts", "*/controller-*/accounts", "*/group-*/accounts"):
+            until(lambda copies=copies: stored_revocations(copies) == [3, 3, 3])
         stop(*founders)
         alone = start_founders([FIRST])
         until(lambda: all(connects(address, "pki/app", token) for address in (first, ports[2])))
@@ -173,6 +177,14 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         assert not connects(controller, f"old/{RETIRED}/node")
         until(lambda: run(f"admin rebuild-map --yes {as_node}").exit_code == 0)
         assert "has revoked 3 certificates" in succeed(f"admin revoke --list {admin}")
+
+
+def stored_revocations(pattern):
+    """The number of revocations in each of these files. A process enforces a revocation before it stores it."""
+    contents = [file.read_bytes() for file in Path("data").glob(pattern)]
+    return [
+        len(Accounts.decode(unpack_file(ACCOUNTS_MAGIC, ACCOUNTS_VERSION, each)).revoked) for each in contents
+    ]
 
 
 def dialled_hosts(node):
