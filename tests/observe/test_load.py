@@ -214,23 +214,26 @@ def test_a_rate_is_not_exceeded_and_a_warm_up_not_counted(live: LiveCluster) -> 
 @pytest.mark.processes
 def test_after_ctrl_c_bench_reports_its_results_and_its_keys_can_be_removed(live: LiveCluster) -> None:
     workload = Workload(parse_mix("update=1"), "uniform", 50, 10, name="cut")
-    job = Job(
-        tuple(live.controllers), workload, LoadPlan(4, None, 60.0, None, 0, "leader"), False, False, 30.0, 2
-    )
+    plan = LoadPlan(4, None, 60.0, None, 0, "leader")
+    # The keys are preloaded, so a put that outlives its killed worker cannot add one after they are counted.
+    job = Job(tuple(live.controllers), workload, plan, load=True, blocking=False, timeout=30.0, processes=2)
+    reported: list[int] = []
 
     def interrupt(index: int, interval: Interval) -> None:
-        if index == 1:
+        reported.append(index)
+        if index >= 1 and interval.operations:
             raise KeyboardInterrupt
 
     figures = run(job, lambda count: None, interrupt)
     shown = figures.as_json()
-    assert shown["interrupted"] and figures.total().operations > 0 and shown["seconds"] == 1.0
+    assert shown["interrupted"] and figures.total().operations > 0
+    assert shown["seconds"] == (max(reported) + 1) * INTERVAL_SECONDS
 
     async def scenario() -> None:
         async with live.async_clerk() as clerk:
-            written = await clerk.count()  # A slow machine may not have written all 50.
+            written = await clerk.count()
             await clerk.put("!!/other/1", "stays")
-            assert await clear(clerk, workload) == written > 0
+            assert await clear(clerk, workload) == written == 50
             assert [key async for key in clerk.scan(keys_only=True)] == [b"!!/other/1"], "no run has left keys"
             await clerk.delete("!!/other/1")
             like_users = Workload(parse_mix("insert=1"), "uniform", 5, 1, "user")
