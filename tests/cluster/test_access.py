@@ -147,7 +147,8 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
 
         # A revoked role takes effect shortly, also on open connections.
         assert shardkv(live, "admin", "user", "set", "app", "--role", "read-only", login=root).returncode == 0
-        eventually(lambda: denied(lambda: clerk.put("app/1", "four")))
+        eventually(lambda: denied(lambda: clerk.put("app/1", "three")))  # Until then, this write succeeds.
+        assert denied(lambda: clerk.put("app/1", "four"))
         assert clerk.get("app/1") == b"three"
 
         # A pending watch reports nothing that its user may no longer read.
