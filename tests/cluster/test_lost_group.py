@@ -89,6 +89,8 @@ def test_a_lost_group_serves_nothing_and_its_number_can_be_used_again(tmp_path: 
         archived = attempt(cluster, "backup", "archive", archive, "--once")
         assert "cannot archive group 1 now" in archived.stderr, archived.stderr
         cluster.run("admin", "leave", "1")
+        for shard in lost:  # Each migration is reported once it has been stalled for long enough itself.
+            problems_with(cluster, f"shard {shard} is stuck")
         found = problems_with(cluster, "is another group now")
         assert {line.split()[1] for line in found if "is stuck" in line} == {str(shard) for shard in lost}
 
