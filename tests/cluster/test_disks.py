@@ -21,7 +21,7 @@ from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory
 from shardkv.wire.security.secrets import Secrets
-from tests.cluster.real_processes import joining, serve
+from tests.cluster.real_processes import eventually, joining, serve
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -33,9 +33,25 @@ def until_named(live: LiveCluster, what: str) -> None:
         time.sleep(0.2)
 
 
+def until_all_have_the_log(live: LiveCluster) -> None:
+    """Wait until the replicas of group 1 have applied the same entries, and know each other's disks.
+
+    `up` and a write need only a majority, so the third replica may not have met its leader yet.
+    """
+
+    def have_it() -> bool:
+        statuses = live.json("admin", "status")["groups"]["1"].values()
+        if not all(each and len(each["disks"]["members"]) == len(statuses) for each in statuses):
+            return False
+        return len({each["applied_index"] for each in statuses}) == 1
+
+    eventually(have_it)
+
+
 @pytest.mark.processes
 def test_a_wiped_directory_is_rejected_reported_and_replaced_under_its_number(tmp_path: Path) -> None:
     with LiveCluster(groups=1, controllers=1, replicas=3) as live, live.clerk() as clerk:
+        until_all_have_the_log(live)  # A group accepts any disk of a replica that it has never met.
         cluster = live.cluster()
         appenders = Appenders(clerk).start()
         leader = live.leader(1)
