@@ -141,7 +141,10 @@ def test_up_does_not_start_a_replica_whose_directory_is_empty() -> None:
 @pytest.mark.processes
 def test_up_names_a_replica_that_exits_at_once_and_starts_the_others() -> None:
     with LiveCluster(groups=1, controllers=1, replicas=3) as live, live.clerk() as clerk:
+        # Corruption in the last batch of a log counts as a torn write, so each log needs a later batch.
+        until_all_have_the_log(live)
         clerk.put("k", "v")
+        until_all_have_the_log(live)
         cluster = live.cluster()
         hurt = next(p for p in cluster.processes if p.role == "group" and p.address != live.leader(1).address)
         cluster.kill(hurt)
