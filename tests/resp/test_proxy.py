@@ -11,9 +11,11 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from shardkv import Login
 from shardkv.process.local_cluster import REDIS_PROXY, free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
+from tests.access import until_enforced
 
 pytestmark = pytest.mark.processes
 
@@ -308,6 +310,7 @@ def test_a_users_permissions_hold_at_the_proxy(cluster, port):
     token = cluster.run("admin", "user", "add", "app", "--role", "read-write", "--prefix", "redis/1/").strip()
     cluster.run("admin", "access", "enable")
     try:
+        until_enforced(cluster, Login("app", token))
         for login in ({"username": "app", "password": token}, {"password": f"app:{token}"}):
             with using(db=1, **login) as app:
                 assert app.set("mine", 1)
