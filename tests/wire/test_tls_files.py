@@ -141,6 +141,8 @@ def test_unusable_files_change_nothing_and_are_reported(live: LiveCluster, node:
     reader = Tls(app.cert, app.key, app.ca, node.crl)
     node.cert.write_bytes(another.cert.read_bytes())  # This certificate belongs to another key.
     os.kill(group.pid, signal.SIGHUP)
+    # The status may name another process that has polled its files, and a thread writes the audit log.
+    eventually(lambda: audit_of(group, kind="certificate", allowed=False))
     eventually(lambda: "cannot use its new TLS files" in status_lines(live, reader))
     assert shown_by(group, reader) == serial
     assert metric(group, "shardkv_certificate_files_broken") == 1
