@@ -146,6 +146,8 @@ def test_without_a_renewal_everything_raises_promptly_although_a_replica_is_down
             with pytest.raises(PermissionDenied, match="reject this client's certificate"):
                 waiter.result(15)
             with pytest.raises(PermissionDenied):
+                mirror.wait(lambda: False, 15)  # The clerk's thread ends the mirror after the watch.
+            with pytest.raises(PermissionDenied):
                 len(mirror)
             until(lambda: not held.held)
         with pytest.raises((DeadlineExceeded, Unavailable), match="may have expired or be revoked"):
