@@ -9,21 +9,30 @@ import pytest
 
 # The tests that run real nodes take minutes, in which they mostly wait for timers. They share no fixtures.
 LONG = ("tests/node/", "tests/containers/", "tests/compat/test_node_upgrade.py")
+# These long tests do not wait: their machines, commands and clients keep two cores busy. Side by side, each
+# would take about twice as long.
+BUSY = ("tests/node/test_guide.py", "tests/node/test_renewal.py")
 
 
 def start_long_tests_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
     """Deal the long tests to the beginnings of the shares, and keep the order of the others.
 
-    The last worker gets none, so that its tests use the CPU while the long ones wait.
+    The last worker gets none, so that its tests use the CPU while the long ones wait. The first worker gets
+    all busy ones, so that they run one after the other.
     """
-    long, others = [], []
+    busy, long, others = [], [], []
     for item in items:
-        is_long = item.nodeid.startswith(LONG) and item.get_closest_marker("processes")
-        (long if is_long else others).append(item)
+        if not item.nodeid.startswith(LONG) or not item.get_closest_marker("processes"):
+            others.append(item)
+        elif item.nodeid.startswith(BUSY):
+            busy.append(item)
+        else:
+            long.append(item)
     long.sort(key=_timeout, reverse=True)
     takers, start = max(1, workers - 1), 0
     for worker in range(takers):
-        others[start:start] = long[worker::takers]
+        dealt = long[worker::takers]
+        others[start:start] = busy + dealt if worker == 0 else dealt
         start += (len(items) - start) // (workers - worker)
     return others
 
