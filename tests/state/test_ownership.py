@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from random import Random
-from types import SimpleNamespace
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.restore import HOLDER_RANKS, Restore
+from shardkv.backup.holders import GroupShards, held_ranges
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.source import FreezePolicy
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split
@@ -212,17 +211,5 @@ def test_after_a_merge_no_older_copy_of_either_half_counts_as_the_newest() -> No
     assert source.freeze(2, 2, 0)
     target.finish_install(2, 2)
     assert target.descriptors[1].contains(b"x") and source.descriptors[2].state is State.FROZEN
-    restore = Restore.__new__(Restore)
-    restore._lost_range = None
-    restore._groups = {
-        name: SimpleNamespace(
-            name=name,
-            failure="",
-            machine=SimpleNamespace(ownership=of),
-            descriptors=lambda of=of: [
-                descriptor for descriptor in of.descriptors.values() if descriptor.state in HOLDER_RANKS
-            ],
-        )
-        for name, of in (("giver", source), ("taker", target))
-    }
-    assert {piece.group for piece in restore._held_ranges(0)} == {"taker"}
+    groups = [GroupShards("giver", source), GroupShards("taker", target)]
+    assert {piece.group for piece in held_ranges(groups, "")} == {"taker"}
