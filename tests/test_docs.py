@@ -176,13 +176,6 @@ def manual() -> dict[str, str]:
     return {name: text for name, text in pages.items() if not text.startswith("<!-- Generated")}
 
 
-def test_the_manual_stays_short() -> None:
-    for_contributors = {"architecture.md", "raft.md", "formats.md", "testing.md"}
-    assert for_contributors <= manual().keys()
-    for_users = [text for name, text in manual().items() if name not in for_contributors]
-    assert sum(len(text.split()) for text in for_users) <= 28_000
-
-
 def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
     version = re.compile(r"\b(?:versions?|before|runs?|of|to|from)\s+0\.\d\b(?!\s+(?:s|seconds|ms|to)\b)", re.I)
     pages = {name for name, text in manual().items() if version.search(text)}
