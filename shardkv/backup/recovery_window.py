@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from shardkv.backup.archive import ArchivedGroup, Segment, Series, read_series, wall_ms_of
+from shardkv.backup.archive import ArchivedGroup, ArchivedLog, Segment, Series, read_series, wall_ms_of
 from shardkv.backup.archive_history import History
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
 from shardkv.backup.store import Store
@@ -95,12 +95,10 @@ class RecoveryWindows:
             is_after_fork = group.series > 0
             if is_after_fork and group_backup is not None and not await self._continues(log, group_backup):
                 continue
-            history = History(group, after, log, watermark)
-            if history.missing_end is not None:
-                return 0
-            if not history.gaps:
+            history = History(group, after, ArchivedLog(log, watermark))
+            if history.first_gap is None:
                 return watermark.time_ms
-            first_missing, _ = history.gaps[0]
+            first_missing = history.first_gap.first
             before_gap = [segment for segment in history.segments if segment.last < first_missing]
             entries = await before_gap[-1].entries(self._store) if before_gap else ()
             # A restore needs an entry that is later than its time, as proof that the gap is later too. So the
