@@ -23,6 +23,7 @@ from random import Random
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import gc_lock
 from shardkv.backup.archive import wall_ms_of
+from shardkv.backup.chunk_writer import MAX_CONCURRENT_UPLOADS, ChunkWriter
 from shardkv.backup.consistent_cut import consistent_cut, events_in
 from shardkv.backup.encryption import check_store_key
 from shardkv.backup.entry_times import TOLERANCE_MS
@@ -38,7 +39,7 @@ from shardkv.backup.manifest import (
     pairs_of,
 )
 from shardkv.backup.source import Compacted, GroupView, SourceLost, Throttle, open_view, read_log, wall_clocks
-from shardkv.backup.store import Store, chunk_name
+from shardkv.backup.store import Store
 from shardkv.observe import consistency_check
 from shardkv.observe.consistency_check import GroupCheck
 from shardkv.observe.diagnosis import unwritable_groups
@@ -58,8 +59,6 @@ from shardkv.wire.util.tasks import cancel_and_wait
 MAX_ATTEMPTS = 5
 # A backup waits this long for all shards to be served and all groups to accept writes.
 READY_TIMEOUT_SECONDS = 60.0
-# This bounds the memory for chunks that are being compressed and uploaded.
-MAX_CONCURRENT_UPLOADS = 4
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
 LOG_CHUNK_BYTES = 4 << 20  # A chunk of log entries ends once their data reaches this size.
@@ -141,9 +140,7 @@ class Backup:
         """
         self._controller, self._dialer, self._store, self._rng = controller, dialer, store, rng
         self._throttle = Throttle(rate)
-        self._uploads = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
-        self._chunk_sizes = dict[str, int]()  # This has the size of each chunk in the store, by name.
-        self._reused = set[str]()  # The names of the chunks that were already in the store.
+        self._chunks = ChunkWriter(store)
         self._on_progress, self._on_note, self._login = on_progress, on_note, login
         self._users_warning = ""  # This explains why the backup has no users.
         self._has_ttls = False  # Whether any key has a TTL.
@@ -162,7 +159,7 @@ class Backup:
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
         async with gc_lock.pending_backup(self._store, id):
             if not rewrite:
-                self._chunk_sizes = {found.name: found.size async for found in self._store.list("chunks/")}
+                await self._chunks.find_existing()
             return await self._create(id)
 
     async def _create(self, id: str) -> Manifest:
@@ -191,13 +188,7 @@ class Backup:
 
     async def _commit(self, manifest: Manifest) -> None:
         """Write the manifest, which makes the backup exist, unless a deletion may have removed its chunks."""
-        chunk_sizes = {found.name: found.size async for found in self._store.list("chunks/")}
-        for name in sorted(map(chunk_name, manifest.digests())):
-            if chunk_sizes.get(name) != self._chunk_sizes[name]:
-                raise BackupError(
-                    f"{self._store.url}: {name} was deleted or changed meanwhile: start the backup again"
-                )
-        await self._store.sync(self._reused)
+        manifest.stored_bytes = await self._chunks.finish(manifest.digests())
         await self._store.put(manifest_name(manifest.id), manifest.encode())
         if not await gc_lock.is_pending(self._store, manifest.id):
             await self._store.delete(manifest_name(manifest.id))
@@ -469,18 +460,12 @@ class Backup:
             self._level = max(self._level, int.from_bytes(stored_level, "big"))
 
     async def _store_chunk(self, content: bytes) -> str:
-        async with self._uploads:
-            digest, stored = await asyncio.to_thread(self._store.pack, content)
-            name = chunk_name(digest)
-            size = len(stored) + self._store.overhead_bytes
-            if self._chunk_sizes.get(name) == size:
-                self._reused.add(name)
-                self.progress.reused += 1
-            else:  # The chunk is new, or was truncated: a disk may lose what was never synced.
-                await self._store.put(name, stored)
-                self._chunk_sizes[name] = size
-                self.progress.written += 1
-                self.progress.stored += len(stored)
+        digest, written_bytes = await self._chunks.write(content)
+        if written_bytes:
+            self.progress.written += 1
+            self.progress.stored += written_bytes
+        else:
+            self.progress.reused += 1
         return digest
 
 

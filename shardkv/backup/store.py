@@ -37,6 +37,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from types import ModuleType
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError
@@ -47,6 +48,13 @@ from shardkv.raft.file_permissions import make_directory, restrict_permissions
 from shardkv.raft.protocol.messages import EntryKind
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, unique_suffix, write_atomically
 from shardkv.wire.util.platform import sync_file
+
+# ISA-L reads and writes zlib's format several times faster, but has no wheel for some processors.
+fastest_zlib: ModuleType
+try:
+    from isal import isal_zlib as fastest_zlib
+except ImportError:
+    fastest_zlib = zlib
 
 # Every object's name begins with one of these.
 TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds")
@@ -60,7 +68,7 @@ OBJECT_NAME = re.compile(
 # This bounds a decompressed chunk or segment, which has 8 MiB and possibly one larger entry or pair.
 MAX_CONTENT_BYTES = 128 << 20
 MAX_OBJECT_BYTES = 512 << 20  # This bounds any object. A manifest of this size describes several terabytes.
-ZLIB_LEVEL = 1  # Higher zlib levels cost more time than the saved space is worth.
+ZLIB_LEVEL = 1  # In both libraries, higher levels cost more time than the saved space is worth.
 SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether it is compressible.
 # Content is compressed only if its samples shrink below this fraction of their size.
 MAX_COMPRESSED_FRACTION = 0.9
@@ -132,12 +140,12 @@ class Store(ABC):
 
     def unpack(self, name: str, digest: str | None, stored: bytes) -> bytes:
         """Decompress a stored chunk. Raises Damaged if it does not match its name or is too large."""
-        unpacker = zlib.decompressobj()
+        unpacker = fastest_zlib.decompressobj()
         try:
-            content = unpacker.decompress(stored, MAX_CONTENT_BYTES)
-        except zlib.error as error:
+            content: bytes = unpacker.decompress(stored, MAX_CONTENT_BYTES)
+        except fastest_zlib.error as error:
             raise Damaged(f"{self.url}: {name} is corrupt: {error}") from None
-        if unpacker.unconsumed_tail:
+        if not unpacker.eof and len(content) == MAX_CONTENT_BYTES:
             raise Damaged(
                 f"{self.url}: {name} is corrupt: its content has more than {MAX_CONTENT_BYTES:,} bytes"
             )
@@ -158,11 +166,17 @@ def is_backup_object(name: str) -> bool:
 
 
 def compress(content: bytes) -> bytes:
-    """Compress into a zlib stream. Content that hardly shrinks uses level 0, because zlib is slowest for it."""
+    """Compress into a zlib stream, whose exact bytes depend on the library and on the processor.
+
+    Content that hardly shrinks is stored as it is, because compression is slowest for it.
+    """
     step = max(1, len(content) // SAMPLES)
     sample = b"".join(content[at : at + SAMPLE_BYTES] for at in range(step // 2, len(content), step))
-    is_compressible = len(zlib.compress(sample, ZLIB_LEVEL)) < MAX_COMPRESSED_FRACTION * len(sample)
-    return zlib.compress(content, ZLIB_LEVEL if is_compressible else 0)
+    is_compressible = len(fastest_zlib.compress(sample, ZLIB_LEVEL)) < MAX_COMPRESSED_FRACTION * len(sample)
+    if not is_compressible:
+        return zlib.compress(content, zlib.Z_NO_COMPRESSION)  # ISA-L compresses even at its level 0.
+    compressed: bytes = fastest_zlib.compress(content, ZLIB_LEVEL)
+    return compressed
 
 
 def chunk_name(digest: str) -> str:

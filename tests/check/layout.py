@@ -169,6 +169,7 @@ ALLOWED_IMPORTERS = {
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "kombu": ("shardkv/celery/",),
     "matplotlib": ("shardkv/load/plot.py",),
+    "isal": ("shardkv/backup/store.py",),
     "obstore": ("shardkv/backup/",),
     "prometheus_client": ("shardkv/observe/", "shardkv/process/problem_metrics.py"),
     "psutil": ("wire/util/platform.py",),
