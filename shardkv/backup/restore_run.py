@@ -18,10 +18,12 @@ import asyncio
 import contextlib
 import hashlib
 import secrets
+from bisect import bisect_right, insort
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
+from operator import attrgetter
 from random import Random
 
 from google.protobuf.message import DecodeError
@@ -44,6 +46,7 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
 from shardkv.wire.upgrades import NO_VERSIONS_REASON, UPGRADE_FIRST
 from shardkv.wire.util.address import LeaderTracker
+from shardkv.wire.util.tasks import run_each
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,10 @@ class RestoreOptions:
     retry_seconds: float = 0.2
     # A group that has left the cluster has this long to reply.
     departed_timeout_seconds: float = 10.0
+    # This many shards are locked, sealed or opened at once.
+    max_steps_in_flight: int = 64
+    # This many groups are filled at once, which keeps this process busy. Each takes about 40 MB of its memory.
+    max_groups_in_flight: int = 8
     # A page ends once it has this many bytes.
     chunk_bytes: int = 512 << 10
     # A page has at most this many pairs.
@@ -109,6 +116,9 @@ class LockedShard:
         return cls(shard, target, reply.start, reply.end, reply.has_tables and bool(reply.fence.cursor))
 
 
+ShardPlace = tuple[int, "GroupClient"]  # A shard's id, and the group at which it is expected.
+
+
 class RestoreRun:
     """One run of a restore. `locked_cluster` creates it."""
 
@@ -117,6 +127,7 @@ class RestoreRun:
         self._name = name  # Other runs show this in their errors.
         self._run = secrets.token_hex(8)  # This identifies the run in its locks and chunks.
         self._generation = 1  # A run can take over only the locks of a lower generation.
+        self._generation_lock = asyncio.Lock()
         self._targets: dict[int, GroupClient] = {}  # There is one client for each group, by its number.
         self.shards: list[LockedShard] = []  # The locked shards, in key order.
         # This bounds the fencing tokens of the original cluster. It is 0 if its feature level allowed none.
@@ -148,48 +159,93 @@ class RestoreRun:
         """Lock every shard. Raises BackupError, AccessDenied, ControllerUnavailable."""
         if needs_versions:  # This comes first, so that a refusal leaves the cluster unchanged.
             config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
-            for gid, group in sorted(config.groups.items()):
-                await _require_versions(self._target(gid, group.addresses))
-        # An empty position is both the start and the end of the key space, so the first round always runs.
-        position = b""
+            await run_each(self._targets_in(config), _require_versions, OPTIONS.max_steps_in_flight)
         try:
-            while not self.shards or position:
-                locked = await self._lock_shard_at(position)
-                self.shards.append(locked)
-                position = locked.end
+            await self._lock_below(b"\0")  # Only the first shard begins below the smallest key.
+            async with self.sending_heartbeats():
+                await self._lock_below(b"")
         except _HasData:
             # Nothing was written yet, so reopen the locked shards.
             await self._end()
             raise BackupError(HAS_DATA) from None
         if needs_versions:  # A shard may be at a group that is not in that map.
-            for target in dict.fromkeys(locked.target for locked in self.shards):
-                await _require_versions(target)
+            targets = dict.fromkeys(locked.target for locked in self.shards)
+            await run_each(targets, _require_versions, OPTIONS.max_steps_in_flight)
 
-    async def _lock_shard_at(self, position: bytes) -> LockedShard:
-        """Lock the shard that contains the key `position`, at the group that serves it."""
-        deadline = asyncio.get_running_loop().time() + OPTIONS.migration_timeout_seconds
-        owner = "no group"
+    async def _lock_below(self, end: bytes) -> None:
+        """Lock all shards that begin below `end`, each at the group that serves it. An empty end is open.
+
+        One round is enough unless shards are migrating. Raises BackupError, _HasData.
+        """
+        now = asyncio.get_running_loop().time
+        deadline = now() + OPTIONS.migration_timeout_seconds
+
+        def is_wanted(start: bytes) -> bool:
+            return inside(start, b"", end) and not self._is_locked(start)
+
         while True:
+            locked_before = len(self.shards)
             config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
-            shard = config.lookup(position)
-            if shard.gid in config.groups:
-                target = self._target(shard.gid, config.groups[shard.gid].addresses)
-                owner = f"group {shard.gid}"
-                reply = await self._lock_shard(shard.id, target)
-                if reply.outcome == Reply.DONE and _contains(reply, position):
-                    return LockedShard.from_reply(shard.id, target, reply)
-            # A shard that an interrupted run has locked stays at its group, regardless of the current map.
-            for target, found in await self._list_locks(config):
-                if _contains(found, position):
-                    reply = await self._lock_shard(found.shard, target)
-                    if reply.outcome == Reply.DONE:
-                        return LockedShard.from_reply(found.shard, target, reply)
-            if asyncio.get_running_loop().time() > deadline:
+            targets = {target.gid: target for target in self._targets_in(config)}
+            mapped = [shard for shard in config.in_order if shard.gid in targets and is_wanted(shard.start)]
+            await self._lock_shards([(shard.id, targets[shard.gid]) for shard in mapped])
+            if self._first_unlocked_key(end) is not None:
+                # A shard that an interrupted run has locked stays at its group, regardless of the current map.
+                locks = await self._list_locks(config)
+                await self._lock_shards([(found.shard, at) for at, found in locks if is_wanted(found.start)])
+
+            unlocked_key = self._first_unlocked_key(end)
+            if unlocked_key is None:
+                return
+            if len(self.shards) > locked_before:
+                deadline = now() + OPTIONS.migration_timeout_seconds
+            if now() > deadline:
+                shard = config.lookup(unlocked_key)
+                owner = targets.get(shard.gid, "no group")
                 raise BackupError(
                     f"shard {shard.id} is not served by {owner}, its group in the map: "
                     "`shardkv admin status` shows why"
                 )
             await asyncio.sleep(OPTIONS.retry_seconds)
+
+    def _is_locked(self, key: bytes) -> bool:
+        position = bisect_right(self.shards, key, key=attrgetter("start")) - 1
+        return position >= 0 and inside(key, self.shards[position].start, self.shards[position].end)
+
+    def _first_unlocked_key(self, end: bytes) -> bytes | None:
+        """Where the first gap between the locked shards begins, or None if there is none below `end`."""
+        key = b""
+        for locked in self.shards:
+            if locked.start != key:
+                break
+            if not locked.end:
+                return None
+            key = locked.end
+        return key if inside(key, b"", end) else None
+
+    async def _lock_shards(self, places: Sequence[ShardPlace]) -> None:
+        """Lock shards in parallel, and skip those that are not served there. Raises BackupError, _HasData."""
+        has_data = False
+
+        async def lock(place: ShardPlace) -> None:
+            nonlocal has_data
+            if has_data:
+                return
+            shard, target = place
+            reply = await self._lock_shard(shard, target)
+            if reply.outcome == Reply.HAS_DATA:
+                # Raising here would cancel the steps in flight, whose locks would then never be released.
+                has_data = True
+            elif reply.outcome == Reply.DONE and not self._is_locked(reply.start):
+                insort(self.shards, LockedShard.from_reply(shard, target, reply), key=attrgetter("start"))
+
+        try:
+            await run_each(places, lock, OPTIONS.max_steps_in_flight)
+        except BackupError:
+            if not has_data:  # A cluster with data must be reopened even if one of its groups is down.
+                raise
+        if has_data:
+            raise _HasData
 
     async def _lock_shard(self, shard: int, target: GroupClient) -> Reply:
         """Lock one shard, or take over the lock of an interrupted run. Raises BackupError."""
@@ -207,8 +263,6 @@ class RestoreRun:
                     over_beat=previous_lock.beat,
                 )
             )
-            if reply.outcome == Reply.HAS_DATA:
-                raise _HasData
             if reply.outcome != Reply.OTHER_RUN:
                 return reply
             if reply.fence.run and not self.shards:
@@ -228,19 +282,25 @@ class RestoreRun:
 
     async def _raise_generation(self, generation: int) -> None:
         """Raise this run's generation above `generation`. Only the holder of the first shard's lock may."""
-        if generation < self._generation:
-            return
-        self._generation = generation + 1
-        if self.shards:
-            first = self.shards[0]
-            step = Step(
-                kind=Step.BEGIN,
-                shard=first.shard,
-                run=self._run,
-                name=self._name,
-                generation=self._generation,
-            )
-            self.check(first, await first.target.step(step))
+        async with self._generation_lock:
+            if generation < self._generation:
+                return
+            if self.shards:
+                first = self.shards[0]
+                step = Step(
+                    kind=Step.BEGIN,
+                    shard=first.shard,
+                    run=self._run,
+                    name=self._name,
+                    generation=generation + 1,
+                )
+                self.check(first, await first.target.step(step))
+            # Concurrent steps may use the new generation only now. Otherwise a run that was replaced could take
+            # a lock from its successor.
+            self._generation = generation + 1
+
+    def _targets_in(self, config: Config) -> list[GroupClient]:
+        return [self._target(gid, group.addresses) for gid, group in sorted(config.groups.items())]
 
     def _target(self, gid: int, addresses: Sequence[str]) -> GroupClient:
         if gid not in self._targets:
@@ -249,7 +309,7 @@ class RestoreRun:
 
     async def _list_locks(self, config: Config) -> list[tuple[GroupClient, pb.FencedShard]]:
         """List all restore locks, including those that keep a shard at a departed group."""
-        present = [self._target(gid, group.addresses) for gid, group in sorted(config.groups.items())]
+        present = self._targets_in(config)
         present_replies = await asyncio.gather(*(target.list_locks() for target in present))
         replies = dict(zip(present, present_replies, strict=True))
         while True:  # A shard may be migrating through several groups.
@@ -264,6 +324,17 @@ class RestoreRun:
 
     # ---- Holding the locks
 
+    @contextlib.asynccontextmanager
+    async def sending_heartbeats(self) -> AsyncIterator[None]:
+        """Send heartbeats during the block, and interrupt it if one fails. Raises BackupError, RunLost."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                heartbeats = tasks.create_task(self.send_heartbeats())
+                yield
+                heartbeats.cancel()
+        except ExceptionGroup as failed:
+            raise first_error(failed) from None
+
     async def send_heartbeats(self) -> None:
         """Send heartbeats until this task is cancelled. Raises BackupError, RunLost."""
         first = self.shards[0]
@@ -276,7 +347,7 @@ class RestoreRun:
 
     async def seal(self) -> None:
         """Seal every shard, once everything is written. Raises BackupError, RunLost."""
-        await asyncio.gather(*map(self._seal, self.shards[1:]))
+        await run_each(self.shards[1:], self._seal, OPTIONS.max_steps_in_flight)
         await self._seal(self.shards[0])
 
     async def _seal(self, locked: LockedShard) -> None:
@@ -291,9 +362,12 @@ class RestoreRun:
 
     async def open(self) -> None:
         """Open the sealed shards to clients. Raises BackupError."""
-        for locked in reversed(self.shards):
-            step = Step(kind=Step.END, shard=locked.shard, run=self._run)
-            self.check(locked, await locked.target.step(step))
+        await run_each(self.shards[1:], self._open, OPTIONS.max_steps_in_flight)
+        await self._open(self.shards[0])
+
+    async def _open(self, locked: LockedShard) -> None:
+        step = Step(kind=Step.END, shard=locked.shard, run=self._run)
+        self.check(locked, await locked.target.step(step))
 
     async def _end(self) -> None:
         if self.shards:
@@ -303,10 +377,16 @@ class RestoreRun:
     async def _finish_other_run(self, run: str, first: int, target: GroupClient) -> None:
         """Finish a run that was interrupted after everything was written: open its remaining shards."""
         config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
-        for holder, found in await self._list_locks(config):
-            if found.fence.run == run and (found.shard, holder.gid) != (first, target.gid):
-                await holder.step(Step(kind=Step.END, shard=found.shard, run=run))
-        await target.step(Step(kind=Step.END, shard=first, run=run))
+        locks = await self._list_locks(config)
+        places = [(found.shard, holder) for holder, found in locks if found.fence.run == run]
+        others = [place for place in places if place != (first, target)]
+
+        async def open_shard(place: ShardPlace) -> None:
+            shard, holder = place
+            await holder.step(Step(kind=Step.END, shard=shard, run=run))
+
+        await run_each(others, open_shard, OPTIONS.max_steps_in_flight)
+        await open_shard((first, target))
 
 
 class _HasData(Exception):
@@ -335,10 +415,6 @@ async def _list_locks_if_reachable(departed: GroupClient) -> Reply:
         return Reply()
 
 
-def _contains(found: Reply | pb.FencedShard, key: bytes) -> bool:
-    return inside(key, found.start, found.end)
-
-
 def _name_suffix(lock: pb.RestoreFence) -> str:
     return f" ({lock.name})" if lock.name else ""
 
@@ -354,14 +430,9 @@ async def locked_cluster(
     """
     run = RestoreRun(controller, dialer, name)
     await run.begin(needs_versions)
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            heartbeats = tasks.create_task(run.send_heartbeats())
-            yield run
-            await run.seal()
-            heartbeats.cancel()
-    except ExceptionGroup as failed:
-        raise first_error(failed) from None
+    async with run.sending_heartbeats():
+        yield run
+        await run.seal()
     await run.open()
 
 
@@ -373,13 +444,18 @@ async def abort(controller: ControllerClient, dialer: Dialer) -> int:
     run = RestoreRun(controller, dialer, "aborted")
     config = await controller.query(None, OPTIONS.query_timeout_seconds)
     found = sorted(await run._list_locks(config), key=lambda item: item[1].start)
-    for target, locked in found:
-        reply = await run._lock_shard(locked.shard, target)
+    places = [(locked.shard, target) for target, locked in found]
+
+    async def take_over(place: ShardPlace) -> None:
+        shard, target = place
+        reply = await run._lock_shard(shard, target)
         if reply.outcome != Reply.DONE:
-            raise BackupError(
-                f"shard {locked.shard} of {target} has changed meanwhile: abort the restore again"
-            )
-        run.shards.append(LockedShard.from_reply(locked.shard, target, reply))
+            raise BackupError(f"shard {shard} of {target} has changed meanwhile: abort the restore again")
+        insort(run.shards, LockedShard.from_reply(shard, target, reply), key=attrgetter("start"))
+
+    if places:
+        await take_over(places[0])  # This lock arbitrates between runs.
+        await run_each(places[1:], take_over, OPTIONS.max_steps_in_flight)
     await run._end()
     return len(found)
 
@@ -475,7 +551,7 @@ PairsIn = Callable[[bytes, bytes], Iterable[Pair]]
 
 
 class Installer:
-    """Sends the restored pairs to the locked shards: to all groups in parallel, and pipelined within each."""
+    """Sends the restored pairs to the locked shards: to several groups at once, and pipelined within each."""
 
     def __init__(self, run: RestoreRun, throttle: Throttle, on_installed: Callable[[int], None]) -> None:
         """`on_installed` is called with the size in bytes of each installed chunk."""
@@ -490,10 +566,9 @@ class Installer:
         by_group: dict[int, list[LockedShard]] = {}
         for locked in self._run.shards:
             by_group.setdefault(locked.target.gid, []).append(locked)
+        fill = partial(self._fill, data_in=data_in, ttls_in=ttls_in)
         try:
-            async with asyncio.TaskGroup() as groups:
-                for shards in by_group.values():
-                    groups.create_task(self._fill(shards, data_in, ttls_in))
+            await run_each(by_group.values(), fill, OPTIONS.max_groups_in_flight)
         except ExceptionGroup as failed:
             raise first_error(failed) from None
 
@@ -503,6 +578,7 @@ class Installer:
         table_slots = asyncio.Semaphore(OPTIONS.max_tables_in_flight)
         async with asyncio.TaskGroup() as sending:
             for locked in shards:
+                await asyncio.sleep(0)  # Thousands of empty shards must not delay the heartbeats.
                 previous: asyncio.Task[None] | None = None
                 follows_table = False
                 async for chunk in _chunks(locked, data_in, ttls_in):

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def cancel(*pending: asyncio.Future[Any] | asyncio.Handle | None) -> None:
@@ -17,6 +20,21 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     """Cancel the tasks, wait until all have ended, and discard their results and errors."""
     cancel(*tasks)
     await asyncio.gather(*(task for task in tasks if task is not None), return_exceptions=True)
+
+
+async def run_each(items: Collection[T], work: Callable[[T], Awaitable[object]], limit: int) -> None:
+    """Run `work` on each item, on at most `limit` at once. The first error cancels the rest, and is raised."""
+    waiting = iter(items)
+
+    async def run_worker() -> None:
+        for item in waiting:
+            await work(item)
+
+    workers = [asyncio.create_task(run_worker()) for _ in range(min(limit, len(items)))]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        await cancel_and_wait(*workers)
 
 
 def resolve(future: asyncio.Future[Any] | None, result: object = None) -> None:
