@@ -15,7 +15,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import google_crc32c
-from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
+from rocksdict import (
+    AccessType,
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    Cache,
+    DBCompressionType,
+    Options,
+    Rdict,
+)
 
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
@@ -42,7 +50,7 @@ class RocksOptions:
 
     write_buffer_bytes: int = 64 << 20
     block_cache_bytes: int = 64 << 20
-    scratch: bool = False  # A temporary database, without file checksums and without compactions.
+    scratch: bool = False  # A temporary database, without file checksums and without Bloom filters.
     open_files: int = 256
 
 
@@ -71,8 +79,6 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_compression_per_level([none, none, lz4, lz4, lz4, lz4, lz4])
     rocks.set_level_compaction_dynamic_level_bytes(True)
     rocks.set_max_background_jobs(2)
-    if options.scratch:
-        rocks.set_disable_auto_compactions(True)
     # Compact a table with a run of tombstones at once; see `tombstones.py`. Scattered tombstones do not count.
     rocks.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW_KEYS, TOMBSTONE_WINDOW_KEYS * 9 // 10, 0.0)
     # Write to the disk continuously, each time waiting for the previous write-back (`strict_bytes_per_sync` in
@@ -84,7 +90,13 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_max_open_files(options.open_files)
     table = BlockBasedOptions()
     table.set_format_version(TABLE_FORMAT_VERSION)
-    table.set_bloom_filter(10, False)
+    if options.scratch:
+        # An open table keeps its filter and the top level of its index in memory. Without a filter and with a
+        # partitioned index, that takes only kilobytes, and so reopening a table is cheap too.
+        table.set_index_type(BlockBasedIndexType.two_level_index_search())
+        rocks.set_table_cache_num_shard_bits(0)  # Each shard of that cache would round `open_files` up.
+    else:
+        table.set_bloom_filter(10, False)
     if cache is not None:
         table.set_block_cache(cache)
     rocks.set_block_based_table_factory(table)

@@ -95,8 +95,8 @@ def test_an_installed_snapshot_has_the_options_of_its_receiver(tmp_path: Path) -
 
 
 def test_a_scratch_database_does_not_pass_on_its_options(tmp_path: Path) -> None:
-    assert options_in_use(RocksEngine(tmp_path, RocksOptions(scratch=True)))["disable_auto_compactions"] == "1"
-    assert options_in_use(RocksEngine(tmp_path))["disable_auto_compactions"] == "0"
+    assert options_in_use(RocksEngine(tmp_path, RocksOptions(scratch=True)))["filter_policy"] == "nullptr"
+    assert options_in_use(RocksEngine(tmp_path))["filter_policy"] != "nullptr"
 
 
 def test_tables_without_filters_are_read_and_get_filters_when_they_are_compacted(tmp_path: Path) -> None:
