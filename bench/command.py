@@ -11,6 +11,8 @@ from math import inf
 from pathlib import Path
 from typing import NoReturn
 
+from bench.isolation import enter_empty_directory, ignore_callers_variables
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -24,8 +26,13 @@ class Command(argparse.ArgumentParser):
         self.exit(2, f"{self.prog}: {message}\n")
 
     def parse(self) -> argparse.Namespace:
-        """Parse the options, and make SIGTERM and Ctrl-C exit cleanly, so that the clusters are stopped."""
+        """Parse the options, and isolate this process from the caller's settings and working directory.
+
+        SIGTERM and Ctrl-C then exit cleanly, so that the clusters are stopped.
+        """
         options = self.parse_args()
+        ignore_callers_variables()
+        enter_empty_directory()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: sys.exit(128 + number))
         return options
@@ -61,6 +68,11 @@ def some_of(known: Iterable[str]) -> Callable[[str], tuple[str, ...]]:
     """An argument type for comma-separated known names."""
     check = one_of(known)
     return lambda names: tuple(map(check, names.split(",")))
+
+
+def absolute_path(text: str) -> Path:
+    """An argument type for a path, which stays valid when `Command.parse` changes the working directory."""
+    return Path(text).absolute()
 
 
 def positive(text: str) -> int:

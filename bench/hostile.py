@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from bench.command import Command, positive, some_of
+from bench.command import ROOT, Command, positive, some_of
 from bench.hostile_side import KINDS, PLAIN_KINDS, RAMP_SECONDS, TLS_KINDS
 from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import AsyncShardClerk, Login, Tls
@@ -55,7 +55,7 @@ def attackers(kind: str, addresses: list[str], connections: int) -> Iterator[Non
         ",".join(addresses),
         str(connections // ATTACKERS),
     ]
-    processes = [subprocess.Popen(command) for _ in range(ATTACKERS)]
+    processes = [subprocess.Popen(command, cwd=ROOT) for _ in range(ATTACKERS)]
     try:
         yield
         assert all(process.poll() is None for process in processes), "an attacker gave up"

@@ -21,7 +21,7 @@ from statistics import fmean, median
 import uvloop
 
 from bench import cpu
-from bench.command import Command, positive, seconds
+from bench.command import Command, absolute_path, positive, seconds
 from bench.live import LiveCluster
 from bench.vs_etcd.table import format_spread
 
@@ -135,7 +135,9 @@ def main() -> None:
     parser.add_argument("--percent", type=positive, default=8, help="each replica's share of a core")
     parser.add_argument("--rounds", type=positive, default=5)
     parser.add_argument("--seconds", type=seconds, default=3.0, help="the duration of each run")
-    parser.add_argument("--cgroup", type=Path, default=cpu.CGROUP_ROOT, help="where to create the cgroups")
+    parser.add_argument(
+        "--cgroup", type=absolute_path, default=cpu.CGROUP_ROOT, help="where to create the cgroups"
+    )
     options = parser.parse()
     if options.percent > 100:
         parser.error(f"--percent {options.percent} is more than one core")

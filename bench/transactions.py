@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 from statistics import median
 
-from bench.command import Command, seconds
+from bench.command import Command, absolute_path, seconds
 from bench.live import LiveCluster
 from bench.vs_etcd.cluster import GO, GO_CODE
 from bench.vs_etcd.stores import Etcd
@@ -146,7 +146,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=seconds, default=3.0, help="for each load")
     parser.add_argument("--without-etcd", action="store_true")
     parser.add_argument(
-        "--etcd-client", type=Path, help="the program of etcd_transactions.go, else it is built"
+        "--etcd-client", type=absolute_path, help="the program of etcd_transactions.go, else it is built"
     )
     options = parser.parse()
     missing = [] if options.without_etcd else EtcdTransactions.missing()

@@ -19,7 +19,7 @@ from argparse import ArgumentTypeError
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.command import Command, positive, seconds
+from bench.command import Command, absolute_path, positive, seconds
 from bench.live import LiveCluster
 from bench.vs_etcd import python_clients, table
 from bench.vs_etcd.cluster import GO, Cluster
@@ -101,7 +101,7 @@ def main() -> None:
         help="the other stores to run (default: all)",
     )
     parser.add_argument(
-        "--results", type=Path, help="append the rounds to this file, and show all rounds in it"
+        "--results", type=absolute_path, help="append the rounds to this file, and show all rounds in it"
     )
     parser.add_argument(
         "--missing", action="store_true", help="only print the Debian packages that are missing"

@@ -59,8 +59,8 @@ def test_the_benchmark_commands_are_found() -> None:
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("pairs HEAD --loads put-7", "put-7"),
-        ("pairs HEAD --rounds 0", "0"),
+        ("pairs --loads put-7 HEAD", "put-7"),
+        ("pairs --rounds 0 HEAD", "0"),
         ("clerks no-such-revision", "no-such-revision"),
         ("hostile --kinds idle,rude", "rude"),
         ("vs_etcd --stores etcd oracle", "oracle"),

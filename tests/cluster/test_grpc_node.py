@@ -4,6 +4,7 @@ leader and a move.
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from contextlib import ExitStack
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.isolation import proxies_for_downloads
 from bench.live import LiveCluster
 from tests.cluster.silent_proxy import SilentProxy
 
@@ -24,7 +26,8 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "grpc_node"
 def test_the_node_client_counts_exactly_through_silence_a_leader_kill_and_a_move(tmp_path: Path) -> None:
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("node_modules"))
     install = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    subprocess.run(install, cwd=tmp_path, check=True, capture_output=True, timeout=90)
+    environment = os.environ | proxies_for_downloads()
+    subprocess.run(install, cwd=tmp_path, env=environment, check=True, capture_output=True, timeout=90)
     with LiveCluster(groups=2, shards=1, controllers=1, auto="off") as live, ExitStack() as stack:
         cluster = live.cluster()
         replicas = [process.address for process in cluster.processes if process.role == "group"]

@@ -19,6 +19,7 @@ import psutil
 import pytest
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+from bench.isolation import proxies_for_downloads
 from shardkv import shardkv_pb2 as pb
 from shardkv.cli import probe
 from shardkv.node.grpc_port import GrpcPort
@@ -99,7 +100,8 @@ def install_node_client(directory):
     """Returns the command of the Node example, without its addresses and number of calls."""
     shutil.copytree(EXAMPLE, directory, ignore=shutil.ignore_patterns("node_modules"))
     install = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    subprocess.run(install, cwd=directory, check=True, capture_output=True, timeout=90)
+    environment = os.environ | proxies_for_downloads()
+    subprocess.run(install, cwd=directory, env=environment, check=True, capture_output=True, timeout=90)
     return ["node", str(directory / "client.js"), str(files("shardkv") / "kv.proto")]
 
 

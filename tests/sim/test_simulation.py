@@ -15,6 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cases import cases
+from tests.check.sources import ROOT
 from tests.sim import loop, raft_soak, raft_walk, soak
 
 pytestmark = pytest.mark.timeout(300)
@@ -53,5 +54,5 @@ def test_a_seed_repeats_itself_byte_for_byte_in_another_process(seed: int) -> No
     here = loop.run(soak.scenario(seed), limit=soak.LIMIT_SECONDS)
     command = [sys.executable, "-m", "tests.sim.soak", "--seed", str(seed)]
     environment = os.environ | {"PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
-    there = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
+    there = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
     assert here.trace_hash and there == f"{here}\n"
