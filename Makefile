@@ -8,7 +8,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 SEEDS ?= 200
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -27,39 +27,53 @@ run: $(VENV)/.run
 # Installs everything, including the test and development tools.
 venv: $(VENV)/.done
 
-$(VENV)/.run: pyproject.toml
+$(VENV)/.run: pyproject.toml requirements/dev.txt
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), "shardkv needs Python 3.11 or later"'
 	$(PYTHON) -m venv $(VENV)
-	$(PIP) -e '.[web]'
+	$(PIP) --constraint requirements/dev.txt -e '.[web]'
 	$(BIN)/python -c '$(ADD_CHECKOUT_TO_PATH)'
 	touch $@
 
 # We use only parts of most of these packages, so Python compiles their modules on first import instead.
-$(VENV)/.done: $(VENV)/.run
-	$(PIP) --no-compile -e '.[dev]'
+$(VENV)/.quick: $(VENV)/.run requirements/quick.txt
+	$(PIP) --no-compile --no-deps --requirement requirements/quick.txt
 	touch $@
+
+$(VENV)/.done: $(VENV)/.quick
+	$(PIP) --no-compile --no-deps --requirement requirements/dev.txt
+	touch $@
+
+# Pins the newest versions that pyproject.toml allows, for every supported Python and platform.
+COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --upgrade --no-annotate \
+  --custom-compile-command "make pins"
+pins:
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(PIP) uv
+	$(COMPILE) --extra dev --output-file requirements/dev.txt
+	$(COMPILE) --extra test-quick --extra lint --constraint requirements/dev.txt --output-file requirements/quick.txt
 
 # Collecting the tests compiles them once, which each worker would otherwise do. It uses only one core, so
 # `make test` runs the linters meanwhile.
-$(VENV)/.compiled: $(VENV)/.done
-	-$(BIN)/python -m pytest --collect-only >/dev/null
+$(VENV)/.compiled: $(VENV)/.quick
+	-$(BIN)/python -m pytest --tier quick --collect-only >/dev/null
 	touch $@
 
-# Runs the linters, the in-process tests except the longest ones, and each command against a real cluster.
+# Runs the linters, the cheap in-process tests, a few simulations, and each command against a real cluster.
 # The linters run beside the tests, because they use only one core.
-test: venv
+test: $(VENV)/.quick
 	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
-# It also runs long simulations, further cases of costly tests, and all examples of the property tests.
+# It also runs most simulations, the other costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
-test-slow: $(VENV)/.compiled
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "(processes or more_cases or hypothesis) and not (soak or containers)"
+# PART=1/4 runs only the first of four parts.
+test-slow: venv
+	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow $(if $(PART),--part $(PART))
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
 
-lint: venv
+lint: $(VENV)/.quick
 	$(BIN)/ruff check $(SRC)
 	$(BIN)/ruff format --check $(SRC)
 	$(BIN)/python -m scripts.unasync --check
@@ -67,7 +81,7 @@ lint: venv
 	$(BIN)/mypy
 
 unit: $(VENV)/.compiled
-	$(BIN)/python -m pytest -n 3 --dist worksteal --hypothesis-profile quick -m "not (processes or more_cases or soak or containers)"
+	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick
 
 # Regenerates the reference pages from the docstrings, the help texts and the .proto files, and the tour's
 # excerpts from the source.
@@ -81,19 +95,19 @@ docs: $(VENV)/.docs
 	@echo "open build/site/index.html"
 
 $(VENV)/.docs: $(VENV)/.run
-	$(PIP) -e '.[docs]'
+	$(PIP) --constraint requirements/dev.txt -e '.[docs]'
 	touch $@
 
 # Generated code is committed, so that installing needs no compiler.
 proto: venv
 	$(BIN)/python proto/generate.py .
 
-proto-check: venv
+proto-check: $(VENV)/.quick
 	$(BIN)/python proto/generate.py --check .
 
 # Runs SEEDS random walks over bare Raft cores, SEEDS simulations of a whole cluster with every fault, and SEEDS
 # simulations of a cluster of nodes. It stops at the first kind that fails.
-sim-soak: venv
+sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.raft_walk 0 $(SEEDS)
 	$(BIN)/python -m tests.sim.soak --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.node_soak --seeds $(SEEDS)
@@ -106,13 +120,13 @@ mutants: venv
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants/test_mutants.py
 
 # Plants a sample of small bugs in the lines that have changed since the commit BASE, and prints those that no
-# quick test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.
+# in-process test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.
 # MUTANTS and SEED choose the sample. TESTS names the test files or folders to use, instead of all.
 mutate: venv
 	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
 	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))
 
-# Lists the quick tests that run the source file FILE, the nearest ones first.
+# Lists the in-process tests that run the source file FILE, the nearest ones first.
 tests-for: venv
 	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
 

@@ -1,5 +1,6 @@
 """Fixtures and settings for all tests."""
 
+import contextlib
 import functools
 import gc
 import os
@@ -12,8 +13,12 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from bench.isolation import ignore_callers_variables
 from tests import nursery, ordering
 
+pytest_plugins = ["tests.cpu_timeouts", "tests.tiers"]
+
+ignore_callers_variables()
 nursery.install()
 
 # A property test tries the same examples in every run, and does not depend on the machine's speed.
@@ -59,6 +64,13 @@ def pytest_runtest_protocol(item: pytest.Item):
         return (yield)
     finally:
         _UnmarkedTest.name = ""
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory):
+    """In the checkout, commands would find the `./data` of a running `make up`, and use that cluster."""
+    with contextlib.chdir(tmp_path_factory.mktemp("cwd")):
+        yield
 
 
 @pytest.fixture(autouse=True)

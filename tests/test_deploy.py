@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-import kubernetes_validate
 import pytest
 import yaml
 from packaging.requirements import Requirement
@@ -128,9 +127,10 @@ def test_kubernetes_starts_every_replica_with_its_number_and_peers_that_the_serv
     assert len([d for d in documents if d["kind"] == "PodDisruptionBudget"]) == len(sets)
 
 
+@pytest.mark.costly
 def test_kubernetes_accepts_the_manifests():
     for document in kubernetes():
-        kubernetes_validate.validate(document, "1.31", strict=True)
+        pytest.importorskip("kubernetes_validate").validate(document, "1.31", strict=True)
 
 
 def test_one_file_names_the_image_and_applies_everything():
@@ -162,7 +162,7 @@ def test_kustomize_gives_each_container_the_image_and_its_pull_policy() -> None:
     assert done.returncode == 0, done.stderr
     containers = []
     for document in yaml.safe_load_all(done.stdout):
-        kubernetes_validate.validate(document, "1.31", strict=True)
+        pytest.importorskip("kubernetes_validate").validate(document, "1.31", strict=True)
         containers += document["spec"].get("template", {"spec": {"containers": []}})["spec"]["containers"]
     (image,) = chosen["images"]
     assert {(each["image"], each["imagePullPolicy"]) for each in containers} == {

@@ -58,9 +58,8 @@ def test_generated_code_and_tests_are_left_out():
     assert not any(map(workspace.is_source, left_out))
 
 
-def test_the_tool_runs_the_suite_of_make_test():
-    profile_option, profile, mark_option, marks = workspace.QUICK_SUITE
-    assert f'{profile_option} {profile} {mark_option} "{marks}"' in (ROOT / "Makefile").read_text()
+def test_the_tool_also_runs_the_costly_tests_that_make_test_leaves_out():
+    assert workspace.IN_PROCESS_SUITE[-2:] == ["-m", "not (processes or more_cases or soak or containers)"]
 
 
 def test_a_mutant_of_the_async_client_is_also_in_the_blocking_one():

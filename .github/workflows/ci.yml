@@ -4,7 +4,18 @@ on:
     branches: [main]
   pull_request:
 jobs:
-  everything:
+  linux: # Together, these jobs do what the CI script does without arguments.
+    strategy:
+      fail-fast: false
+      matrix:
+        targets:
+          - test
+          - test-slow PART=1/4
+          - test-slow PART=2/4
+          - test-slow PART=3/4
+          - test-slow PART=4/4
+          - sim-soak SEEDS=16
+          - versions
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     steps:
@@ -16,13 +27,13 @@ jobs:
           python-version: "3.11"
       # Root installs the tools, and makes network namespaces and loop devices.
       - run: sudo git config --system --add safe.directory "$PWD"
-      - run: sudo --preserve-env env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
+      - run: sudo --preserve-env env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}
   pythons:
     strategy:
       matrix:
         python: ["3.12", "3.13", "3.14"]
     runs-on: ubuntu-24.04
-    timeout-minutes: 15
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
         with:
@@ -30,7 +41,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: make unit
+      - run: make unit venv
+      - run: .venv/bin/python -m pytest -n 4 --hypothesis-profile quick -m "costly and not (processes or more_cases)"
       - run: .venv/bin/python -m pytest -n 2 -m versions
       - run: .venv/bin/python -m pytest tests/cli/test_package.py # This builds the wheel and installs it.
   macos:

@@ -1,4 +1,4 @@
-"""Mutation testing: plants small bugs in the source, one at a time, and reports those that no quick test finds.
+"""Mutation testing: plants small bugs in the source, one at a time, and reports those that no test finds.
 
 `mutants.py` lists the bugs, `coverage.py` measures which tests can notice each, and `trials.py` runs those
 tests. All of this happens in a copy of the checkout (`workspace.py`). Even there, only the compiled code

@@ -1,4 +1,4 @@
-"""Plants a seeded sample of small bugs in the source, and reports those that no quick test finds."""
+"""Plants a seeded sample of small bugs in the source, and reports those that no test finds."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_sample(sample: list[Mutant], records: list[Record], seconds: int, jobs:
     covering = {mutant: coverage[mutant.path].tests_for(mutant.number) for mutant in sample}
     reached = [mutant for mutant in sample if covering[mutant]]
     unreached = [mutant for mutant in sample if not covering[mutant]]
-    print(f"\nNo quick test reaches these {len(unreached)} mutants:", *unreached, sep="\n  ")
+    print(f"\nNo test reaches these {len(unreached)} mutants:", *unreached, sep="\n  ")
     print(f"\nSurvivors among the other {len(reached)}:", flush=True)
     cases = [Case(each.path, each.number, within_budget(covering[each], seconds)) for each in reached]
     caught = 0
@@ -135,7 +135,7 @@ def test_sample(sample: list[Mutant], records: list[Record], seconds: int, jobs:
         )
         print(f"  {mutant}{remark}", flush=True)
     print(f"\nNot reached: {share(len(unreached), len(sample))}.")
-    print(f"Caught, where a quick test reaches them: {share(caught, len(reached))}.")
+    print(f"Caught, where a test reaches them: {share(caught, len(reached))}.")
 
 
 def share(part: int, whole: int) -> str:
@@ -145,7 +145,7 @@ def share(part: int, whole: int) -> str:
 def print_tests_for(path: str, records: list[Record]) -> None:
     covering = FileCoverage(records, path).records
     if not covering:
-        print(f"No quick test runs {path}.")
+        print(f"No test runs {path}.")
     for file, count in Counter(record.file for record in covering).items():  # The nearest tests come first.
         print(f"{count:5} in {file}")
 

@@ -1,4 +1,4 @@
-"""The per-test coverage of the quick suite: measures it, caches it, and chooses the tests for a mutant.
+"""The per-test coverage of the in-process suite: measures it, caches it, and chooses the tests for a mutant.
 
 This module is also the pytest plugin that records the flags of `probes.py` after each test.
 """
@@ -97,7 +97,7 @@ class _Measurement:
 
 
 def up_to_date_records(copy: Path, paths: list[str], tests: list[str], jobs: int) -> list[Record]:
-    """The records of the quick tests in the files and folders `tests`. Only those without a valid one run."""
+    """The records of the tests in the files and folders `tests`. Only those without a valid one run."""
     cache = copy.with_name("coverage.pickle")
     coverage = pickle.loads(cache.read_bytes()) if cache.exists() else Coverage()
     modules = [path for path in paths if path.endswith(".py")]

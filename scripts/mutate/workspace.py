@@ -24,7 +24,13 @@ from scripts.unasync import MADE, as_blocking
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("wire/", "raft/", "shardctrler/", "client/", "shardkv/")
 GENERATED = re.compile(r"_pb2(_grpc)?\.py$")
-QUICK_SUITE = ["--hypothesis-profile", "quick", "-m", "not (processes or more_cases or soak or containers)"]
+# This selects the in-process tests of both tiers, without the further cases of costly ones.
+IN_PROCESS_SUITE = [
+    "--hypothesis-profile",
+    "quick",
+    "-m",
+    "not (processes or more_cases or soak or containers)",
+]
 
 
 class Module:
@@ -115,10 +121,10 @@ def store_code(folder: Path, module: Module) -> CodeType:
 def running_pytest(
     copy: Path, arguments: list[str], variables: Mapping[str, str], **options: Any
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run pytest on the quick suite of the copy. Its whole process group ends with the block."""
+    """Run pytest on the in-process tests of the copy. Its whole process group ends with the block."""
     environment = {**os.environ, **variables, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": ""}
     # Our package has a pytest plugin. So pytest would import all of it from the source, to rewrite assertions.
-    command = [sys.executable, "-m", "pytest", "--assert=plain", *QUICK_SUITE, *arguments]
+    command = [sys.executable, "-m", "pytest", "--assert=plain", *IN_PROCESS_SUITE, *arguments]
     with subprocess.Popen(
         command, cwd=copy, env=environment, stdin=subprocess.DEVNULL, start_new_session=True, **options
     ) as process:

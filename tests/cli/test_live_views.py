@@ -50,6 +50,7 @@ def test_the_plot_shows_an_outage_but_no_dip_at_the_end() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("counts", "seconds"), [([900, 0, 800, 3], 1.6), ([0], 0.3), ([], 0.0)])
+@pytest.mark.costly
 def test_the_plot_has_a_title_and_axes_with_plain_numbers(counts: list[int], seconds: float) -> None:
     figure = draw(run_of(counts, seconds), "A title")
     figure.draw_without_rendering()

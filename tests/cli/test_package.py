@@ -16,6 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from bench.isolation import proxies_for_downloads
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
 from tests.check.sources import ROOT
@@ -188,7 +189,7 @@ def test_the_five_lines_run_from_a_wheel_in_a_new_environment(
     pip = [sys.executable, "-m", "pip", "--python", there, "--disable-pip-version-check"]
     install = [*pip, "install", "--quiet", "--no-compile", str(wheel)]
     before = size_of(tmp_path / "env/lib")
-    subprocess.run(install, check=True, timeout=100, env=bare, cwd=tmp_path)
+    subprocess.run(install, check=True, timeout=100, env=bare | proxies_for_downloads(), cwd=tmp_path)
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     result = subprocess.run(
         [there, "-c", ABSENT], capture_output=True, text=True, env=bare, cwd=tmp_path, timeout=30
@@ -240,7 +241,7 @@ FOR = {
     """,
 }
 # `web` includes a server, and the others are for developers.
-BESIDES = {"server", "all", "test", "dev", "docs"}
+BESIDES = {"server", "all", "test-quick", "test", "lint", "dev", "docs"}
 
 
 def packages_of(wheel: Path, extra: str) -> Iterator[metadata.Distribution]:

@@ -43,7 +43,7 @@ from shardkv.web.server import MAX_CONNECTIONS, heat_routes, page_json
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import overview_of, parsed
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.costly, pytest.mark.timeout(180)]  # The file needs selenium.
 DASH = "\N{EN DASH}"
 BROWSER, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 in_a_browser = pytest.mark.skipif(
