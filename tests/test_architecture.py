@@ -13,6 +13,7 @@ from tests.check.sources import ROOT, Source, find_import_cycle, sources
 FILES = {source.name: source for source in sources()}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", FILES)
 def test_every_file_obeys_the_architecture_rules(name: str) -> None:
     assert violations(FILES[name]) == {}
@@ -136,6 +137,7 @@ PLANTED = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "planted", "rule"), PLANTED, ids=lambda value: value[:40].split("\n")[0])
 def test_a_planted_violation_is_detected(name: str, planted: str, rule: str) -> None:
     before = FILES[name].text if name in FILES else '"""A new idea."""\n'

@@ -8,11 +8,14 @@ import asyncio
 import os
 import time
 
+import pytest
+
 from tests.chaos.proxy import Partitions, Proxy
 from tests.chaos.site import ended
 from tests.chaos.socket_owner import OwnerLookup
 
 
+@pytest.mark.costly
 def test_a_proxy_identifies_a_caller_and_cuts_only_that_one_off() -> None:
     """Many callers connect at once, so the proxy must not read the table of all connections for each."""
 

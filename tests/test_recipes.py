@@ -7,8 +7,13 @@ import asyncio
 import re
 from typing import Any
 
+import pytest
+
 from tests.check.sources import ROOT
 from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.costly
+
 
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COROUTINES = {"execute", "expire", "get", "incr", "put", "ttl"}

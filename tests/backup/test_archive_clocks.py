@@ -39,6 +39,7 @@ def archiver(world: World, store: InMemory, wrong_ms: int = 0) -> Archiver:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong", [0, 1, 2, 3])
 def test_one_wrong_clock_does_not_change_the_reach_of_the_archive(wrong: int) -> None:
     """`wrong` selects the wrong clock: 0 to 2 are the replicas', and 3 is that of the archiver's machine."""
@@ -71,6 +72,7 @@ def test_one_wrong_clock_does_not_change_the_reach_of_the_archive(wrong: int) ->
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", [2 * HOUR, -2 * HOUR])
 @pytest.mark.parametrize("replica", [0, 1, 2])
 def test_a_backup_gets_the_time_that_most_clocks_show(wrong_ms: int, replica: int) -> None:

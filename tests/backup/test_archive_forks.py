@@ -14,6 +14,7 @@ from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, made, puts, resto
 from tests.backup.in_memory import InMemory
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kept", [6, 13, 22])
 @pytest.mark.parametrize("later", [1, 40])
 def test_each_point_in_time_is_restored_from_its_own_branch(tmp_path: Path, kept: int, later: int) -> None:

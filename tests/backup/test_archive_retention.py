@@ -130,6 +130,7 @@ async def move(world, target):
 MOVED = PAIRS | {"after": "the move"}
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("low_bound")
 @pytest.mark.parametrize(
     "archivers",
@@ -176,6 +177,7 @@ def test_the_archive_survives_the_loss_of_the_leader_during_a_move(tmp_path):
     assert archive.restored(tmp_path) == MOVED
 
 
+@pytest.mark.costly
 def test_a_nearly_full_disk_slows_a_move_and_keeps_the_archive(tmp_path):
     archive = Archive()
 
@@ -194,6 +196,7 @@ def test_a_nearly_full_disk_slows_a_move_and_keeps_the_archive(tmp_path):
     assert archive.restored(tmp_path) == MOVED
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("low_bound")
 @with_short_logs()
 async def test_a_move_names_the_archiver_that_it_waits_for_and_continues_once_that_stops(world):
@@ -210,6 +213,7 @@ async def test_a_move_names_the_archiver_that_it_waits_for_and_continues_once_th
     assert not [name for name in process.disk.names if name.startswith(backlog.PREFIX)]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("low_bound")
 @with_short_logs()
 async def test_a_move_that_waits_for_the_archiver_can_be_undone(world):

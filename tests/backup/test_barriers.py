@@ -47,6 +47,7 @@ def test_a_restore_lacks_the_writes_that_a_barrier_rejected(
     assert list(asyncio.run(restored(store, tmp_path / "after", after_ms))) == ["a outside", "b later"]
 
 
+@pytest.mark.costly
 def test_a_backup_is_made_while_barriers_stand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def inline(work, *arguments):
         return work(*arguments)

@@ -97,6 +97,7 @@ def test_the_fields_of_a_manifest_are_validated() -> None:
         Manifest.decode("x", manifest_with(lambda body: body.update(format=3)))
 
 
+@pytest.mark.costly
 def test_a_chunk_unpacks_to_no_more_than_a_chunk_can_hold() -> None:
     packer = zlib.compressobj(9)
     piece = bytes(1 << 20)

@@ -222,6 +222,7 @@ def backup_of(world: World, store: Store, seed: int) -> Backup:
     return Backup(world.controller, world._dialer, store, Random(seed))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_replica_whose_scans_end_early_is_replaced_by_a_sound_one(seed: int) -> None:
     begun_anew: list[str] = []
@@ -255,6 +256,7 @@ def test_a_replica_whose_scans_end_early_is_replaced_by_a_sound_one(seed: int) -
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_lost_reply_costs_one_page_and_not_the_whole_backup(world: World) -> None:
     clerk = world.clerk()
@@ -299,6 +301,7 @@ async def test_no_backup_is_made_without_an_agreeing_majority(world: World) -> N
     assert not [name for name in store.objects if name.startswith("backups/")]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1)
 async def test_a_backup_lists_the_replicas_whose_digests_match_its_chunks(world: World) -> None:
     await filled(world)

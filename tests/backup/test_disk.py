@@ -48,6 +48,7 @@ async def backup(world: World, store: Store, seed: int = 1) -> Manifest:
     return await Backup(world.controller, world._dialer, store, Random(seed)).create()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("key", cases([None, BackupKey(bytes(32))], fast=1), ids=["plain", "encrypted"])
 def test_a_backup_that_is_done_survives_a_loss_of_power(
     key: BackupKey | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -66,6 +67,7 @@ def test_a_backup_that_is_done_survives_a_loss_of_power(
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(8), fast=1))
 def test_an_interruption_at_any_point_leaves_only_complete_backups(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -134,6 +136,7 @@ def test_an_object_that_a_killed_run_has_left_is_durable_after_a_sync(
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_chunks_that_an_earlier_loss_of_power_emptied_are_written_again(tmp_path: Path) -> None:
     @in_world(groups=(1,), controllers=1)
     async def scenario(world: World) -> None:
@@ -148,6 +151,7 @@ def test_chunks_that_an_earlier_loss_of_power_emptied_are_written_again(tmp_path
     scenario()
 
 
+@pytest.mark.costly
 def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None:
     """File managers leave them in every folder that is opened, and copies get other names."""
     foreign_files = [
@@ -178,6 +182,7 @@ def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None
     scenario()
 
 
+@pytest.mark.costly
 def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -187,6 +187,7 @@ def test_a_wrong_entry_between_rare_writes_is_no_jump(lag: int, wrong: int, at: 
     assert_close(times, truth, tolerance=0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(20))
 def test_with_correct_clocks_the_latest_time_has_every_entry(seed: int) -> None:
     """The real clocks of successive leaders stamp rare and frequent writes, through outages and jumps."""

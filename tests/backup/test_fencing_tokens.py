@@ -27,6 +27,7 @@ async def token_after_a_recovery(world: World, gid: int) -> tuple[bytes, int]:
     return key, await next_token(world, key)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_map_lost", cases([False, True], fast=1))
 def test_the_shards_of_a_lost_group_continue_above_its_tokens(is_map_lost: bool) -> None:
     @in_world(groups=(1, 2))

@@ -24,6 +24,9 @@ from tests.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 PAIRS = [(b"k%03d" % n, b"v%d" % n) for n in range(300)]
 NAME = "20261125T000000Z-000000"
 

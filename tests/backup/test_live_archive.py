@@ -48,6 +48,7 @@ async def backup_named(store, id, *logs):
     return manifest
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reader", ["window", "restore", "archiver"])
 @pytest.mark.parametrize("writer", cases(["archiver", "pruning"], fast=1))
 def test_a_reader_succeeds_wherever_a_writer_interrupts_it(reader, writer, tmp_path) -> None:

@@ -117,6 +117,7 @@ def test_a_time_outside_the_archive_is_rejected(scenario: TwoGroups) -> None:
         scenario.at(times[6])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", [2 * HOUR, -2 * HOUR])
 @pytest.mark.parametrize("at", cases([3, 0, 8], fast=1))
 def test_one_write_stamped_two_hours_off_hides_no_other_one(
@@ -129,6 +130,7 @@ def test_one_write_stamped_two_hours_off_hides_no_other_one(
         assert scenario.at(times[n]) == {"before", *(f"k{m}" for m in range(n + 1))}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", [900_000, -900_000])
 @pytest.mark.parametrize("term", cases([3, 2, 4], fast=1))
 def test_a_leader_whose_clock_is_off_for_its_whole_term_hides_nothing(

@@ -24,6 +24,7 @@ async def manifest_of(world: World) -> Manifest:
     return Manifest("id", "cluster", config.num, 1, groups=parts)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_only_a_loss_after_the_backup_is_reported(world: World) -> None:
     before = await manifest_of(world)

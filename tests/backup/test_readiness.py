@@ -3,9 +3,13 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from shardkv.backup.create import Backup
 from tests.backup.in_memory import InMemory
 from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
 
 
 def test_a_backup_waits_for_a_group_without_shards_that_has_an_older_map(monkeypatch):

@@ -34,6 +34,8 @@ from tests.cases import cases
 from tests.dialling import Scripted
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:

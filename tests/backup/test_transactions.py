@@ -32,6 +32,9 @@ from tests.backup.in_memory import InMemory
 from tests.cases import cases
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 KEYS = (b"a", b"n")  # One key is in group 1, and the other in group 2.
 LATER = START + 60_000
 

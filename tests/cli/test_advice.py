@@ -118,6 +118,7 @@ COSTLY = [ProblemKind[name] for name in ("OTHER_MAP", "NODE", "STUCK", "UNDECIDE
 CHEAP = [kind for kind in ProblemKind if kind not in COSTLY]
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("kind", cases(CHEAP + COSTLY, fast=len(CHEAP)))
 def test_a_problem_disappears_when_an_operator_follows_its_advice(kind: ProblemKind, tmp_path: Path) -> None:
@@ -135,6 +136,7 @@ def test_a_problem_disappears_when_an_operator_follows_its_advice(kind: ProblemK
     run()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_controllers_without_a_majority_name_the_replica_to_recover(world: World) -> None:
     """The shard map is unavailable then, so there is nothing else to show."""

@@ -74,6 +74,7 @@ async def starts(world: World) -> list[bytes]:
     return [shard.start for shard in (await world.config()).shards()]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_only_automatic_boundaries_without_much_data_are_removed(world: World) -> None:
     clerk, machine = world.clerk(), world.of(0)[0].controller.machine

@@ -32,6 +32,7 @@ def parse(tmp_path):
     return parse
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("command", REQUIRED, ids=lambda command: command.name)
 def test_a_value_of_the_command_line_means_the_same_in_the_file(command, parse):
     for option in command.params:

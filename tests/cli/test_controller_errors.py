@@ -75,6 +75,7 @@ def error_of(monkeypatch):
     return invoke
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("command", CHANGES + READS)
 def test_only_a_change_that_may_have_arrived_may_still_happen(error_of, command):
     for script in silent, hangs, garbles, stops, loses_leadership:
@@ -185,6 +186,7 @@ def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(firs
             run(send_twice())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("options", "outage_seconds", "exit_code"), [((), 30, 0), (("--wait-timeout", "5"), 8, 3)]
 )

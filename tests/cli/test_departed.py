@@ -7,6 +7,8 @@ import json
 from random import Random
 from unittest import mock
 
+import pytest
+
 from shardkv.backup.source import open_view
 from shardkv.shardctrler.server import OPTIONS as CONTROLLER_OPTIONS
 from tests.sim.console import Console
@@ -102,6 +104,7 @@ async def test_a_group_that_left_long_ago_is_queried_only_while_it_may_be_needed
         ask.assert_not_called()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
 async def test_leave_waits_for_a_snapshot_that_reads_from_the_group(world: World) -> None:
     console, clerk = Console(world), world.clerk()
@@ -126,6 +129,7 @@ async def test_leave_waits_for_a_snapshot_that_reads_from_the_group(world: World
     assert closing.done() and left.exit_code == 0 and CAN_STOP in left.stdout
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
 async def test_a_move_to_a_group_that_is_electing_needs_no_advice(world: World) -> None:
     addresses = [server.address for server in world.of(2)]

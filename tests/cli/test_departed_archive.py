@@ -51,6 +51,7 @@ async def test_leave_waits_for_the_next_round_of_an_archiver(world):
     assert CAN_STOP in (await console.type("status")).stdout, "later entries of its log do not matter"
 
 
+@pytest.mark.costly
 @two_groups
 async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_releases_the_group(world):
     console, store = Console(world), InMemory()

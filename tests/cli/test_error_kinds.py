@@ -21,6 +21,7 @@ def listed():
     return {kind: [int(status) for status in re.findall(r"\d+", statuses)] for kind, statuses in rows}
 
 
+@pytest.mark.costly
 def test_the_reference_lists_every_kind_in_the_code():
     assert listed() == {kind: statuses for kind, statuses, _ in error_kinds.error_kinds()}
 

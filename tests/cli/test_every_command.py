@@ -197,6 +197,7 @@ def invalid_values_for(parameter: click.Parameter, tmp_path: Path) -> list[str]:
     return FLOATS if parameter.type.name == "seconds" else TEXTS
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("path", [each for each in names if each.values[0] not in SERVERS | FOREGROUND | SLOW])
 @pytest.mark.parametrize("shared", cases([False, True], fast=1), ids=["own", "shared"])
@@ -351,6 +352,7 @@ def test_bytes_survive_json(data: bytes) -> None:
     assert (base64.b64decode(found["base64"]) if isinstance(found, dict) else found.encode()) == data
 
 
+@pytest.mark.costly
 @given(st.text())
 def test_no_text_moves_the_cursor(text: str) -> None:
     assert all(char.isprintable() or unicodedata.category(char) == "Zs" for char in output.escaped(text))

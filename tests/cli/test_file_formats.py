@@ -38,6 +38,7 @@ def read(
     return [(each.key, each.value, each.ttl) for each in records]
 
 
+@pytest.mark.costly
 @given(st.lists(st.tuples(data, data, st.none() | st.integers(1, 10_000))))
 def test_what_was_written_is_read_again(pairs: list[tuple[bytes, bytes, int | None]]) -> None:
     as_lines = "".join(as_json(*pair) for pair in pairs)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 
 import click
+import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
@@ -21,6 +22,7 @@ def paths(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[
             yield from paths(child, (*path, name))
 
 
+@pytest.mark.costly
 def test_the_help_of_every_command_has_an_example_of_that_command() -> None:
     lacking = []
     for path in paths(main):

@@ -4,6 +4,8 @@ import asyncio
 import json
 from unittest import mock
 
+import pytest
+
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.node.agent import NodeAgent
 from shardkv.observe.diagnosis import problems
@@ -14,6 +16,8 @@ from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
 from tests.sim.console import Console
 from tests.sim.node_world import with_nodes
+
+pytestmark = pytest.mark.costly
 
 
 async def status(world, *nodes, options=()):

@@ -59,6 +59,7 @@ def in_pods(monkeypatch):
     monkeypatch.setattr(NodeWorld, "add_node", add_pod)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("return_empty", cases([True, False], fast=1))
 def test_old_disks_are_advised_only_until_the_recovery(return_empty):
     @with_nodes()
@@ -114,6 +115,7 @@ def test_the_disks_of_a_lost_group_are_not_advised(return_empty):
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("return_empty", cases([False, True], fast=1))
 def test_pods_get_kubectl_commands(in_pods, return_empty):
     @with_nodes()
@@ -136,6 +138,7 @@ def test_pods_get_kubectl_commands(in_pods, return_empty):
     scenario()
 
 
+@pytest.mark.costly
 def test_a_pod_starts_the_empty_controllers(in_pods):
     @with_nodes()
     async def scenario(world):
@@ -148,6 +151,7 @@ def test_a_pod_starts_the_empty_controllers(in_pods):
     scenario()
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_node_of_an_older_release_is_stopped_for_one_command_for_each_directory(world):
     await lose(world, world.nodes[1:], return_empty=False)

@@ -33,6 +33,7 @@ def random_keys(seed: int, count: int) -> list[bytes]:
     return [b"".join(rng.choices(PIECES, k=rng.choice([0, 1, 1, 2, 3, 6, 300]))) for _ in range(count)]
 
 
+@pytest.mark.costly
 def test_an_escaped_key_is_read_back() -> None:
     for key in random_keys(1, 3000):
         text = escape_key(key)

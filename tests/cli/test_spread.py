@@ -7,6 +7,8 @@ from random import Random
 from typing import Any
 from unittest import mock
 
+import pytest
+
 from shardkv.admin import spread
 from shardkv.admin.spread import midpoint
 from shardkv.client import Unavailable
@@ -22,6 +24,7 @@ async def join(world: World, *gids: int) -> list[str]:
     return words
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None:
     clerk = world.clerk()

@@ -109,6 +109,7 @@ def check_ends_in_time(name: str, address: str, must_fail: bool = True) -> None:
     assert "bug in shardkv" not in result.output
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("name", TIMED)
 def test_the_controller_accepts_connections_and_never_replies(name: str) -> None:
@@ -116,6 +117,7 @@ def test_the_controller_accepts_connections_and_never_replies(name: str) -> None
         check_ends_in_time(name, f"127.0.0.1:{silent.getsockname()[1]}")
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("name", TIMED)
 def test_the_name_server_never_replies(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

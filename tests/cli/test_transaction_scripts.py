@@ -45,6 +45,7 @@ def test_a_script_has_its_own_bytes_whatever_the_terminal_s_encoding_is() -> Non
     assert result.stdout == f"{'grüße'.encode()} {bytes([255])}\n", result.stderr
 
 
+@pytest.mark.costly
 def test_a_script_with_a_value_of_a_megabyte_is_parsed_in_seconds() -> None:
     for value in ("x" * (1 << 20), "\\x" * (1 << 20), f'"{"x" * (1 << 20)}"'):
         began = time.process_time()

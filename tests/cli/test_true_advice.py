@@ -98,6 +98,7 @@ def test_the_peer_of_a_stuck_move_is_to_be_started_only_if_it_is_down(peer, advi
     assert f"no progress. {advice}" in shown(overview)
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_node_that_the_others_exclude_is_to_be_started_only_once_it_has_stopped(world):
     world.isolate_node(node := world.nodes[2])

@@ -313,6 +313,7 @@ def test_two_replicas_that_redirect_to_each_other_are_retried_with_backoff() -> 
     run(scenario())
 
 
+@pytest.mark.costly
 def test_a_dead_group_costs_a_clerk_little_cpu() -> None:
     """Resending 20,000 writes twenty times a second would delay the other groups' writes by 40 ms."""
 

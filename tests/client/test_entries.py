@@ -91,6 +91,7 @@ def like_version_03():
     return mock.patch.object(ReadOperations, "_read_one", old)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("servers", cases([contextlib.nullcontext, like_version_03], fast=1))
 def test_a_value_is_never_read_with_the_ttl_of_another_write(servers):
     @in_world(groups=(1,), shards=1, controllers=1)
@@ -124,6 +125,7 @@ def test_a_server_of_02_has_only_permanent_keys():
     assert not reads.next_requests() and reads.found == {b"k": WireEntry(b"v", None)}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "written", cases([HIGH, None, LOW], fast=1), ids=["two groups", "read-only", "one group"]
 )
@@ -188,6 +190,7 @@ async def test_a_transaction_sees_the_ttls_of_its_own_writes(world):
         assert await tx.get_entries(["a", "b"]) == {"a": Entry(b"2", None), "b": None}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("keys", cases([[LOW, HIGH], [LOW]], fast=1), ids=["two groups", "one group"])
 def test_puts_that_keep_the_ttl_do_not_move_the_deadline(keys):
     @in_world(shards=2, controllers=1)

@@ -68,6 +68,7 @@ async def test_the_error_of_a_get_never_names_the_key_of_another_callers_scan(
     assert isinstance(refused, KeyTooLarge)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_deletes_succeed_beside_puts_on_a_full_group(world: World) -> None:
     clerk = world.clerk()
@@ -110,6 +111,7 @@ async def test_operations_are_rejected_before_they_enter_the_log(world: World) -
 # ---- The guarantee of each error
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_an_error_names_the_unreachable_group_and_not_a_previous_owner(world: World) -> None:
     """A previous owner may still serve the shard, so the clerk tries it too. Its reply must not hide the

@@ -103,6 +103,7 @@ def test_a_function_does_not_run_again_after_a_signal_during_its_commit(group, e
         assert (len(runs), clerk.get("bob")) == (1, b"30")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "places"),
     cases([("transaction", EVERY_LINE), ("transactional", EVERY_LINE), ("transact", EVERY_STACK)], fast=2),
@@ -225,6 +226,7 @@ async def is_cancelled(call, number, cancel):
     return cancelled.has_happened
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("cancel", cases([in_flight, at_once, with_the_reply], fast=1))
 def test_each_call_survives_a_cancellation_at_every_wait(cancel):
     @in_world(controllers=1, replicas=1, shards=2)

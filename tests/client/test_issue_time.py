@@ -39,6 +39,7 @@ async def add_in_a_transaction(clerk):
     assert await clerk.atomic().add(LOW).add(HIGH).commit()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lost", cases([{0, 1}, {0}, {1}, {0, 2}], fast=1), ids=str)
 @pytest.mark.parametrize("add", [add_once, add_in_a_transaction])
 @pytest.mark.parametrize("controllers_ms", [0, START_MS - DAY_MS], ids=["no time", "yesterday"])

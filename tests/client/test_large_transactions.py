@@ -20,6 +20,8 @@ from tests.cluster.grpc_world import HERE, THERE, Context, leader, service_at
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("seed", range(30))
 def test_pieces_have_everything_once_and_no_piece_writes_where_another_reads(seed: int) -> None:

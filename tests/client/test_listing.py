@@ -37,6 +37,7 @@ def listed(keys, pages, rng=None):
     return results, read
 
 
+@pytest.mark.costly
 def test_a_listing_equals_the_cut_keys_however_its_pages_end():
     rng = Random(1)
 
@@ -66,6 +67,7 @@ def test_bad_arguments_are_rejected():
         ListPager("a", "/", None, -1)
 
 
+@pytest.mark.costly
 @against_one_group
 async def test_a_transaction_lists_its_own_writes_and_commits_only_if_the_listing_still_holds(group, clerk):
     rng, keys, conflicts = Random(1), set(), 0

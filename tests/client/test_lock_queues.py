@@ -35,6 +35,7 @@ async def queues_of(world: World) -> dict:
     return (await world.leader(1)).group.lock_queues.queues
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_looping_workers_take_turns(world: World) -> None:
     turns = []
@@ -60,6 +61,7 @@ async def keep_busy(clerk: AsyncShardClerk, slots: int) -> None:
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_clients_that_do_not_queue_get_turns(world: World) -> None:
     old = with_legacy_locks(world.clerk())
@@ -75,6 +77,7 @@ async def test_clients_that_do_not_queue_get_turns(world: World) -> None:
         await asyncio.wait(workers)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_lock_passes_in_one_log_entry_and_without_a_gap(world: World) -> None:
     machine = (await world.leader(1)).group.machine
@@ -89,6 +92,7 @@ async def test_a_lock_passes_in_one_log_entry_and_without_a_gap(world: World) ->
     assert machine.applied.index == index + 1 and world_time() < released_at + 0.03
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_an_uncontended_loop_never_stalls(world: World) -> None:
     clerk = world.clerk()
@@ -101,6 +105,7 @@ async def test_an_uncontended_loop_never_stalls(world: World) -> None:
     assert max(later - earlier for earlier, later in pairwise(times)) < 0.14
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_many_frozen_waiters_cause_a_bounded_delay(world: World) -> None:
     frozen = [world.clerk() for _ in range(12)]
@@ -118,6 +123,7 @@ async def test_many_frozen_waiters_cause_a_bounded_delay(world: World) -> None:
     await asyncio.gather(*sleeping)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_clerk_with_many_waiters_has_few_long_polls(world: World) -> None:
     holder, clerk = world.clerk(), world.clerk()
@@ -174,6 +180,7 @@ async def test_a_lock_that_expires_goes_to_the_first_waiter(world: World) -> Non
     assert times == sorted(times)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_locks_work_with_a_leader_that_has_no_queues(world: World) -> None:
     async def keep_reacquiring(clerk: AsyncShardClerk) -> None:
@@ -275,6 +282,7 @@ def test_a_request_is_parsed_exactly_or_rejected() -> None:
             lock_queue.unpack_request(lock_queue.pack_request(wrong), 20)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_waiters_do_not_each_wait_for_a_silent_leader(world: World) -> None:
     turns = dict[AsyncShardClerk, float]()

@@ -279,6 +279,7 @@ async def test_a_value_that_looks_like_a_lock_is_none(world: World) -> None:
 # ---- Mutual exclusion
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1, shards=2)
 async def test_one_holder_at_a_time_while_leaders_and_shards_move(world: World) -> None:
     inside, fences = 0, []
@@ -303,6 +304,7 @@ async def test_one_holder_at_a_time_while_leaders_and_shards_move(world: World) 
     assert len(fences) == 32 and fences == sorted(set(fences))
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_paused_holder_loses_its_lock_and_writes_nothing_afterwards(world: World) -> None:
     first, second = world.clerk(), world.clerk()
@@ -333,6 +335,7 @@ async def test_a_paused_holder_loses_its_lock_and_writes_nothing_afterwards(worl
         assert await second.holder("a") == Holder(lock.fence, "")
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_waiters_are_served_in_order_and_try_one_at_a_time(world: World) -> None:
     order, attempts, original = [], [], LeaseKeepAlive._try_acquire
@@ -395,6 +398,7 @@ async def test_a_caller_that_keeps_reacquiring_a_lock_does_not_starve_others(wor
     working.cancel()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_cancelled_call_leaves_no_lock(world: World) -> None:
     clerk, other, rng = world.clerk(), world.clerk(), Random(1)
@@ -414,6 +418,7 @@ async def test_a_cancelled_call_leaves_no_lock(world: World) -> None:
             pass
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_locks_are_lost_in_an_outage_and_registrations_come_back(world: World) -> None:
     clerk, watcher = world.clerk(), world.clerk()

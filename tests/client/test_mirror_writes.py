@@ -101,6 +101,7 @@ class Scene:
 # ---- Writes
 
 
+@pytest.mark.costly
 @one_replica
 async def test_a_mirror_shows_its_own_writes_before_the_watch_does(world: World) -> None:
     scene = await Scene().open(world)
@@ -261,6 +262,7 @@ async def test_a_listing_that_arrives_before_the_reply_shows_the_deletion_too(wo
     assert (await scene.catch_up())[-1] is None and await writing
 
 
+@pytest.mark.costly
 @one_replica
 async def test_the_read_after_a_listing_is_repeated_until_it_succeeds(world: World) -> None:
     scene = await Scene().open(world)

@@ -187,6 +187,7 @@ async def test_namespaces_share_transactions_and_batches_across_groups(world: Wo
     assert await users.count() == 2 and await index.ttl("Oslo") == math.inf
 
 
+@pytest.mark.costly
 @in_world()
 async def test_random_ranges_agree_with_a_sorted_list(world: World) -> None:
     clerk, rng = world.clerk(), Random(1)
@@ -223,6 +224,7 @@ async def test_random_ranges_agree_with_a_sorted_list(world: World) -> None:
     assert [key async for key in clerk.scan(keys_only=True)] == kept != stored
 
 
+@pytest.mark.costly
 @in_world()
 async def test_an_interrupted_range_delete_continues_from_its_rest(world: World) -> None:
     clerk = world.clerk()

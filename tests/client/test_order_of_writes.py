@@ -21,6 +21,7 @@ from tests.sim.world import World, in_world
 # ---- The order of one clerk's writes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(40), fast=10))
 def test_writes_of_one_clerk_to_a_key_end_in_order(seed: int) -> None:
     """Frames have all sizes, and may be lost, rejected or duplicated late."""
@@ -109,6 +110,7 @@ RETRIED = {
 # ---- Calls that are cancelled or time out
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_a_cancelled_write_does_not_overtake_a_later_one(world: World) -> None:
     clerk = world.clerk()

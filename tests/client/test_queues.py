@@ -87,6 +87,7 @@ async def test_one_worker_gets_one_producers_jobs_in_order(world: World) -> None
     await queue.finish(atomic=clerk.atomic())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [JOBS_PER_COMMIT, JOBS_PER_COMMIT + 1, 3 * JOBS_PER_COMMIT])
 def test_a_large_batch_is_taken_renewed_and_finished(count: int) -> None:
     @in_small_world
@@ -600,6 +601,7 @@ def test_a_dropped_job_returns_like_that_of_a_dead_worker(caplog: pytest.LogCapt
     assert caplog.text.count("has dropped") == caplog.text.count("has dropped 1 job without") == 1
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_cancelled_take_releases_its_jobs_at_any_step(world: World) -> None:
     queue, other = world.clerk().queue("q", ttl=600), world.clerk().queue("q", ttl=600)
@@ -890,6 +892,7 @@ async def test_another_workers_finish_causes_no_scan_and_closing_ends_a_wait_at_
         await asyncio.wait_for(waiting, 0.1)
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_workers_spread_out_after_conflicts_and_a_lone_one_returns_to_the_order(world: World) -> None:
     clerk = world.clerk()

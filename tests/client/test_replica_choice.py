@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from shardkv.client.core import BATCHER_OPTIONS
 from shardkv.client.transport.replica_selector import (
     FALLBACK_SECONDS,
@@ -139,6 +141,7 @@ def test_the_follower_read_fallback_works_if_another_replica_is_down_too() -> No
     assert choice.select(REPLICAS) == ("c:1", "kv.any")
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_reads_continue_if_a_client_cannot_reach_the_leader(world: World) -> None:
     """The group is healthy and the client reaches two replicas, so redirects to the leader would not help."""

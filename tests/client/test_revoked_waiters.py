@@ -58,6 +58,7 @@ async def assert_denied_promptly(waiter):
     assert world_time() - began < PROMPT_SECONDS
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("begin", [wait_for_a_lock, wait_for_a_semaphore, wait_for_an_event])
 def test_a_wait_ends_promptly_in_whatever_order_the_servers_learn_of_a_revocation(begin, seed):
@@ -112,6 +113,7 @@ async def test_a_renewal_during_a_turn_does_not_leave_the_lock_with_nobody(world
     assert world_time() - began < PROMPT_SECONDS
 
 
+@pytest.mark.costly
 @in_world(controllers=1, shards=1)
 async def test_a_waiter_whose_write_waits_behind_an_abandoned_one_is_denied_promptly(world):
     await spread_the_slots_over_two_groups(world)

@@ -203,6 +203,7 @@ async def overruns(
     return {case: seconds for case, seconds in measured if seconds > TIMEOUT + TOLERANCE}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_warm", [False, True], ids=["before the first call", "later"])
 def test_no_server_replies(is_warm: bool) -> None:
     @in_world(replicas=1, controllers=1)
@@ -215,6 +216,7 @@ def test_no_server_replies(is_warm: bool) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("rtt", cases([0.3, 0.45, 0.9], fast=2))
 def test_each_request_is_slow_but_in_time(rtt: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "MAX_OUTSTANDING_PER_CALL", 2)

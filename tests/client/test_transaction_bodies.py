@@ -434,6 +434,7 @@ async def lambda_that_awaits(tx: AsyncTransaction) -> None: ...
 # ---- Unknown outcomes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("was_done", [True, False])
 def test_any_clerk_with_the_error_can_resolve_an_unknown_outcome(
     was_done: bool, clerk: ShardClerk, group: OneGroup

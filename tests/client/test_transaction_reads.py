@@ -25,6 +25,7 @@ def clerk(monkeypatch):
         yield clerk
 
 
+@pytest.mark.costly
 def test_a_reverse_scan_sees_own_writes_and_protects_exactly_what_it_has_read(monkeypatch):
     monkeypatch.setattr(buffer, "SCAN_PAGE_PAIRS", 2)
 

@@ -65,6 +65,7 @@ def test_keys_that_end_up_in_two_groups_after_a_lost_reply(first: Fate) -> None:
     run(scenario())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(10), fast=4))
 @pytest.mark.parametrize("is_apart", [False, True])
 def test_a_transaction_is_applied_at_most_once_whatever_happens_to_its_frames(

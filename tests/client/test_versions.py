@@ -90,6 +90,7 @@ async def test_transactions_over_two_groups_check_versions(world: World) -> None
         assert await only_reads.commit() is (expected == version)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1)
 async def test_grpc_reads_and_checks_versions(world: World) -> None:
     first, second = (FrontEnd(service_at(world, follower(world, gid), f"gateway:{gid}")).call for gid in (1, 2))

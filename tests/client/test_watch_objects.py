@@ -104,6 +104,7 @@ async def test_age_stays_low_on_quiet_keys_and_while_shards_move(world: World) -
     await moving
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_a_replica_without_a_quorum_confirms_nothing(world: World) -> None:
     clerk = world.clerk()

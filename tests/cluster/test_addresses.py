@@ -49,6 +49,7 @@ async def replace_all_replicas(world: World, gid: int, names: str, keep: int = 0
     return sorted(addresses.values())
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=3)
 async def test_a_group_whose_replicas_all_moved_is_found_by_old_and_new_clerks(world: World) -> None:
     old_clerk = world.clerk()
@@ -73,6 +74,7 @@ async def test_a_group_whose_replicas_all_moved_is_found_by_old_and_new_clerks(w
         assert await old_clerk.get(bytes([33 + 4 * n])) == b"%d" % n
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=3)
 async def test_moved_controllers_are_found_by_all_clients_that_polled_while_one_was_left(world: World) -> None:
     """Groups long-poll all the time, and clerks poll occasionally."""
@@ -168,6 +170,7 @@ def test_a_running_migration_continues_at_the_new_address() -> None:
     assert ours.addresses == ()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("given_addresses", [["g3-1:1"], ["nowhere:1"]], ids=["incomplete", "wrong"])
 def test_a_join_that_names_wrong_addresses_corrects_itself(given_addresses: list[str]) -> None:
     """The join comes before the group runs, so the group gets shards while the map has the wrong addresses."""
@@ -210,6 +213,7 @@ async def test_a_replica_that_is_replaced_under_its_number_returns_to_the_map(wo
     assert sorted(world.controller.addresses) == world.controllers
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leader", ["gone:1", "down:1"])
 @pytest.mark.parametrize("addresses", list(permutations(["cut-off:1", "down:1", "answers:1"])))
 def test_a_redirect_to_a_dead_leader_does_not_block_a_client(addresses: tuple[str, ...], leader: str) -> None:

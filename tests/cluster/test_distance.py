@@ -25,6 +25,9 @@ from tests.sim.raft_world import RaftWorld
 from tests.sim.raft_world import in_world as in_group
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 ONE_WAY = 0.3  # The one-way delay in seconds, as over a satellite link.
 MBIT = 125_000  # One megabit per second, in bytes per second.
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import product
 
+import pytest
+
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.batch import MAX_OPERATIONS, _identity_of_writes
 from shardkv.gateway.dispatch import WriteIdentity
@@ -64,6 +66,7 @@ async def test_a_malformed_batch_changes_nothing(world: World) -> None:
     assert await service.Batch(pb.BatchRequest(), Context()) == pb.BatchReply()
 
 
+@pytest.mark.costly
 @in_world(replicas=1, controllers=1)
 async def test_large_batches_are_split_into_frames_and_their_replies_are_bounded(world: World) -> None:
     service, keys = service_at(world, world.of(1)[0].server), [THERE + bytes([n]) for n in range(10)]

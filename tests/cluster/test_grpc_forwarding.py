@@ -31,6 +31,7 @@ from tests.sim.network import NetworkFaults
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @in_world()
 async def test_every_replica_serves_every_call(world: World) -> None:
     for server in servers(world, 1, 2):
@@ -99,6 +100,7 @@ async def test_a_write_that_times_out_can_be_repeated_elsewhere(world: World) ->
     assert await world.clerk().get(HERE) == b"x"
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_partitioned_replica_leaves_the_caller_time_for_another_one(world: World) -> None:
     clock, healthy = asyncio.get_running_loop().time, leader(world, 1)
@@ -228,6 +230,7 @@ async def disturb(world: World, rng: Random) -> None:
                 await (world.split(shard.id, key) if fault == 2 else world.merge(shard.id))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_repeated_calls_are_applied_once_through_leader_changes_moves_and_splits(seed: int) -> None:
     @in_world(seed=seed, controllers=1, network_faults=NetworkFaults(loss=0.01, long_delay=0.05))
@@ -245,6 +248,7 @@ def test_repeated_calls_are_applied_once_through_leader_changes_moves_and_splits
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_a_write_without_an_identity_survives_the_death_of_the_leader(is_applied: bool) -> None:
     @in_world()

@@ -7,10 +7,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import grpc
+import pytest
 
 from tests.cluster.silent_proxy import SilentProxy
 from tests.cluster.test_grpc_streams import KV_WATCH, listening
 from tests.wire.streams import eventually, run_scenario
+
+pytestmark = pytest.mark.costly
+
 
 ROOT = Path(__file__).parents[2]
 ROWS = re.findall(r'^ +\("(grpc\.[\w.]+)", (\d+)\),$', (ROOT / "docs" / "grpc.md").read_text(), re.M)

@@ -13,6 +13,7 @@ from tests.cluster.grpc_world import HERE, THERE, Context, failure, follower, id
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @in_world()
 async def test_any_replica_reads_a_snapshot_after_writes_and_moves(world: World) -> None:
     clerk, pairs = world.clerk(), [(bytes([first]), b"%d" % first) for first in range(1, 256, 9)]
@@ -71,6 +72,7 @@ async def test_bad_requests_for_snapshots_are_rejected(world: World) -> None:
         assert await failure(method(request, Context())) == ("INVALID_ARGUMENT", "invalid")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("transfers", cases([25, 100], fast=1))
 def test_snapshots_add_up_and_make_no_grpc_write_fail(transfers: int) -> None:
     @in_world()

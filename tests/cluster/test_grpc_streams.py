@@ -61,6 +61,7 @@ async def listening() -> AsyncIterator[Listener]:
         await server.stop()
 
 
+@pytest.mark.costly
 def test_quiet_streams_outlast_the_deadlines_of_their_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     options = dict(grpc_server.GRPC_OPTIONS)
     assert options["grpc.keepalive_time_ms"] < 1000 * acceptor.OPTIONS.idle_seconds

@@ -35,6 +35,7 @@ async def lock_keys(world: World, *keys: bytes) -> None:
     await steps.commit()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_session_can_continue_indefinitely_if_it_acknowledges_replies(world: World) -> None:
     """This also holds over several groups, where servers see the session only through the gateway."""
@@ -48,6 +49,7 @@ async def test_a_session_can_continue_indefinitely_if_it_acknowledges_replies(wo
         assert await failure(call) == ("RESOURCE_EXHAUSTED", "refused")
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_rejection_by_a_group_has_a_machine_readable_reason(world: World) -> None:
     await world.clerk().put(HERE, "no number")
@@ -65,6 +67,7 @@ async def test_a_rejection_by_a_group_has_a_machine_readable_reason(world: World
     assert await failure(service.Txn(request(0, HERE), Context())) == ("ABORTED", "conflict")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("other", [HERE + b"x", THERE], ids=["one group", "two groups"])
 @pytest.mark.parametrize("has_identity", [False, True])
 def test_reads_ttls_and_results(other: bytes, has_identity: bool) -> None:
@@ -128,6 +131,7 @@ async def test_a_failed_expectation_is_final_for_its_identity(world: World) -> N
     assert await world.clerk().get(HERE) is None
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("all_upgraded", cases([True, False], fast=1))
 def test_a_prepare_that_finds_its_keys_locked_is_retried(
     all_upgraded: bool, monkeypatch: pytest.MonkeyPatch
@@ -163,6 +167,7 @@ async def test_a_transaction_with_results_is_not_repeated_after_its_keys_were_se
     assert await world.clerk().multi_get([HERE, other]) == {HERE: b"1", other: b"1"}
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_transaction_without_writes_reads_one_state_of_all_groups(world: World) -> None:
     clerk = world.clerk()

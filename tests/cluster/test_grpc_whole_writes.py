@@ -78,6 +78,7 @@ async def reason_of(call: Any) -> str:
     return (await failure(task))[1] if task.exception() else task.result().results[0].error.reason
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1)
 async def test_every_writing_call_reports_no_effect_only_if_that_is_certain(world: World) -> None:
     writing = {path for path, needs in GRPC_PERMISSIONS.items() if needs is Permission.WRITE}
@@ -197,6 +198,7 @@ async def test_a_repeated_hold_does_not_restart_the_lease(world: World) -> None:
     assert (await service.Ttl(pb.TtlRequest(key=HERE), Context())).ttl_ms <= 4000
 
 
+@pytest.mark.costly
 def test_callers_with_a_retry_policy_are_never_misled() -> None:
     conclusions = grpc_callers.simulate(0, faults=2)
     assert conclusions[grpc_callers.APPLIED] and conclusions[grpc_callers.UNKNOWN]

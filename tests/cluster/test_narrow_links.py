@@ -104,6 +104,7 @@ async def test_a_restore_sends_a_large_chunk_once(world: World) -> None:
     assert await everything(world) == {b"doc/1": VALUE} and calls["kv.restore_chunk"] == 1
 
 
+@pytest.mark.costly
 @in_world(controllers=1, replicas=1, shards=1)
 async def test_a_shard_with_a_large_value_migrates(world: World) -> None:
     shard = (await world.config()).lookup(b"doc/1")

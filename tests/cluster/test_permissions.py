@@ -563,6 +563,7 @@ async def open_api(site, user, api):
 
 
 # After a prefix that ends in \xff, only ranges need special care.
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("prefix", "above"), cases([(b"app/", b"app0"), (b"a\xff", b"b"), (b"\xff", b"")], fast=1)

@@ -33,6 +33,7 @@ async def replace_controllers(world: World) -> None:
         world.kill(old)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", cases([3, 1], fast=1))
 def test_everyone_is_replaced_one_by_one(size: int) -> None:
     @in_world(controllers=size, replicas=size, users=True)
@@ -46,6 +47,7 @@ def test_everyone_is_replaced_one_by_one(size: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), users=True)
 async def test_followers_learn_new_controllers_and_keep_them_across_restarts(world: World) -> None:
     await replace_controllers(world)
@@ -72,6 +74,7 @@ async def test_a_removed_controller_that_still_runs_redirects_its_callers(world:
     await clerk.put("k", "v")
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), users=True)
 async def test_a_replica_without_a_usable_file_asks_its_group_for_the_controllers(world: World) -> None:
     was_down, has_bad_file, _ = world.of(1)
@@ -108,6 +111,7 @@ async def test_a_changed_option_comes_before_the_stored_addresses(world: World) 
     assert addresses.with_fallbacks() == ("other:1", *world.controllers)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_a_clerk_that_missed_the_replacement_asks_a_group_for_the_controllers(world: World) -> None:
     clerk = world.clerk(timeout=10.0)
@@ -197,6 +201,7 @@ def test_a_follower_that_lags_but_advances_is_not_stalled() -> None:
     assert detector.is_stalled
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", cases(stalling.FAULTS, fast=2))
 def test_clients_leave_a_stalled_follower(fault: str) -> None:
     @in_world(groups=(1,), controllers=1)

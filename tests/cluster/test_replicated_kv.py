@@ -56,6 +56,7 @@ def _scenario_with_clients(clients: int, replicas: int, seed: int) -> Callable[[
     return scenario
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("clients", "replicas"), cases([(5, 5), (1, 5), (15, 5), (5, 7)], fast=1))
 def test_histories_are_linearizable(clients: int, replicas: int) -> None:
     _scenario_with_clients(clients, replicas, seed=clients * 10 + replicas)()
@@ -83,6 +84,7 @@ async def test_a_leader_with_a_minority_completes_nothing_until_healed(world: Wo
     assert await clerk.get("k") == b"before+"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_single_client_does_not_wait_for_heartbeats(world: World) -> None:
     clerk = world.clerk()
@@ -95,6 +97,7 @@ async def test_a_single_client_does_not_wait_for_heartbeats(world: World) -> Non
     assert (loop.time() - began) / 100 < heartbeat / 3
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, compact_bytes=2500, segment_bytes=1000)
 async def test_disk_usage_follows_the_live_state_not_the_history(world: World) -> None:
     clerk = world.clerk()
@@ -109,6 +112,7 @@ async def test_disk_usage_follows_the_live_state_not_the_history(world: World) -
         )
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, compact_bytes=500)
 async def test_a_retry_returns_the_first_result_whatever_happened_between(world: World) -> None:
     """The reply is lost. Then come a change of leader, a snapshot, a restart of all replicas, and the retry."""
@@ -177,6 +181,7 @@ async def test_a_write_too_old_to_be_retried_is_rejected_not_repeated(world: Wor
     assert await clerk.get("k") == b"x"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, session_ttl_ms=4000)
 async def test_a_clerk_that_was_idle_for_longer_than_its_session_lives_keeps_working(world: World) -> None:
     """The clerk's time is outdated, so its write is rejected once as too old. The clerk learns the time and
@@ -232,6 +237,7 @@ async def test_reads_from_any_replica_are_linearizable_and_spread(world: World) 
     assert await clerk.get("k", consistency="stale") is not None
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_the_leader_serves_reads_unless_the_caller_allows_others(world: World) -> None:
     """A clerk must not stay with a follower, which would have to contact the leader for each read."""
@@ -266,6 +272,7 @@ async def test_the_leader_serves_reads_unless_the_caller_allows_others(world: Wo
     assert set(answered) == {1, 2, 3}
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_reads_from_any_replica_continue_if_the_clerk_cannot_reach_the_leader(world: World) -> None:
     clerk, loop = world.clerk(), asyncio.get_running_loop()

@@ -19,6 +19,7 @@ from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @in_world()
 async def test_the_keys_of_a_stopped_group_wait_and_the_others_are_served(world: World) -> None:
     values = await fill(world)
@@ -39,6 +40,7 @@ async def test_the_keys_of_a_stopped_group_wait_and_the_others_are_served(world:
     await waiting
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_join_then_leave_with_data(world: World) -> None:
     values = await fill(world)
@@ -53,6 +55,7 @@ async def test_join_then_leave_with_data(world: World) -> None:
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), compact_bytes=1000, segment_bytes=1000)
 async def test_snapshots_joins_leaves_and_a_restart_of_everything(world: World) -> None:
     values = await fill(world)
@@ -65,6 +68,7 @@ async def test_snapshots_joins_leaves_and_a_restart_of_everything(world: World) 
         await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), compact_bytes=2000)
 async def test_replicas_that_missed_changes_catch_up_step_by_step(world: World) -> None:
     values = await fill(world)
@@ -135,6 +139,7 @@ async def _any_change(world: World, rng: Random) -> None:
             await world.move(shard.id, rng.choice(sorted(config.groups)))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", cases([1, 0, 2, 3], fast=1))
 def test_concurrent_clients_through_every_change(seed: int) -> None:
     network_faults = NetworkFaults(loss=0.05, repeat=0.05, long_delay=0.1) if seed % 2 else NetworkFaults()
@@ -146,6 +151,7 @@ def test_concurrent_clients_through_every_change(seed: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world(compact_bytes=20_000, segment_bytes=8000)
 async def test_moved_shards_are_deleted_and_disks_stay_small(world: World) -> None:
     values = await fill(world, 1000)
@@ -164,6 +170,7 @@ async def test_moved_shards_are_deleted_and_disks_stay_small(world: World) -> No
         assert process.disk.size < 2 * live + 8 * 20_000
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), shards=9)
 async def test_unaffected_shards_are_served_without_interruption(world: World) -> None:
     """Group 3 dies while shards leave group 1. A client of the shards that stay in groups 1 and 2 notices
@@ -187,6 +194,7 @@ async def test_unaffected_shards_are_served_without_interruption(world: World) -
     await world.start_all()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), shards=6)
 async def test_a_shard_that_arrived_is_served_while_the_source_of_another_is_dead(world: World) -> None:
     values = await fill(world)
@@ -208,6 +216,7 @@ async def test_a_shard_that_arrived_is_served_while_the_source_of_another_is_dea
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), shards=6)
 async def test_a_stuck_shard_blocks_nothing_and_follows_its_chain_of_moves_later(world: World) -> None:
     values = await fill(world)
@@ -229,6 +238,7 @@ async def test_a_stuck_shard_blocks_nothing_and_follows_its_chain_of_moves_later
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_retry_of_a_write_done_just_before_the_migration(world: World) -> None:
     """The source's reply is lost. The retry reaches the target, which has the session entry."""
@@ -256,6 +266,7 @@ async def test_a_retry_of_a_write_done_just_before_the_migration(world: World) -
 STATES = ("PULLING", "LENDING", "FROZEN")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("state", cases(reversed(STATES), fast=1))
 @pytest.mark.parametrize("side", cases(["giver", "taker"], fast=1))
 def test_leaders_change_at_every_step_of_a_migration(state: str, side: str) -> None:
@@ -323,6 +334,7 @@ async def test_a_split_keeps_the_session_entries_on_both_halves_and_a_merge_join
     assert await clerk.get("z") == b"123"
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_a_shard_migrates_back_while_its_old_copy_is_still_frozen(world: World) -> None:
     """The shard is split during the move: the half that returns must not meet the old copy of the whole."""

@@ -91,6 +91,7 @@ async def test_a_frozen_machine_delays_a_backup_by_one_status_timeout_and_a_few_
     assert [len(each.replicas) for each in backup.confirmed.values()] == [2, 2] and not backup.warnings
 
 
+@pytest.mark.costly
 @one_group
 async def test_a_backup_waits_for_the_digest_of_its_source_but_not_for_another_silent_replica(
     world: World,

@@ -28,6 +28,9 @@ from tests.sim.network import three_sites
 from tests.sim.processes import Settings
 from tests.sim.world import World
 
+pytestmark = pytest.mark.costly
+
+
 SETTINGS = Settings(controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)
 COLD_KEYS = 100
 RECOVERY_SECONDS = 15

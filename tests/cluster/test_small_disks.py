@@ -41,6 +41,7 @@ async def wait_for_line(world: World, lines, part: str) -> str:
     return found[0]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1, replicas=2, shards=4, auto="on")
 async def test_a_group_is_relieved_before_the_disk_of_its_follower_is_full(world: World) -> None:
     set_disks(world, 100 * MB)

@@ -28,6 +28,8 @@ from tests.cases import cases
 from tests.sim import dead_groups
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 @in_world()
 async def test_a_transaction_does_all_of_its_writes_or_none(world: World) -> None:

@@ -78,6 +78,7 @@ def test_a_moved_module_has_a_stub_for_type_checkers(former, present):
     assert f"from shardkv.client.{present} import *" in stub.read_text()
 
 
+@pytest.mark.costly
 def test_the_source_imports_no_former_path():
     former = {f"client.{path}" for path in MOVED}
     assert not [each.name for each in sources() if any(found.module in former for found in each.imports)]

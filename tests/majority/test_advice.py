@@ -49,6 +49,7 @@ async def renewal(world) -> str:
     return "" if code is Code.OK else text.decode()
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_renewal_advises_a_decommission_only_if_another_machine_can_take_over(world):
     await world.admin(pause=True)

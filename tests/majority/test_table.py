@@ -63,6 +63,7 @@ def usual_seconds(kind: Kind) -> dict[Row, float]:
     return healthy.seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "condition"),
     [

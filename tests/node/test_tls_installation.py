@@ -87,6 +87,7 @@ def test_a_cluster_that_never_suited_grpc_can_renew_its_certificates(install, tm
     assert not install([new_leaf(ROOT, key=ed25519.Ed25519PrivateKey.generate())])
 
 
+@pytest.mark.costly
 def test_only_a_stopped_node_gets_a_new_ca_at_once_or_loses_a_dialled_host(
     install, data, tmp_path, monkeypatch
 ):

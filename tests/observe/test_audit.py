@@ -40,6 +40,7 @@ def test_untrusted_text_can_neither_forge_a_line_nor_make_one_long(tmp_path: Pat
     assert (tmp_path / "audit.log").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.costly
 def test_a_flood_of_one_kind_is_counted_and_hides_no_other(tmp_path: Path) -> None:
     audit = AuditLog(tmp_path / "audit.log")
     began = time.monotonic()

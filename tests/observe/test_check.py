@@ -38,6 +38,7 @@ from tests.sim.world import World, in_world
 # ---- In simulation
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_replicas_agree_while_shards_move_leaders_change_and_processes_die(seed: int) -> None:
     @in_world(

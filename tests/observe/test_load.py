@@ -78,6 +78,7 @@ def test_a_workload_draws_its_shares_from_its_keys(name: str) -> None:
     assert len(source.value()) == 10
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("shape", SHAPES)
 def test_keys_of_every_shape_differ(shape: str) -> None:
     keys = [SHAPES[shape](number) for number in range(20_000)]

@@ -52,6 +52,7 @@ async def test_a_replica_that_has_not_applied_its_log_has_not_lost_its_disk(worl
     assert kinds(overview) == {ProblemKind.NO_MAJORITY, ProblemKind.SILENT}
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_voter_whose_replies_do_not_reach_its_leader_is_a_problem(world):
     leader = (await world.overview()).leader(1).leader

@@ -153,11 +153,13 @@ async def _figure_8(world: RaftWorld, rounds: int) -> None:
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(5, seed=8)
 async def test_figure_8_never_loses_a_committed_entry(world: RaftWorld) -> None:
     await _figure_8(world, 400)
 
 
+@pytest.mark.costly
 @in_world(5, seed=9, network_faults=NetworkFaults(loss=0.1, repeat=0.05, long_delay=0.2))
 async def test_figure_8_on_a_bad_network(world: RaftWorld) -> None:
     await _figure_8(world, 400)

@@ -23,6 +23,9 @@ from tests.sim import raft_soak
 from tests.sim.network import NetworkFaults
 from tests.sim.raft_world import RaftWorld, in_world
 
+pytestmark = pytest.mark.costly
+
+
 UNIT = 1000  # The bytes of log after which the state is flushed.
 SOAK_SEEDS = 3
 SMALL_STATE_LIMIT = SNAPSHOT_RETENTION_FACTOR * UNIT

@@ -102,6 +102,7 @@ def test_a_session_clock_survives_its_encoding() -> None:
 # ---- Whole clusters with wrong clocks
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", cases([900_000, -660_000, YEAR_MS, -YEAR_MS], fast=2))
 def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(wrong_ms: int) -> None:
     """A controller, leader or follower has a wrong clock, temporarily or permanently. Then the shards
@@ -143,6 +144,7 @@ def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(wrong_ms: int) ->
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", cases([YEAR_MS, -YEAR_MS], fast=1))
 def test_a_group_whose_first_clock_was_wrong_serves_and_migrates_shards(wrong_ms: int) -> None:
     """The group's time stays a year off forever, which disturbs no other group."""

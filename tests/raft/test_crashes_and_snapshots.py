@@ -91,16 +91,19 @@ async def _churn(world: RaftWorld) -> None:
         assert values.count(value) == 1, f"{value} was acknowledged and is there {values.count(value)} times"
 
 
+@pytest.mark.smoke
 @in_world(5, seed=21, compact_bytes=2000)
 async def test_committed_entries_survive_churn(world: RaftWorld) -> None:
     await _churn(world)
 
 
+@pytest.mark.costly
 @in_world(5, seed=22, compact_bytes=2000, network_faults=NetworkFaults(loss=0.1, repeat=0.05, long_delay=0.1))
 async def test_committed_entries_survive_churn_on_a_bad_network(world: RaftWorld) -> None:
     await _churn(world)
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_the_log_stays_bounded_in_memory_and_on_disk(world: RaftWorld) -> None:
     for n in range(300):
@@ -153,6 +156,7 @@ async def test_a_lagging_follower_gets_a_snapshot_then_the_log(world: RaftWorld)
     await _left_behind(world, crash=False)
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100, network_faults=NetworkFaults(loss=0.1, repeat=0.1, long_delay=0.1))
 async def test_a_lagging_follower_gets_a_snapshot_on_a_bad_network(world: RaftWorld) -> None:
     await _left_behind(world, crash=False)
@@ -163,6 +167,7 @@ async def test_a_lagging_follower_gets_a_snapshot_after_a_crash(world: RaftWorld
     await _left_behind(world, crash=True)
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=200)
 async def test_all_replicas_repeatedly_crash_right_after_a_snapshot(world: RaftWorld) -> None:
     written = []
@@ -220,6 +225,7 @@ async def test_a_snapshot_inside_the_log_keeps_the_suffix(world: RaftWorld) -> N
     core.delivered_index = core.commit_index = last
 
 
+@pytest.mark.costly
 @in_world(3, seed=5, compact_bytes=100)
 async def test_a_crash_during_a_snapshot_install_leaves_the_old_or_the_new_state(world: RaftWorld) -> None:
     for turn in range(30):
@@ -243,6 +249,7 @@ async def test_a_crash_during_a_snapshot_install_leaves_the_old_or_the_new_state
     assert not left, "no temporary file is left"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("error", cases([errno.EIO, errno.ENOSPC], fast=1))
 def test_a_fault_at_every_write_and_sync_stops_the_replica_and_loses_nothing(error: int) -> None:
     """Each write and sync of the log, its segments and the state file fails once."""

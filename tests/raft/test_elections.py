@@ -94,6 +94,7 @@ async def test_split_votes_resolve(world: RaftWorld) -> None:
         await world.start([leader])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", cases([3, 5], fast=1))
 def test_replicas_far_apart_lose_no_election_after_a_leaders_death(count: int) -> None:
     """The others detect the failure at about the same time, and their first messages cross in flight."""

@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 from statistics import median
 
+import pytest
+
 from tests.sim import loop
 from tests.sim.processes import Settings
 from tests.sim.world import World
+
+pytestmark = pytest.mark.costly
 
 
 def idle_traffic(groups: int, seconds: int) -> list[float]:

@@ -92,6 +92,7 @@ async def test_a_permanent_learner_does_not_vote_until_it_is_promoted(world: Raf
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_new_member_catches_up_by_a_snapshot_that_includes_the_membership(world: RaftWorld) -> None:
     for n in range(100):
@@ -154,6 +155,7 @@ async def test_a_new_member_with_a_small_constant_lag_is_promoted(
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(3, core=Options(max_append_bytes=1, window_messages=1), compact_bytes=1 << 15)
 async def test_a_leader_without_a_current_commit_index_does_not_promote_a_new_member_early(
     world: RaftWorld,
@@ -248,6 +250,7 @@ def test_two_operators_never_undo_each_others_changes(seed: int) -> None:
     operators.run_seed(seed)
 
 
+@pytest.mark.costly
 @in_world(5, seed=31, compact_bytes=1000, network_faults=NetworkFaults(loss=0.05, repeat=0.05, long_delay=0.1))
 async def test_voters_come_and_go_while_everything_fails(world: RaftWorld) -> None:
     rng, voters, acknowledged = Random(31), {1, 2, 3, 4, 5}, []

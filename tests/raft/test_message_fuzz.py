@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +28,9 @@ from shardkv.raft.protocol.messages import (
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from tests.cases import examples
 from tests.raft.bare import Core
+
+pytestmark = pytest.mark.costly
+
 
 SMALL = st.integers(0, 6)
 NUMBERS = st.one_of(SMALL, st.sampled_from([1 << 40, (1 << 62) - 1, 1 << 62, (1 << 64) - 1]))

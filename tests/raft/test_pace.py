@@ -61,6 +61,7 @@ class Judged:
         return inf
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("waits", "delay", "reason"),
     [

@@ -125,6 +125,7 @@ def test_a_directory_whose_creator_was_killed_before_its_syncs(power: Power, tmp
 # ---- Appends, rollovers and removals survive a power loss
 
 
+@pytest.mark.costly
 def test_appended_entries_survive_a_power_failure(power: Power, tmp_path: Path) -> None:
     async def work(directory: RealDirectory) -> None:
         wal, _ = await open_wal(directory, Random(1), 300)  # The log rolls over every few appends.
@@ -137,6 +138,7 @@ def test_appended_entries_survive_a_power_failure(power: Power, tmp_path: Path) 
     use(power.root / "d", work)
 
 
+@pytest.mark.costly
 def test_segments_are_durably_removed_oldest_first(power: Power, tmp_path: Path) -> None:
     """The power fails after each single call of a removal. A segment never exists without all later ones."""
 

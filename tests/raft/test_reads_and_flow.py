@@ -182,6 +182,7 @@ def test_a_stale_reply_does_not_end_a_probe() -> None:
     assert peer.mode is Mode.REPLICATE
 
 
+@pytest.mark.costly
 @in_world(3, seed=1220, compact_bytes=200, network_faults=NetworkFaults(repeat=0.5))
 async def test_duplicate_replies_do_not_multiply_snapshot_chunks(world: RaftWorld) -> None:
     """Otherwise each duplicate reply triggers a chunk, and each chunk a reply."""

@@ -321,6 +321,7 @@ def test_repeated_corruption_makes_the_disk_suspect() -> None:
 # ---- A cluster
 
 
+@pytest.mark.costly
 @in_cluster(groups=(1,))
 async def test_a_replica_that_finds_corruption_while_running_stops_and_never_reuses_its_state(
     world: World,

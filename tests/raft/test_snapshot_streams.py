@@ -64,6 +64,7 @@ async def behind(world: RaftWorld) -> tuple[int, int]:
     return leader, gone
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=1000)
 async def test_no_snapshot_is_opened_for_a_follower_that_is_gone(world: RaftWorld) -> None:
     """Otherwise the leader makes an unused checkpoint every ten seconds for as long as the follower is down."""
@@ -201,6 +202,7 @@ async def test_a_partial_snapshot_is_discarded_when_its_sender_is_gone(world: Ra
     assert held.bytes == 0 and world.replicas[late].node.receiver.received is None
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100_000)
 async def test_a_snapshot_that_would_fill_the_disk_does_not_start_and_the_group_keeps_working(
     world: RaftWorld,

@@ -324,6 +324,7 @@ class Written:
         )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(40), fast=5))
 def test_a_log_holds_what_was_written_across_many_restarts(tmp_path: Path, seed: int) -> None:
     """Appends, conflicts, compactions and installed snapshots in small segments: nothing is lost, and nothing

@@ -29,6 +29,7 @@ async def test_keys_of_one_group_are_read_in_one_frame(world):
     assert read.call_count == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("keys", cases(["az", "ab", "ah"], fast=1))
 def test_reads_never_see_half_of_a_write(keys):
     @in_world(shards=1, controllers=1)
@@ -58,6 +59,7 @@ def test_reads_never_see_half_of_a_write(keys):
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("cause", ["bytes", "pairs", "probes of two shards"])
 def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
     @in_world(shards=1, controllers=1)

@@ -15,6 +15,9 @@ from shardkv.resp.session import SESSION_COMMANDS
 from tests.client.one_group import OneGroup
 from tests.sim.loop import run
 
+pytestmark = pytest.mark.costly
+
+
 NUMBERS = [b"0", b"1", b"-1", b"2", b"9223372036854775808", b"1" * 5000, b"1e400", b"nan", b"1.5", b" 7", b""]
 OPTIONS = [b"EX", b"PX", b"NX", b"XX", b"GET", b"KEEPTTL", b"PXAT", b"PERSIST", b"MATCH", b"COUNT", b"[z-a]"]
 WORDS = [*NUMBERS, *OPTIONS, b"a", b"b", b"\xff", b"\0", b"x" * 5000]

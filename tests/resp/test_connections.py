@@ -35,6 +35,7 @@ def test_an_inline_command_gets_a_reply_however_short_it_is(proxy):
     assert proxy.read() == "+PONG"
 
 
+@pytest.mark.costly
 def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline():
     async def scenario():
         proxy, loop = RedisProxy(["127.0.0.1:1"], 1.0), asyncio.get_running_loop()

@@ -48,6 +48,7 @@ async def test_a_write_that_waits_for_an_upgrade_times_out_with_that_reason(worl
     assert reason_of(raised.value) is Reason.FEATURE_NOT_ENABLED
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_a_delete_of_several_keys_works_at_a_group_that_cannot_return_results(world: World) -> None:
     client = SimulatedProxy(world).connect()

@@ -15,6 +15,9 @@ from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
 
+pytestmark = pytest.mark.costly
+
+
 KEYS = ["a", "z", "h", "b", "y", "i"]  # They alternate between three shards.
 
 

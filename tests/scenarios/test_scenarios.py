@@ -12,6 +12,7 @@ import pytest
 from tests.scenarios.scripts import SCRIPTS, current_text
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 def test_a_scenario_gives_its_recorded_output(script):
     found = current_text(script)

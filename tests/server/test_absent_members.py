@@ -78,6 +78,7 @@ async def test_a_group_that_0_8_has_created_but_not_raised_stops_at_level_6(worl
     assert await levels_of(world, 1, 1.0) == {LEVEL}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_new_group_gets_its_shard_and_its_history_with_a_replica_down(is_frozen: bool) -> None:
     @in_world(groups=(1,), controllers=1, shards=1)

@@ -114,6 +114,7 @@ def random_entry(rng, index, level):
     return Entry(index, 1, EntryKind.COMMAND, STAMP.pack(1000 + index, 0) + b"".join(pieces or [command]))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("read_seconds", [0.0, 0.001], ids=["idle", "active"])
 @pytest.mark.parametrize("level", [0, 1, LEVEL])
 def test_no_entry_makes_a_prefetch_fail_or_change_a_result(level, read_seconds):

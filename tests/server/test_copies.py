@@ -22,6 +22,9 @@ from tests.cases import cases
 from tests.sim.loop import CURRENT, world_time
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 KEYS = 30_000
 SYNC_SECONDS = 0.1
 ITEM_SECONDS = 2e-5  # The work that each group spends on copying one item.

@@ -265,6 +265,7 @@ async def test_a_get_does_not_join_a_barrier_that_began_before_it(world: World) 
     await earlier
 
 
+@pytest.mark.costly
 @one_group
 async def test_clerks_with_one_caller_each_share_entries_and_barriers(world: World) -> None:
     leader = await ready_leader(world)
@@ -276,6 +277,7 @@ async def test_clerks_with_one_caller_each_share_entries_and_barriers(world: Wor
     assert commits.frames > 5 * commits.entries and gets.frames > 2 * gets.barriers
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_clerks_with_one_caller_each_get_exact_results_under_faults_and_moves(seed: int) -> None:
     @in_world(seed=seed, controllers=1)

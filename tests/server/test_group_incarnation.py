@@ -42,6 +42,7 @@ async def wait_for(world: World, text: str, seconds: float = 60.0) -> list[str]:
 # ---- All disks of a group are lost
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_group_that_lost_all_of_its_disks_serves_nothing(world: World) -> None:
     values = await fill(world)
@@ -67,6 +68,7 @@ async def test_a_group_that_lost_all_of_its_disks_serves_nothing(world: World) -
     assert refused.value.kind == "DuplicateGroup"
 
 
+@pytest.mark.costly
 @in_world()
 async def test_shards_of_a_lost_group_are_never_mistaken_for_empty_ones(world: World) -> None:
     """The operator removes the group. The new owners pull the shards from its empty replicas, and must not
@@ -87,6 +89,7 @@ async def test_shards_of_a_lost_group_are_never_mistaken_for_empty_ones(world: W
             assert await clerk.get(key) == values[key]
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_replica_that_only_missed_the_claim_is_not_mistaken_for_another_group(world: World) -> None:
     values = await fill(world)
@@ -103,6 +106,7 @@ async def test_a_replica_that_only_missed_the_claim_is_not_mistaken_for_another_
 # ---- A reused gid
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_a_reused_gid_leaves_nothing_stuck(seed: int) -> None:
     """Shards were moved before. The group leaves properly, its disks are wiped, and it joins again, all under
@@ -145,6 +149,7 @@ def test_a_reused_gid_leaves_nothing_stuck(seed: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_the_last_group_leaves_is_wiped_and_joins_again(world: World) -> None:
     """When the group left, its shards became unassigned. The new group must not serve them as empty."""
@@ -171,6 +176,7 @@ async def test_the_last_group_leaves_and_comes_back_with_its_disks(world: World)
     assert (await world.config()).claims == {1: claimed}
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_group_that_first_starts_after_its_second_join_migrates_the_shards_of_the_first(
     world: World,

@@ -76,6 +76,7 @@ async def test_a_new_group_that_an_older_replica_has_held_at_a_lower_level_stays
     assert await settled_levels(world) == {5}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("level", cases([4, 0, 2, 3], fast=2))
 def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
     @in_world(groups=(), controllers=1, shards=1)
@@ -92,6 +93,7 @@ def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("same_number", [False, True])
 def test_replicas_on_new_disks_do_not_take_an_existing_group_for_a_new_one(same_number: bool) -> None:
     @in_world(groups=(), controllers=1, shards=1)

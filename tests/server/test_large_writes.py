@@ -37,6 +37,7 @@ async def test_a_write_that_is_resent_while_it_commits_enters_the_log_once(world
     assert len(await clerk.get("k")) == len("small") + 1_000_000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("narrow", "other_key"),
     [({"group", "clerk"}, b"\x01"), ({"clerk"}, b"\x01"), ({"group"}, b"\xfe")],

@@ -231,6 +231,7 @@ def test_a_group_without_calls_is_never_late_with_its_report(monkeypatch: pytest
     run(scenario())
 
 
+@pytest.mark.costly
 def test_a_follower_does_not_keep_what_it_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower counts as the leader does, so it must also drop departed shards and the keys of the last
     window.

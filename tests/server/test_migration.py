@@ -32,6 +32,9 @@ from tests.sim.hosts import service_of
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 SERVED_SECONDS = 8.0  # A shard must be served again within this much virtual time.
 
 

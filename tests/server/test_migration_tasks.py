@@ -110,6 +110,7 @@ def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() ->
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_a_copy_prefetches_in_a_long_journal_but_never_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """The request for the end closes the shard, and clients would wait while the chunk before it is logged."""
     migration = MigrationOptions(chunk_items=3, freeze_items=2)
@@ -204,6 +205,7 @@ def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: py
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("reply", "reason", "phrase"),
     cases(

@@ -36,6 +36,7 @@ KEYS = frames.SLICE_PAIRS + 100
 CAPACITY = 100  # The writes per second that a slow leader can do.
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("callers", cases([120, 400], fast=1))
 def test_a_busy_leader_sheds_load_and_clerks_retry_later(callers: int) -> None:
     @in_world(groups=(1,), core=Options(max_uncommitted_bytes=4_000))
@@ -81,6 +82,7 @@ async def test_a_follower_that_cannot_take_more_reads_sends_them_to_its_leader(w
     assert parse_reply(answer) == (Code.NOT_LEADER, leader.address.encode())
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), compact_bytes=500, segment_bytes=500)
 async def test_a_follower_without_the_space_to_catch_up_sends_reads_to_its_leader(world: World) -> None:
     leader, clerk = await world.leader(1), world.clerk()
@@ -122,6 +124,7 @@ def slow_down(world: World, address: str) -> None:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("times", "number_of_clerks", "frame_bytes"),
     cases([(5, 10, 1 << 20), (10, 1, 40), (2, 10, 1 << 20), (10, 10, 1 << 20)], fast=1),
@@ -167,6 +170,7 @@ def work_slowly(leader: Process, capacity: float) -> None:
     machine.apply = apply_slowly  # type: ignore[method-assign]
 
 
+@pytest.mark.costly
 def test_an_overloaded_leader_works_only_for_callers_who_still_wait() -> None:
     """The timeouts are shorter than its queue, so doing every request would finish nearly all of them too
     late.
@@ -191,6 +195,7 @@ def test_an_overloaded_leader_works_only_for_callers_who_still_wait() -> None:
     scenario()
 
 
+@pytest.mark.costly
 def test_an_overloaded_replica_counts_only_for_callers_who_still_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -261,6 +266,7 @@ async def test_an_old_throughput_estimate_rejects_no_calls(world: World) -> None
     await asyncio.gather(*(clerk.put(b"%d" % n, b"v", timeout=4 + n / 100) for n in range(64)))
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_a_brief_slowdown_fails_no_call_that_has_time(world: World) -> None:
     """At the rate of the first second, most of these writes would have taken longer than a minute."""

@@ -298,6 +298,7 @@ async def test_malformed_arguments_are_rejected_one_by_one(group: OneGroup, cler
             await clerk._submit(kind, b"k", value, 1, None)
 
 
+@pytest.mark.costly
 def test_one_frame_of_deletes_does_a_bounded_part_of_them() -> None:
     group = OneGroup()
     everything: dict[bytes, bytes | None] = {b"d%06d" % n: b"v" for n in range(30_000)}
@@ -414,6 +415,7 @@ def test_both_engines_do_the_same(engine: Engine) -> None:
 # ---- While shards move, split and merge
 
 
+@pytest.mark.costly
 @in_world()
 async def test_counters_and_deletes_survive_moves_and_splits(world: World) -> None:
     """Clients count keys and delete them page by page while every shard moves. Nothing is counted or deleted

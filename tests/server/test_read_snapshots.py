@@ -115,6 +115,7 @@ async def test_a_shard_under_restore_raises(world):
 # ---- Write barriers
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_barrier_delays_writes_expiry_and_migration_but_not_reads(world):
     clerk, keys = await fill(world)
@@ -193,6 +194,7 @@ async def test_a_shard_that_migrates_between_the_probes_and_the_barriers_is_not_
     assert not moves and [pair async for pair in snapshot.scan()] == [(key, b"1")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_identity", [False, True])
 @pytest.mark.parametrize("frozen_group", cases([1, 2], fast=1))
 def test_grpc_writes_outlast_a_barrier_and_are_applied_once(has_identity, frozen_group):
@@ -243,6 +245,7 @@ async def test_a_lock_is_renewed_under_a_barrier(world):
             await world.clerk().snapshot()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_new_leader_releases_a_stored_barrier_at_once_and_the_attempt_does_not_count(world):
     clerk, keys = await fill(world)
@@ -349,6 +352,7 @@ async def test_a_shard_whose_new_owner_is_down_is_read_at_its_old_owner(world):
         assert await snapshot.get(keys[1]) == b"0"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_the_number_of_open_snapshots_is_bounded(world):
     clerk = world.clerk()
@@ -362,6 +366,7 @@ async def test_the_number_of_open_snapshots_is_bounded(world):
     assert open_counts(world) == {0}
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_one_user_cannot_take_all_snapshots(world):
     clerk, service = world.clerk(), (await world.leader(1)).group.snapshots
@@ -382,6 +387,7 @@ async def test_one_user_cannot_take_all_snapshots(world):
         await clerk.snapshot(timeout=0.5)
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_a_cancelled_call_leaves_no_barrier_and_no_snapshot(world):
     clerk, _ = await fill(world)
@@ -397,6 +403,7 @@ async def test_a_cancelled_call_leaves_no_barrier_and_no_snapshot(world):
     assert barriers_raised(world)
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_an_idle_snapshot_expires_but_reading_one_group_keeps_all_replicas_alive(world):
     clerk, keys = await fill(world)
@@ -520,6 +527,7 @@ async def test_a_snapshot_expires_when_the_last_replica_has_lost_it(world):
 # ---- Reads that fall back on a snapshot
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_read_atomic_does_not_starve(world):
     clerk, keys = await fill(world)

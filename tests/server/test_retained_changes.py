@@ -53,6 +53,7 @@ async def passed_time(world):
     return (max(clocks) + 500) / 1000
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), shards=2)
 async def test_a_watch_resumes_after_a_move_a_split_a_join_and_a_restart(world: World) -> None:
     await retain(world, b"cfg/")
@@ -138,6 +139,7 @@ async def test_every_kind_of_write_has_its_version_and_previous_value(world: Wor
     assert (released, released.version, released.is_previous_known) == (events[0], None, False)
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_a_gap_is_an_error_and_never_silent(world: World) -> None:
     clerk = world.clerk()
@@ -175,6 +177,7 @@ async def test_the_history_reports_the_gap_of_a_group_that_has_left(world: World
         await listed(clerk, "a/", since)
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_the_log_is_trimmed_by_size_by_age_and_for_disk_space(world: World) -> None:
     await retain(world, b"a/", minutes=1, max_bytes=1_000_000)

@@ -53,6 +53,7 @@ async def test_an_idle_log_is_trimmed_before_the_disks_of_a_quorum_are_low(world
     assert all(process.raft.node.space is Space.ENOUGH for process in world.of(1))
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_one_short_disk_costs_changes_only_if_another_voter_stays_down(world: World) -> None:
     await retain(world, b"a/", max_bytes=1_000_000)
@@ -113,6 +114,7 @@ def test_a_trim_for_space_is_compacted_at_once(tmp_path) -> None:
     compact.assert_called_once()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1, shards=1)
 async def test_leave_warns_first_and_a_group_that_joins_again_closes_the_gap(world: World) -> None:
     await retain(world, b"a/")
@@ -180,6 +182,7 @@ def test_the_rejection_of_a_rule_by_a_released_controller_names_the_remedy() -> 
     assert text == "the controllers do not know this request: upgrade all servers first"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_an_idle_group_trims_its_log_by_age_and_then_rests(world: World) -> None:
     await retain(world, b"a/", minutes=3)

@@ -16,6 +16,8 @@ from tests.server.test_group_levels import supporting
 from tests.server.test_retained_changes import machines, restart_without_buffers, retain, synced_token
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_watch_that_may_not_reset_waits_for_an_unreachable_group(is_silent: bool) -> None:

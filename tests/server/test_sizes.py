@@ -151,6 +151,7 @@ async def test_the_size_of_an_unreachable_group_is_unknown_and_not_zero(world: W
     ]
 
 
+@pytest.mark.costly
 def test_all_shards_are_measured_in_turn_and_large_values_one_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

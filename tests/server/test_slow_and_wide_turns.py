@@ -45,6 +45,7 @@ async def longest_fast_call(world, keys, slow_clerks, fast_clerks, seconds, call
     return longest
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("keys", "seconds", "callers"),
     cases(
@@ -74,6 +75,7 @@ async def test_turns_that_run_out_do_not_add_up_for_a_fast_caller_of_the_same_cl
     assert await longest_fast_call(world, ONE_GROUP[:2], [clerk], [clerk], 0.6) < 1.0
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_any_number_of_clients_whose_turns_run_out_cost_two_turns(world):
     fast, *slow = (world.clerk() for _ in range(9))
@@ -151,6 +153,7 @@ async def test_after_a_turn_has_run_out_its_client_begins_without_a_turn_for_a_w
 ONE_PREFIX, TWO_PREFIXES = [b"0/"], [b"0/", b"\xf0/"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "prefixes", "count"),
     cases(

@@ -104,6 +104,7 @@ LOADS = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("load", cases(LOADS, fast=3))
 def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
     @in_world(groups=(1,), controllers=1, shards=1)
@@ -174,6 +175,7 @@ async def delay_prefetches(process, clerk, seconds):
     process.reads.lateness = lambda: seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("keys", [KEYS[:1], KEYS[:2]], ids=["single get", "frame"])
 def test_a_late_prefetch_does_not_read_a_shard_that_has_moved(keys):
     @in_world(groups=(1,), controllers=1, shards=1)
@@ -212,6 +214,7 @@ async def test_a_get_that_waits_for_the_disk_holds_up_no_other_call(world: World
     assert await cold == b"new", "the value is read after the prefetch"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1, compact_bytes=2000)
 async def test_a_snapshot_overtakes_entries_that_wait_for_their_prefetch(world: World) -> None:
     clerk, leader = await store_cold(world, KEYS[:20]), await world.leader(1)

@@ -117,6 +117,7 @@ async def move(world: World, clerk: AsyncShardClerk) -> None:
     assert dict([pair async for pair in clerk.scan()]) == PAIRS
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("read", "max_ms"),
     [
@@ -195,6 +196,7 @@ def test_the_items_of_the_journal_are_prefetched_while_the_disk_is_slow() -> Non
     assert set(items) <= set(prefetcher.prefetch.call_args.args[0])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("other_key", [b"!other", b"~other"], ids=["one group", "two groups"])
 def test_the_ranges_of_a_transaction_are_cached_before_a_follower_applies_it(
     other_key: bytes, monkeypatch: pytest.MonkeyPatch

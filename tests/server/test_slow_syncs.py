@@ -29,6 +29,7 @@ def set_syncs(processes: Iterable[Process], seconds: float) -> None:
         process.disk.faults.sync_seconds = (0.9 * seconds, 1.1 * seconds)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("seconds", "where"), cases([(1, "all"), (1, "followers"), (0.1, "all"), (0.5, "all"), (3, "all")], fast=2)
 )
@@ -133,6 +134,7 @@ async def test_grpc_callers_wait_for_about_two_syncs(world: World) -> None:
     assert max(waits[400:]) < 2.4
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("bottleneck", ["processor", "links"])
 def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
     @in_one_group

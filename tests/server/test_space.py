@@ -83,6 +83,7 @@ async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: Wor
     await wait_for(lambda: full.raft.machine.applied.index >= leader.raft.core.commit_index)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("third", cases(["full", "down"], fast=1))
 def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> None:
     @in_world(groups=(1,))

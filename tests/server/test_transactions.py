@@ -226,6 +226,7 @@ def test_a_long_body_that_ends_among_its_lengths_is_malformed_and_spoils_no_fram
             transactions.longest_key(packed[:end])
 
 
+@pytest.mark.costly
 def test_all_ranges_of_a_transaction_share_one_limit() -> None:
     """Each range is unchanged. Clerks never let a transaction read so much."""
     pairs, scanned = [(b"%d" % number, bytes(1 << 18)) for number in range(4)], list[bytes]()

@@ -43,11 +43,13 @@ async def crowd(call, workers=WORKERS, commits=4 * WORKERS):
     return done / (world_time() - began), max_overtakes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(9), fast=1))
 def test_turns_are_fair_and_serializable_with_each_fault(seed):
     assert contention.run_seed(seed)["commits"] >= 18
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("keys", "kind", "clerks"),
     cases(
@@ -76,6 +78,7 @@ def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
     loop.run(scenario())
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_transactions_that_read_nothing_take_turns_across_groups(world):
     clerks = [world.clerk() for _ in range(WORKERS)]
@@ -85,6 +88,7 @@ async def test_transactions_that_read_nothing_take_turns_across_groups(world):
     assert sum(map(int, (await clerks[0].multi_get([low, high])).values())) == 0
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_an_expectation_that_keeps_holding_does_not_starve_a_transaction(world):
     clerks = [world.clerk() for _ in range(WORKERS)]
@@ -96,6 +100,7 @@ async def test_an_expectation_that_keeps_holding_does_not_starve_a_transaction(w
     assert (await crowd(call))[1] <= MAX_OVERTAKES * WORKERS
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reverse", [False, True])
 def test_workers_take_the_first_job_in_turns(reverse):
     @in_small_world
@@ -119,6 +124,7 @@ def test_workers_take_the_first_job_in_turns(reverse):
     scenario()
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_many_callers_of_one_clerk_all_commit_and_delay_no_other_key(world):
     clerk, other = world.clerk(), world.clerk()
@@ -199,6 +205,7 @@ def test_grpc_transactions_take_turns_across_gateways(keys, has_reads, has_ident
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("keys", cases([[*TWO_GROUPS], [*ONE_GROUP]], fast=1))
 def test_neither_transactions_nor_plain_calls_starve_each_other(keys):
     async def scenario():
@@ -261,6 +268,7 @@ async def test_a_waiter_for_a_dead_group_holds_up_nobody_elsewhere(world):
         await waiting
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("pause", cases([0.06, 0.0, 0.12, 0.18], fast=1))
 def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
     """The pauses vary the time from the freeze to the next scan for abandoned transactions."""
@@ -296,6 +304,7 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
     scenario()
 
 
+@pytest.mark.costly
 @group_handler(reservations.METHOD, None)
 def test_servers_without_reservations_are_not_asked_again():
     @in_small_world

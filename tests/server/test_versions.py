@@ -84,6 +84,7 @@ async def inline(work, *arguments):
     return work(*arguments)
 
 
+@pytest.mark.costly
 @mock.patch.object(asyncio, "to_thread", inline)
 @in_world(groups=(), controllers=1, shards=1)
 async def test_only_a_backup_with_versions_has_the_new_format_and_needs_level_6(world: World) -> None:

@@ -33,6 +33,7 @@ async def warm_clerk(world: World, timeout: float = 5.0) -> AsyncShardClerk:
     return clerk
 
 
+@pytest.mark.costly
 @in_world()
 async def test_every_blocked_call_is_served_within_a_few_commits(world: World) -> None:
     looping, other = await warm_clerk(world), await warm_clerk(world)
@@ -47,6 +48,7 @@ async def test_every_blocked_call_is_served_within_a_few_commits(world: World) -
     await loop.check_counters(other)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_range_with_a_locked_key_is_deleted(world: World) -> None:
     looping, other = await warm_clerk(world), await warm_clerk(world)
@@ -54,6 +56,7 @@ async def test_a_range_with_a_locked_key_is_deleted(world: World) -> None:
         assert await loop.commits_during(other.delete_prefix(HIGH)) <= MAX_COMMITS
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_follower_gets_its_reads_served_by_reporting_them(world: World) -> None:
     looping, other = await warm_clerk(world), await warm_clerk(world)
@@ -67,6 +70,7 @@ async def test_a_follower_gets_its_reads_served_by_reporting_them(world: World) 
     await loop.check_counters(looping)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_grpc_call_is_served_without_a_retry_by_its_caller(world: World) -> None:
     looping = await warm_clerk(world)
@@ -94,6 +98,7 @@ async def test_a_blocked_read_does_not_delay_its_frame(world: World) -> None:
         await blocked
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("delay", cases([0.0, 0.075], fast=1))
 def test_busy_readers_do_not_starve_the_transactions(delay: float) -> None:
     @in_world()
@@ -120,6 +125,7 @@ def test_busy_readers_do_not_starve_the_transactions(delay: float) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_transactions_stay_exactly_once_when_messages_are_lost_and_repeated(world: World) -> None:
     looping, other = await warm_clerk(world, 60), await warm_clerk(world, 60)

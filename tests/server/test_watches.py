@@ -61,6 +61,7 @@ async def test_a_watch_reports_the_current_pairs_and_then_each_change(world: Wor
     assert await next_pairs(changes, 2) == [(b"a/2", b"two"), (b"a/1", None)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(2), fast=1))
 def test_watchers_receive_each_count_once_while_shards_move(seed: int) -> None:
     loop.run(watching.scenario(seed), 5000)
@@ -103,6 +104,7 @@ async def test_a_token_records_which_ranges_have_left_the_group_before_its_chang
     assert sorted(await next_pairs(clerk.watch("", after=each.token), 2)) == [(stays, b"2"), (leaves, b"3")]
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_the_last_token_does_not_age_while_its_keys_stay_as_they_are(world: World) -> None:
     """Otherwise a program that had no events for a long time would get everything again."""

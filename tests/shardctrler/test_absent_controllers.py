@@ -108,6 +108,7 @@ def test_a_cluster_that_is_founded_with_an_older_controller_can_be_rolled_back()
         scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("feature", FIRST_USES)
 def test_a_cluster_of_the_last_release_rises_only_at_a_first_use_and_with_a_majority(feature: str) -> None:
     @in_world(groups=(1,), controllers=3, replicas=1)

@@ -27,6 +27,8 @@ from tests.cases import cases
 from tests.shardctrler.load_reports import HOUR, MB
 from tests.sim.balance_model import START_MS, BalanceModel, Load
 
+pytestmark = pytest.mark.costly
+
 
 def narrow(rng: Random) -> float:
     """All keys lie in a hundredth of the key space, like `user/…`."""

@@ -20,6 +20,8 @@ from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.soak import small_bounds
 from tests.sim.world import World
 
+pytestmark = pytest.mark.costly
+
 
 async def write(clerk: AsyncShardClerk, seconds: float) -> None:
     """Write keys with a common prefix, as a new user does."""

@@ -37,6 +37,7 @@ from tests.sim.balance_model import START_MS, BalanceModel, Load
 from tests.sim.balance_walk import walk
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("seed", "hours"), cases([(0, 3), (0, 10), (1, 10)], fast=1))
 def test_a_hot_range_walks_for_hours_amid_all_faults(seed: int, hours: int) -> None:
     walk(seed, hours)
@@ -67,6 +68,7 @@ def test_reports_from_before_an_outage_do_not_count() -> None:
     assert verdict.operation is None and "load reports from group 1" in verdict.wait_reason
 
 
+@pytest.mark.costly
 def test_a_broken_group_reports_for_its_own_shards_alone_and_no_more_than_others() -> None:
     config = four_shards()
     report = pb.LoadReport(gid=1, num=2, window_ms=0, work=5)
@@ -249,6 +251,7 @@ def test_moved_work_counts_twice_at_a_slow_group() -> None:
     assert act is None or act.shard != 1, act
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("hours", cases([2, 6], fast=1))
 def test_a_group_that_is_slow_under_load_is_not_filled_again_and_again(hours: int) -> None:
     """It is fast once it has shed shards, and so could receive others. The shards' cooldown ends that cycle."""
@@ -262,6 +265,7 @@ def test_a_group_that_is_slow_under_load_is_not_filled_again_and_again(hours: in
     assert len(model.acts) <= hours * 4, len(model.acts)
 
 
+@pytest.mark.costly
 def test_merges_per_hour_are_bounded() -> None:
     """Otherwise a map that starts with hundreds of shards changes every few seconds for a long time."""
     model = BalanceModel(2, 400, seconds=10, sampled=96)

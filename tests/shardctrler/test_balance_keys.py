@@ -36,6 +36,7 @@ def loaded_used_and_swept(shape: str, seed: int, seconds: int) -> None:
     assert len(model.acts) - settled <= 3, model.acts[settled:]
 
 
+@pytest.mark.costly
 @given(shapes, st.integers(0, 999), st.integers(5, 16))
 @settings(max_examples=examples(15), deadline=None)
 def test_keys_of_any_shape_are_spread_and_stay_so(shape: str, seed: int, seconds: int) -> None:

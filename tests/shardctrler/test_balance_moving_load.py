@@ -53,6 +53,7 @@ def queue_key(name: bytes, position: Position, backlog: float, rng: Random, now:
     return name + b"/jobs/" + position(now - lag) + b"%08x" % rng.getrandbits(32)
 
 
+@pytest.mark.costly
 @each_position
 @pytest.mark.parametrize("backlog", [0, 2, 10, 300])
 def test_one_queue_is_not_split(position: Position, backlog: float) -> None:

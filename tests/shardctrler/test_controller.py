@@ -299,6 +299,7 @@ def test_a_controller_drops_replies_that_the_caller_has_acknowledged() -> None:
     assert asked.machine._sessions[bytes(16)].count == 1
 
 
+@pytest.mark.costly
 def test_changes_are_paged_by_bytes_and_all_arrive() -> None:
     """66 changes of 2,048 moves with long addresses do not fit into one reply."""
     asked = AppliedRequests(shards=2048)
@@ -319,6 +320,7 @@ def test_changes_are_paged_by_bytes_and_all_arrive() -> None:
     )
 
 
+@pytest.mark.costly
 def test_a_change_that_is_too_large_to_send_is_rejected_and_changes_nothing() -> None:
     asked = AppliedRequests(shards=4096)
     group = pb.Group(gid=1, addresses=[f"{n}-{address}" for n in range(5) for address in LONG_ADDRESSES])
@@ -330,6 +332,7 @@ def test_a_change_that_is_too_large_to_send_is_rejected_and_changes_nothing() ->
     assert not asked.ask(pb.AdminRequest(join=pb.Join(groups=[far_group(1)]))).refusal
 
 
+@pytest.mark.costly
 @in_world(groups=(), shards=256, replicas=1, controllers=1)
 async def test_groups_learn_large_changes_page_by_page(world: World) -> None:
     """The group was down for many changes. Pages and changes have an eighth of their maximum size."""

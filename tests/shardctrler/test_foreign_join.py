@@ -7,11 +7,16 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from shardkv.process.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
 from tests.sim.console import Console
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.costly
+
 
 KEYS = [bytes([10 + 20 * n]) for n in range(12)]
 

@@ -127,6 +127,7 @@ def test_only_a_valid_limit_on_moves_raises_the_level_and_only_if_all_controller
         scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_controllers_agree_while_the_level_rises_amid_crashes_and_new_members(seed: int) -> None:
     known, status = [0], server.ControllerServer.status

@@ -170,6 +170,7 @@ def test_a_migration_with_an_unreachable_group_does_not_block_the_others() -> No
         assert (act is not None) == acts
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3, 4), replicas=1, controllers=1, shards=12, auto=DRY_RUN)
 async def test_changes_that_wait_for_an_unreachable_group_do_not_block_the_others(world: World) -> None:
     """Such a change is a merge, a split or the next move of a shard that cannot arrive."""
@@ -320,6 +321,7 @@ def test_a_flapping_group_does_not_block_the_balancer() -> None:
     assert len(model.acts) >= 5
 
 
+@pytest.mark.costly
 def test_a_stuck_migration_blocks_only_its_two_groups() -> None:
     """For example, the target's disks are full, while both groups keep reporting."""
     model = BalanceModel(6, 6, seconds=10, sampled=96)

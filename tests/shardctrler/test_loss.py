@@ -22,6 +22,7 @@ from tests.sim.lost_groups import give_up
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_left", cases([False, True], fast=1))
 @pytest.mark.parametrize("starts_again", cases([False, True], fast=1))
 def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bool, starts_again: bool) -> None:
@@ -53,6 +54,7 @@ def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bo
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3))
 async def test_data_that_is_left_anywhere_is_not_given_up(world: World) -> None:
     values = await fill(world)
@@ -80,6 +82,7 @@ async def test_data_that_is_left_anywhere_is_not_given_up(world: World) -> None:
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_replicas_that_start_empty_do_not_cause_the_loss_of_the_last_intact_disk(
     world: World,
@@ -105,6 +108,7 @@ async def test_replicas_that_start_empty_do_not_cause_the_loss_of_the_last_intac
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3))
 async def test_a_shard_migrating_to_the_lost_group_stays_at_its_source(world: World) -> None:
     values = await fill(world)

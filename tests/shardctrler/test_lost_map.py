@@ -23,6 +23,7 @@ from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_the_map_is_rebuilt_from_the_groups(seed: int) -> None:
     """Moves, splits and merges were made before, and some are in progress."""
@@ -65,6 +66,7 @@ def test_the_map_is_rebuilt_from_the_groups(seed: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_no_key_is_absent_before_the_map_is_back(world: World) -> None:
     values = await fill(world)
@@ -80,6 +82,7 @@ async def test_no_key_is_absent_before_the_map_is_back(world: World) -> None:
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_groups_find_new_controllers_on_the_machines_that_were_given_up(world: World) -> None:
     """After `shardkv recover`, the groups know one controller. Then its machine is lost, too."""
@@ -100,6 +103,7 @@ async def test_groups_find_new_controllers_on_the_machines_that_were_given_up(wo
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_group_that_was_down_learns_the_moves_that_it_missed(seed: int) -> None:
     """The other groups have these moves, because they are migrating shards to or from the group."""
@@ -125,6 +129,7 @@ def test_a_group_that_was_down_learns_the_moves_that_it_missed(seed: int) -> Non
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3))
 async def test_a_group_that_does_not_come_back_is_named_with_its_keys(world: World) -> None:
     values = await fill(world)
@@ -142,6 +147,7 @@ async def test_a_group_that_does_not_come_back_is_named_with_its_keys(world: Wor
         assert await clerk.get(key) == (None if lost.contains(key) else value)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3))
 async def test_a_group_that_only_a_migration_names_comes_back_later(world: World) -> None:
     """Its only shard was migrating to it when the controllers and the group itself went down."""
@@ -166,6 +172,7 @@ async def test_a_group_that_only_a_migration_names_comes_back_later(world: World
     await all_there(world, values)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_the_old_controllers_are_rejected_if_they_come_back(world: World) -> None:
     """They were only partitioned, and the map was rebuilt elsewhere, so their history lacks the groups' newest
@@ -185,6 +192,7 @@ async def test_the_old_controllers_are_rejected_if_they_come_back(world: World) 
         assert not returned.is_history_of(group.claim(), 0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(4), fast=1))
 def test_a_recovered_controller_that_lacks_the_last_changes_gets_them_from_the_groups(seed: int) -> None:
     @in_world(seed=seed)

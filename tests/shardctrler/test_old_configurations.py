@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import config_to_pb
@@ -28,6 +30,7 @@ def test_a_large_change_is_replayed_in_small_steps() -> None:
     assert config_to_pb(steps[-1]) == encoded
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_a_caller_that_gives_up_finds_the_result_with_its_next_attempt(world: World) -> None:
     server = world.of(0)[0].controller

@@ -122,6 +122,7 @@ async def test_an_invalid_rule_and_a_repeated_revocation_are_not_logged(world: W
     assert machine.applied.index == index + 1, "the level is raised only once"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("policy", "check"), [(retain, "allow_retention"), (revoke, "allow_revocations")])
 def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it(policy, check):
     async def too_old():

@@ -12,6 +12,8 @@ from tests.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_a_new_controller_leader_detects_a_group_that_has_just_returned(seed: int) -> None:

@@ -49,6 +49,7 @@ async def two_shards(world: World) -> tuple[int, int, list[bytes]]:
     return left.id, right.gid, [keys[0], keys[-1], right.start + b"!"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", cases(["merge", "split"], fast=1))
 def test_a_shard_is_split_or_merged_when_its_move_has_ended(kind: str) -> None:
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
@@ -67,6 +68,7 @@ def test_a_shard_is_split_or_merged_when_its_move_has_ended(kind: str) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_no_merge_makes_a_shard_wait_for_a_group_that_is_down(world: World) -> None:
     shard, gid, keys = await two_shards(world)
@@ -127,6 +129,7 @@ class Context:
         return None
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_a_grpc_caller_need_not_retry_while_a_shard_moves(world: World) -> None:
     shard, gid, keys = await two_shards(world)
@@ -138,6 +141,7 @@ async def test_a_grpc_caller_need_not_retry_while_a_shard_moves(world: World) ->
     assert not reply.refusal and len((await world.config()).by_id) == 3
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_no_caller_keeps_a_request_alive_for_long(world: World) -> None:
     shard, gid, _ = await two_shards(world)

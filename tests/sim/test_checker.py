@@ -212,6 +212,7 @@ def generate(
     return history
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(5), fast=1))
 def test_a_history_of_a_real_register_passes_however_long_it_is(seed: int) -> None:
     for count, clients, lost in ((30, 3, 0.2), (200, 6, 0.05), (3000, 4, 0.01)):
@@ -228,6 +229,7 @@ def test_many_callers_with_lost_replies_are_checked_quickly(seed: int, kinds: Se
     assert process_time() - began < 5, "the check normally takes a tenth of a second"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kinds", [KINDS, OF_COUNTERS])
 def test_small_histories_get_the_same_verdict_from_brute_force(kinds: Sequence[str]) -> None:
     rng = Random(1)

@@ -133,6 +133,7 @@ def is_found(bug: Patch | str, seed: int) -> str:
     return ""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first", cases(range(0, 4 * WALKS, WALKS), fast=1))
 def test_random_walks_find_no_fault(first: int) -> None:
     assert sum(coord_model.run_seed(first + seed)[0] for seed in range(WALKS)) > 50 * WALKS

@@ -5,6 +5,8 @@ import pytest
 from tests.cases import cases
 from tests.sim import lock_order
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("seed", cases(range(8), fast=1))
 def test_waiters_are_served_in_order_and_alone(seed: int) -> None:

@@ -15,6 +15,8 @@ from tests.sim.pipelines import Pipelines
 from tests.sim.workload import Workload
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
 
 def run_lone_clerks(seed: int) -> Counter[str]:
     """Run clerks with one caller each through some faults, and check their history. Returns their counts."""

@@ -13,6 +13,9 @@ from shardkv.shardctrler.client import AdminRefused
 from tests.cases import cases
 from tests.sim.world import World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 COUNTERS = [bytes([first]) + b"/counter" for first in (0x10, 0x50, 0x90, 0xD0)]
 FLAGS = [bytes([first]) + b"/flag" for first in (0x30, 0xB0)]  # These are created and deleted in turn.
 

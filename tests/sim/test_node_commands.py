@@ -16,6 +16,8 @@ from tests.sim.lost_groups import give_up
 from tests.sim.node_world import with_nodes
 from tests.sim.test_nodes import refusal
 
+pytestmark = pytest.mark.costly
+
 
 async def start_once_on_the_mount_point(world, node):
     """Leave an identity without replicas at the node's address. Returns the real id and that one."""

@@ -3,9 +3,13 @@
 import asyncio
 from unittest import mock
 
+import pytest
+
 from shardkv.node.agent import NodeAgent, read_node_file
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.sim.node_world import with_nodes
+
+pytestmark = pytest.mark.costly
 
 
 @with_nodes()

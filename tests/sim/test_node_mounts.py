@@ -52,6 +52,7 @@ def test_one_exposed_node_needs_a_decision_and_a_host_with_a_majority_cannot_sto
         loop.run(main(), 1000.0)
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_renewal_of_the_secret_includes_a_dead_node_and_names_its_decommission(world):
     spare = world.add_node()

@@ -4,6 +4,8 @@ import asyncio
 from dataclasses import replace
 from unittest import mock
 
+import pytest
+
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.identity import Identity
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -28,6 +30,7 @@ async def test_a_node_keeps_a_directory_of_another_incarnation_under_the_name_th
     assert node.directories.get(own.replica) is other and IDENTITY in other.names
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_the_executor_polls_the_groups_only_after_it_has_applied_all_committed_changes(world):
     """A report from before a change would make that change's new voter look as if it had been removed."""

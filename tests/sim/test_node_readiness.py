@@ -17,6 +17,8 @@ from tests.sim.node_soak import run_seed
 from tests.sim.node_world import NodeWorld, with_nodes
 from tests.sim.processes import CONTROLLER
 
+pytestmark = pytest.mark.costly
+
 
 async def reasons(world, nodes=None):
     return list(await asyncio.gather(*map(world.why_unready, nodes or world.nodes)))

@@ -35,6 +35,9 @@ from tests.sim.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import CLUSTER, in_world
 
+pytestmark = pytest.mark.costly
+
+
 State = pb.Assignment
 
 

@@ -7,6 +7,8 @@ import pytest
 from tests.cases import cases
 from tests.sim import snapshotting
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_snapshots_are_strictly_serializable_amid_faults(seed: int) -> None:

@@ -65,6 +65,7 @@ def random_history(rng: Random) -> list[Call]:
     return calls
 
 
+@pytest.mark.costly
 def test_the_checker_agrees_with_brute_force() -> None:
     rng, good = Random(1), 0
     for _ in range(HISTORIES):
@@ -140,6 +141,7 @@ def test_possible_histories_pass() -> None:
     assert check_appends(history, {b"a": b"1;3;", b"b": b"2;3;"}) == 3
 
 
+@pytest.mark.costly
 @in_world((1, 2), seed=5, shards=4)
 async def test_single_calls_and_scans_are_strictly_serializable(world: World) -> None:
     """Each page of a scan counts as an atomic read of many keys. Meanwhile shards migrate and replicas

@@ -27,18 +27,21 @@ def _silence() -> Iterator[None]:
         yield
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("steps", cases([soak.STEPS // 3, soak.STEPS], fast=1))
 def test_whole_clusters_with_every_fault(steps: int) -> None:
     """The last test of this file runs another seed, and `make sim-soak` many more."""
     loop.run(soak.scenario(0, steps), limit=soak.LIMIT_SECONDS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first", cases(range(0, 50, 5), fast=1))
 def test_groups_without_shards_survive_all_faults(first: int) -> None:
     for seed in range(first, first + 5):
         raft_soak.run_seed(seed)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first", cases(range(0, 100, 5), fast=1))
 def test_random_walks_over_bare_cores(first: int) -> None:
     for seed in range(first, first + 5):

@@ -30,6 +30,9 @@ from tests.sim.node_machine import older_release
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
 
+pytestmark = pytest.mark.costly
+
+
 with_tables = in_world(controllers=1, shards=1, migration=SMALL_TABLES)
 
 

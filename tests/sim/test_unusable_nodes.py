@@ -19,6 +19,9 @@ from tests.cluster.sharded_data import all_there, fill
 from tests.sim.node_world import OPTIONS, REPLACE_AFTER, with_nodes
 from tests.sim.processes import CONTROLLER
 
+pytestmark = pytest.mark.costly
+
+
 State = pb.Assignment
 START = OPTIONS.start_seconds
 

@@ -33,6 +33,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.costly
 def test_the_rules_of_versions_hold_through_an_upgrade_and_a_disaster() -> None:
     assert CHECKS | {"levels raised"} <= set(+version_soak.run_seed(1))
 

@@ -265,6 +265,7 @@ def running_0_3(old: set[str]) -> Any:
     return mock.patch.object(GroupServer, "status", reported)
 
 
+@pytest.mark.costly
 def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_raises_its_level() -> None:
     old = {"g1-3:1"}
 
@@ -318,6 +319,7 @@ def test_keys_expire_on_time(seed: int) -> None:
     assert loop.run(lateness.scenario(seed))
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_ticks_are_rare_while_deadlines_are_far_and_bounded_while_they_are_near(world: World) -> None:
     clerk, machine = world.clerk(), (await world.leader(1)).group.machine
@@ -353,6 +355,7 @@ async def test_writes_that_pile_up_behind_a_hung_disk_do_not_advance_the_time(wo
     assert (await clerk.ttl("a") or 0) > 2
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_change_of_leader_expires_no_key_early(world: World) -> None:
     clerk = world.clerk()

@@ -95,6 +95,7 @@ def test_a_source_closes_only_when_the_remaining_changes_are_also_small() -> Non
     assert 0 < sum(map(len, rest)) <= 4 * options.chunk_bytes
 
 
+@pytest.mark.costly
 @levels
 def test_a_hot_key_is_in_the_journal_once(level: int) -> None:
     """Otherwise the target would have to read, and the source to delete, one item for every write."""
@@ -438,6 +439,7 @@ events = st.lists(
 )
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(400), deadline=None)
 @given(
     st.integers(0, 12),

@@ -189,6 +189,7 @@ def test_a_new_owner_issues_tokens_above_those_of_the_previous_one(is_lost: bool
     assert group.hold(b"a") > last
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1, shards=2)
 async def test_tokens_grow_and_holders_keep_their_locks_while_the_shard_migrates(world: World) -> None:
     clerk, shard = world.clerk(), (await world.config()).lookup(b"a")
@@ -215,6 +216,7 @@ async def test_tokens_grow_although_a_recovery_has_lost_some(world: World) -> No
         assert lock.fence > first + 3_600_000_000
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_full_disks_take_no_lock_away(world: World) -> None:
     clerk = world.clerk()

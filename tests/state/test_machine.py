@@ -55,6 +55,7 @@ def test_replicas_agree_however_entries_are_batched() -> None:
     assert all(state == states[0] for state in states)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_migrating_out", [False, True])
 def test_transactions_do_the_same_however_they_share_frames(is_migrating_out: bool) -> None:
     """The transactions of a frame share reads of the engine, and each builds on the earlier ones."""

@@ -19,6 +19,7 @@ from tests.sim import chains
 ONE, TWO = Group(1, ("a:1",), 1), Group(2, ("b:1",), 1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("groups", "seeds"), cases([(2, 100), (3, 200)], fast=1))
 def test_one_group_serves_the_newest_data_whichever_migrations_are_rolled_back(groups: int, seeds: int) -> None:
     totals = sum((chains.walk(seed, groups) for seed in range(seeds)), Counter[str]())

@@ -31,6 +31,9 @@ from tests.sim.disk import SimDisk
 from tests.state.histories import SEEDS, Operation, digest, history
 from tests.state.one_machine import CREATED, entry, learn, member
 
+pytestmark = pytest.mark.costly
+
+
 # Each history reaches one of these limits, which are normally far higher.
 BOUNDS = {"MAX_SEQ_WINDOW": 12, "MAX_SHARD_BYTES": 9000, "MAX_PARTICIPANT_BYTES": 1300}
 # What `python -m tests.state.histories` prints with the code of commit 5ca526b.

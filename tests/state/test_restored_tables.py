@@ -40,6 +40,7 @@ def state_of(machine):
     return dict(machine.engine.scan(b"b", b"\xff"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("as_pairs", "min_ahead"),
     [((), 4), ((5, 8), 2), ((6, 9), 2), ((5, 6, 8, 9), 0)],
@@ -138,6 +139,7 @@ def accept_tables(world):
     return ingested
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_tables")
 def test_tables_that_overtake_each_other_replace_an_interrupted_restore_and_keep_ttls():
     @in_world(groups=(1,), controllers=1, replicas=1, shards=1)

@@ -68,6 +68,7 @@ def test_writes_with_the_same_number_are_applied_once() -> None:
     assert group.value(b"1") == b"0", "the first write was applied"
 
 
+@pytest.mark.costly
 def test_write_numbers_in_descending_order_delay_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """Inserting a number must not scan all others. Otherwise the frame would block a replica for seconds."""
     looks = 0
@@ -121,6 +122,7 @@ def test_a_clerk_with_one_blocked_write_continues_once_that_succeeds(
     run(main())
 
 
+@pytest.mark.costly
 def test_a_frame_has_a_limit_of_sections_and_a_clerk_of_many_shards_respects_it() -> None:
     """Each section may need another session entry to be read. 1,000 of them would block a replica for 110
     ms.

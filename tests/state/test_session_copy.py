@@ -114,6 +114,7 @@ def random_history(rng: Random) -> list[bytes]:
     return history
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(60), fast=4))
 def test_each_write_is_applied_once_on_all_replicas_at_any_stage_of_the_session_copy(seed: int) -> None:
     rng = Random(seed)
@@ -260,6 +261,7 @@ def test_the_new_half_sees_what_the_same_batch_has_changed_at_the_old_one(is_kno
     assert states[0] == states[1]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1)
 async def test_the_next_leader_continues_a_session_copy(world: World) -> None:
     clerks = [world.clerk() for _ in range(30)]

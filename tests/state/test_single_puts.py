@@ -18,6 +18,9 @@ from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.sim.disk import SimDisk
 from tests.state.one_machine import ONE, TWO, entry, learn, member
 
+pytestmark = pytest.mark.costly
+
+
 TWO_SHARDS = Change(1, moves=(Move(1, b"", b"m", None, ONE), Move(2, b"m", b"", None, ONE)))
 ONE_LEAVES = Change(2, moves=(Move(2, b"m", b"", ONE, TWO),))
 

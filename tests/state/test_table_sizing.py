@@ -60,6 +60,7 @@ PAGE_BYTES = 10_000
 SPEEDS = pytest.mark.parametrize(("pages_per_commit", "largest"), [(1.2, 1), (100, MAX_PAGES)])
 
 
+@pytest.mark.costly
 @SPEEDS
 def test_a_move_sizes_its_tables_by_the_links_within_the_target(monkeypatch, pages_per_commit, largest):
     finish, sizes = SimTableWriter.finish, []
@@ -82,6 +83,7 @@ def test_a_move_sizes_its_tables_by_the_links_within_the_target(monkeypatch, pag
     assert sizes[0] == 1 and max(sizes) == largest
 
 
+@pytest.mark.costly
 @SPEEDS
 def test_a_restore_sizes_its_tables_by_the_links_within_the_group(monkeypatch, pages_per_commit, largest):
     monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_bytes", PAGE_BYTES)

@@ -117,6 +117,7 @@ def histories(draw: st.DrawFn) -> list[tuple[int, bytes]]:
     return history
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(150), deadline=None)
 @given(histories(), st.lists(st.integers(1, 6), min_size=1, max_size=8))
 def test_any_partition_of_a_log_into_batches_gives_the_same_bytes_and_replies(
@@ -274,6 +275,7 @@ def test_no_session_is_lost_when_the_time_jumps() -> None:
     assert scenario.value == b"x"
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(300), deadline=None)
 @given(st.data())
 def test_no_write_is_applied_twice_with_any_clocks_and_delays(data: st.DataObject) -> None:
@@ -315,6 +317,7 @@ def batch(request: pytest.FixtureRequest, tmp_path) -> Iterator[WriteBatch]:  # 
     engine.close()
 
 
+@pytest.mark.costly
 def test_all_expired_session_entries_are_deleted_in_small_steps(
     batch: WriteBatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -439,6 +442,7 @@ def test_a_retry_at_the_next_owner_is_too_old_by_the_sources_time() -> None:
     assert scenario.value is None
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, session_ttl_ms=4000)
 async def test_a_clerk_partitioned_until_its_session_expired_applies_nothing_twice(world: World) -> None:
     """The clerk's write was applied, but the reply was lost. When the clerk is back, the write keeps its first

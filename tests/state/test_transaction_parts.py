@@ -267,6 +267,7 @@ def test_a_clerk_decides_by_the_participant_statuses_that_it_has(
     assert attempt.decision is decision
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first", cases(range(0, 3 * WALKS, WALKS), fast=1))
 def test_random_walks_find_no_fault(first: int) -> None:
     assert sum(map(tx_walk.run_seed, range(first, first + WALKS))) > 15 * WALKS

@@ -262,6 +262,7 @@ class Walk:
         self.check()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(40), fast=8))
 def test_versions_only_rise_through_moves_splits_merges_mixed_levels_and_disasters(seed: int) -> None:
     walk = Walk(seed)

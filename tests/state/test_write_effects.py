@@ -47,6 +47,9 @@ from tests.state import released_writes
 from tests.state.expiring_group import Group, prepared
 from tests.state.one_machine import value_at
 
+pytestmark = pytest.mark.costly
+
+
 KEYS = [b"a", b"b", b"c"]
 VALUES = [b"", b"1", b"7", b"-12", b"text", b"x" * 15, b"%d" % MAX_COUNTER]
 MAX_VALUE = 24

@@ -219,6 +219,7 @@ def test_opening_a_gap_does_not_rewrite_all_tables_below_a_sparse_one(engine, mo
     assert 20 < len(before & live_tables(database)) < 30
 
 
+@pytest.mark.costly
 def test_dropping_a_shard_does_not_rewrite_the_shards_around_it(engine, monkeypatch) -> None:
     monkeypatch.setattr("shardkv.storage.reclaim.STEP_BYTES", 800_000)
     database = engine._db

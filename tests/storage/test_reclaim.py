@@ -108,6 +108,7 @@ def short_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rocks, "RECLAIM_DELAY_SECONDS", (0.01, 0.02))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("how", ["page", "keys", "among many small keys", "before a restart"])
 def test_a_quiet_engine_frees_deleted_data_by_itself(tmp_path: Path, short_delay: None, how: str) -> None:
     random.seed(1)

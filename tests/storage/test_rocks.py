@@ -55,6 +55,7 @@ def test_an_earlier_fault_is_reported_when_the_callback_is_set(tmp_path: Path) -
     engine.close()
 
 
+@pytest.mark.costly
 def test_corruption_in_any_block_of_a_table_is_found_by_a_scan_or_at_startup(tmp_path: Path) -> None:
     """Filters are excepted, because a scan does not read them."""
     engine = filled(tmp_path / "whole")
@@ -90,6 +91,7 @@ def test_a_missing_or_truncated_table_is_corruption(tmp_path: Path, loss: str) -
     assert str(tmp_path) in raised.value.file
 
 
+@pytest.mark.costly
 def test_a_compaction_that_meets_corruption_notifies_the_owner(tmp_path: Path) -> None:
     engine = reopened_after(tmp_path, lambda table: flip(table, 20_000))
     reported: list[BaseException] = []
@@ -225,6 +227,7 @@ def test_the_scrub_runs_in_rounds_and_stops_at_corruption(tmp_path: Path) -> Non
     engine.close()
 
 
+@pytest.mark.costly
 def test_the_scrub_keeps_to_its_rate_and_is_stopped_by_close(tmp_path: Path) -> None:
     engine = filled(tmp_path)
     engine.start_scrub(100_000)
@@ -237,6 +240,7 @@ def test_the_scrub_keeps_to_its_rate_and_is_stopped_by_close(tmp_path: Path) -> 
     assert time.monotonic() - began < 10
 
 
+@pytest.mark.costly
 def test_the_scrub_meets_compactions_and_an_installed_snapshot_without_a_false_alarm(tmp_path: Path) -> None:
     sender, receiver = filled(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
     reported: list[BaseException] = []

@@ -101,6 +101,7 @@ def test_a_received_database_is_durable_before_current_names_it(power: Power, tm
 # ---- Which check finds which corruption
 
 
+@pytest.mark.costly
 def test_corruption_that_a_compaction_met_is_reported_by_the_next_flush(tmp_path: Path) -> None:
     engine = reopened_after(tmp_path, lambda table: flip(table, 20_000))
     engine.write([(b"d000000", b"d000500")], {}, SnapshotMeta(8, 2))

@@ -51,6 +51,7 @@ def test_cached_empty_ranges_never_hide_a_key(seed):
                 assert after > key
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(6), fast=1))
 def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeypatch):
     """With tiny limits, every read meets runs, cached empty ranges and yields. A dictionary is the
@@ -83,6 +84,7 @@ def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeyp
     engine.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("back", [False, True])
 @pytest.mark.parametrize("name", cases([b"dlog/%08d", b"dlog\0\0%08d"], fast=1))
 def test_a_client_read_skips_many_tombstones_in_short_pieces(tmp_path: Path, monkeypatch, name, back):
@@ -111,6 +113,7 @@ def test_a_client_read_skips_many_tombstones_in_short_pieces(tmp_path: Path, mon
     engine.close()
 
 
+@pytest.mark.costly
 def test_a_size_estimate_skips_many_tombstones_in_short_pieces(tmp_path: Path, monkeypatch):
     """The leader estimates sizes on its event loop, and the first live key lies after all the tombstones."""
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 1 << 30)
@@ -227,6 +230,7 @@ def test_a_table_with_a_long_run_of_tombstones_is_compacted_automatically(tmp_pa
     engine.close()
 
 
+@pytest.mark.costly
 def test_reads_that_have_to_yield_return_the_same_results(monkeypatch):
     """The in-memory engine has no tombstones, so here it simulates a run at any position."""
     rng, pauses = random.Random(5), [0]

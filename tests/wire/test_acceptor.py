@@ -74,6 +74,7 @@ def test_a_user_with_too_many_connections_loses_the_idlest_of_them() -> None:
     run_scenario(work)
 
 
+@pytest.mark.costly
 def test_idle_callers_and_those_that_do_not_log_in_in_time_are_disconnected() -> None:
     async def work(scene: Scene) -> None:
         await scene.open(hello_seconds=0.3, idle_seconds=0.3)
@@ -106,6 +107,7 @@ def test_a_caller_that_logs_in_before_a_replica_has_loaded_its_users_stays(
     run_scenario(work)
 
 
+@pytest.mark.costly
 def test_connections_that_time_out_together_are_not_closed_in_one_loop_iteration() -> None:
     """Closing 5,000 connections at once would stall the replica for 60 ms."""
 
@@ -153,6 +155,7 @@ def test_an_unauthenticated_connection_gets_no_memory_and_frames_of_users_are_co
     run_scenario(work)
 
 
+@pytest.mark.costly
 def test_a_listener_without_a_free_descriptor_closes_its_oldest_unauthenticated_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

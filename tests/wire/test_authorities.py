@@ -62,6 +62,7 @@ def name_of_0_3(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("first_is_of_0_3", [True, False])
 def test_two_authorities_and_their_lists_work_side_by_side(
     first_is_of_0_3: bool, name_of_0_3: pytest.MonkeyPatch, tmp_path: Path

@@ -152,6 +152,7 @@ def one_at_a_time(monkeypatch):
     monkeypatch.setattr(candidates, "STAGGER_SECONDS", 60.0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("security", ["token", "secret", "TLS"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_first_call_and_a_blocking_one_reach_the_machine_that_works(fault, security, certificates):
@@ -197,6 +198,7 @@ def test_a_close_right_after_the_tls_handshake_casts_doubt_on_our_certificate(ce
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 def test_a_silent_machine_does_not_hide_why_the_others_fail(certificates):
     client, _, unnamed = certificates
 
@@ -291,6 +293,7 @@ def test_a_wrong_login_is_final_once_a_second_machine_denies_it(login, logins):
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 def test_a_wrong_token_is_reported_although_no_second_machine_replies():
     async def scenario():
         async with name_of("drops packets", "works", login=Login("app", "wrong")) as name:

@@ -152,6 +152,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("damage", DAMAGE)
 @on_a_real_loop
 async def test_damaged_files_are_not_used_and_cause_one_warning(serving, tmp_path, caplog, monkeypatch, damage):
@@ -179,6 +180,7 @@ async def test_a_chain_is_used_once_it_is_complete(serving, tmp_path):
         assert await scene.uses(CHAINED)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("issuer", [ROOT, SECOND], ids=["own issuer", "only the servers' issuer"])
 @pytest.mark.parametrize("flaw", [{"days": -0.01}, {"begins": 0.01}, {"usages": [SERVER]}], ids=str)
 @on_a_real_loop

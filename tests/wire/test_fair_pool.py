@@ -109,6 +109,7 @@ def test_held_bytes_are_bounded_and_a_node_is_disconnected_last() -> None:
     assert held.total == 0
 
 
+@pytest.mark.costly
 def test_a_large_unauthenticated_record_is_skipped_and_the_next_one_is_read() -> None:
     def record(number: int, size: int) -> bytes:
         return RECORD.pack(CALL, number, 7, size) + b"kv.read" + bytes(size)

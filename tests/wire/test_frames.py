@@ -32,6 +32,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.costly
 @given(st.lists(OPERATIONS, min_size=1, max_size=4))
 @settings(max_examples=examples(200), deadline=None)
 def test_frames_and_replies_are_unpacked_as_they_were_packed(

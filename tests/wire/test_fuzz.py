@@ -219,6 +219,7 @@ NO_MEMBERS = [
 ]
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_servers_reply_to_any_bytes(world: World) -> None:
     """A call with any bytes gets a reply with a code. It causes no exception, and the cluster keeps working."""

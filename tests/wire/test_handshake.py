@@ -106,6 +106,7 @@ def cut(data: bytes) -> tuple[int, bytes]:
     return found
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("who", EVERYBODY, ids=lambda who: type(who).__name__)
 @settings(deadline=None, max_examples=examples(150))
 @given(data=st.data())

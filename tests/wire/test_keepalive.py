@@ -448,6 +448,7 @@ def test_an_unanswered_call_keeps_a_stream_on_which_other_calls_get_replies() ->
     on_a_cable(scenario)
 
 
+@pytest.mark.costly
 def test_a_stalled_client_keeps_its_stream_and_gets_its_reply() -> None:
     """Otherwise `backup create` on a busy machine would never finish, since it loses its streams while it waits
     for the CPU.
@@ -488,6 +489,7 @@ def test_a_stalled_client_keeps_its_stream_and_gets_its_reply() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="Linux tells what the other end has acknowledged")
 def test_a_server_does_not_wait_long_for_a_machine_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     """It waits a minute only if the peer's machine still acknowledges. Ten thousand dead connections must go

@@ -89,6 +89,7 @@ def test_a_session_may_acknowledge_all_numbers(kind: int) -> None:
     assert (record.acked_below, record.count) == (LARGEST, 0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", VALUES)
 def test_no_number_in_a_frame_stops_a_group(kind: int) -> None:
     """The test writes the largest number, or one without a sign, at every byte of the frame."""

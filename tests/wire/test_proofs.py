@@ -63,6 +63,7 @@ def test_both_ends_prove_themselves_and_calls_follow(who: Credentials) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("who", EVERYBODY, ids=lambda who: type(who).__name__)
 def test_an_impostor_at_an_address_receives_only_a_hello(who: Credentials) -> None:
     """No login may be sent to an address that a forged message names."""
@@ -350,6 +351,7 @@ def test_a_server_refreshes_its_users_whether_the_user_exists_or_not():
     )
 
 
+@pytest.mark.costly
 def test_a_peer_that_rejects_the_login_is_retried_with_backoff(caplog):
     async def scenario():
         server = await Server().open()
@@ -371,6 +373,7 @@ def test_a_peer_that_rejects_the_login_is_retried_with_backoff(caplog):
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 def test_followers_have_their_streams_before_they_need_votes():
     """Otherwise the handshake takes longer than an election between distant sites may."""
 

@@ -45,6 +45,7 @@ def strong_files(rng: Random) -> Iterator[str]:
         yield "".join(rng.choices(string.ascii_letters + string.digits + string.punctuation, k=length))
 
 
+@pytest.mark.costly
 def test_a_strong_secret_of_0_2_is_accepted_without_a_warning() -> None:
     """0.2 logged in with the first line, whatever it held."""
     rng = Random(1)

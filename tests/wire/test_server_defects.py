@@ -65,6 +65,7 @@ def under(**options):
     return [new_leaf(issuer), issuer]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("chain", "cause"),
     [
@@ -97,6 +98,7 @@ def test_a_certificate_that_others_would_reject_is_not_used(chain, cause, tmp_pa
     assert not process.renew([new_leaf(ROOT)]) and not process.problems()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("chain", "trusted"),
     [
@@ -115,6 +117,7 @@ def test_a_usable_certificate_is_used(chain, trusted, tmp_path):
     assert not process.renew(chain, trusted) and not process.problems()
 
 
+@pytest.mark.costly
 def test_a_certificate_is_used_once_it_is_valid(tmp_path):
     process = Process(tmp_path)
     assert "not valid yet" in process.renew([new_leaf(ROOT, begins=2 * SECOND)])
@@ -147,6 +150,7 @@ def test_the_list_of_an_intermediate_ca_is_accepted(tmp_path):
     assert not process.renew([new_leaf(ISSUING), ISSUING], crl=revocation_list(ISSUING))
 
 
+@pytest.mark.costly
 def test_a_ca_is_replaced_only_in_the_order_of_the_manual(tmp_path):
     old, new = [new_leaf(ROOT)], [new_leaf(OTHER)]
     process = Process(tmp_path, old)
@@ -230,6 +234,7 @@ def test_a_process_starts_with_a_defect_reports_it_and_still_loads_new_cas(tmp_p
     assert not process.renew([new_leaf(ROOT)]) and not process.problems()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("days", "is_reported"), [(29.9, True), (30.1, False)])
 @pytest.mark.parametrize("expiring", ["own", "issuing", "root"])
 @pytest.mark.parametrize("is_in_ca_file", [False, True])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, GET, PUT, READ, WRITE, Limits, MalformedFrame, SectionStatus
 from shardkv.wire.kv.small_frames import (
@@ -44,6 +46,7 @@ def plain_sections(frame: bytes, kind: int) -> list[frames.Section]:
         return []
 
 
+@pytest.mark.costly
 def test_a_write_is_small_exactly_if_it_is_plain_short_and_of_mergeable_kinds() -> None:
     rng, accepted = Random(1), 0
     for _ in range(5000):
