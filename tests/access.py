@@ -2,7 +2,7 @@
 
 from shardkv import Login, PermissionDenied, ShardClerk
 from shardkv.testing import ThrowawayCluster
-from tests.cluster.real_processes import eventually
+from tests.waiting import until
 
 
 def until_enforced(cluster: ThrowawayCluster, login: Login) -> None:
@@ -16,4 +16,4 @@ def until_enforced(cluster: ThrowawayCluster, login: Login) -> None:
         return False
 
     with ShardClerk(cluster.controllers, login=login) as clerk:
-        eventually(is_denied)
+        until(is_denied, seconds=20)

@@ -9,8 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from importlib.util import find_spec
@@ -23,6 +22,7 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
 from tests.check.sources import ROOT
 from tests.redis_proxy import redis_proxy, wait_until_listening
+from tests.waiting import until
 
 EXAMPLES = ROOT / "examples"
 SERVICE = EXAMPLES / "fastapi_service.py"
@@ -88,11 +88,6 @@ def next_line(process: subprocess.Popen[str], start: str) -> str:
     return next(line for line in process.stdout if line.startswith(start))
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    while not condition():
-        time.sleep(0.02)
-
-
 def test_the_readme_lists_every_example() -> None:
     listed = re.findall(r"^\| \[(.+?)\]\(\1\)", (EXAMPLES / "README.md").read_text(), re.MULTILINE)
     found = [*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/*.js")]
@@ -115,7 +110,7 @@ def test_the_pool_takes_over_a_job_that_another_worker_has_left(shardkv_clerk: S
     held = queue.take()
     with running("job_queue.py", "work") as pool:
         try:
-            wait_until(lambda: shardkv_clerk.count(prefix="result/") == 2)
+            until(lambda: shardkv_clerk.count(prefix="result/") == 2, seconds=120)
             assert pool.poll() is None and held[0].held
         finally:
             queue.close()
@@ -151,7 +146,7 @@ def test_a_candidate_takes_over_from_a_killed_leader(shardkv_clerk: ShardClerk) 
             assert shardkv_clerk.holder("scheduler/leader").text == "ada"
             ada.kill()
             assert first < second < fence(bob, "bob")
-            wait_until(lambda: shardkv_clerk.get("scheduler/last-run", b"").startswith(b"bob"))
+            until(lambda: shardkv_clerk.get("scheduler/last-run", b"").startswith(b"bob"), seconds=120)
 
 
 @pytest.mark.processes

@@ -23,8 +23,8 @@ from google.protobuf import json_format, message_factory
 
 from shardkv import ClerkClosed, ShardClerk, shardkv_pb2, shardkv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
-from tests.node.test_loopback import until
 from tests.redis_proxy import redis_proxy
+from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -9,7 +9,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from textwrap import dedent
 
 import psutil
@@ -18,6 +17,7 @@ import pytest
 from scripts.mutate import mutants, probes, startup, workspace
 from scripts.mutate.coverage import Coverage, FileCoverage, Record
 from tests.check.sources import ROOT
+from tests.waiting import until
 
 
 def changes(body, function="f"):
@@ -232,13 +232,6 @@ def processes_in(project):
     return [each for each in found if str(project) in f"{each.info}" and each.pid != os.getpid()]
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + 100
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_a_run_reports_the_survivors_and_the_unreached_lines_of_a_change(project):
@@ -254,7 +247,7 @@ def test_a_run_reports_the_survivors_and_the_unreached_lines_of_a_change(project
     ]
     assert "reaches them: 5 of 8 mutants (62.5 %)" in done.stdout and "Not reached: 1 of 9" in done.stdout
     assert (project / "raft/sample.py").read_text() == OLD_SOURCE + NEW_SOURCE
-    wait_until(lambda: not processes_in(project))
+    until(lambda: not processes_in(project), seconds=100)
 
     listed = mutate("--tests-for", "raft/sample.py")
     assert listed.stdout.split() == ["4", "in", "tests/test_sample.py"] and "Measuring" not in listed.stderr
@@ -270,7 +263,7 @@ def test_a_terminated_run_leaves_nothing_running(project):
         next(line for line in tool.stdout if "a >= limit" in line)  # The endless loop comes next.
         tool.send_signal(signal.SIGTERM)
         assert tool.wait(60) == 1
-    wait_until(lambda: not processes_in(project))
+    until(lambda: not processes_in(project), seconds=100)
 
 
 @pytest.mark.processes

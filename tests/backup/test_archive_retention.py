@@ -22,10 +22,10 @@ from tests.backup.in_memory import InMemory
 from tests.backup.restoring import restore
 from tests.cases import cases
 from tests.cluster.sharded_data import rows
-from tests.server.migrations import wait_for
 from tests.sim.loop import world_time
 from tests.sim.table_moves import SHARD, owner
 from tests.sim.world import FREE_BYTES, START_MS, in_world
+from tests.waiting import eventually
 
 COMPACT_BYTES = 2000
 # The shard is three times as large as a reader's bound, if the state's size does not raise that.
@@ -168,7 +168,7 @@ def test_the_archive_survives_the_loss_of_the_leader_during_a_move(tmp_path):
         target = await fill(world)
         async with archive.running(world):
             leader, moving = await world.leader(target), asyncio.create_task(move(world, target))
-            await wait_for(lambda: leader.raft.backlog.has_lagging_reader)
+            await eventually(lambda: leader.raft.backlog.has_lagging_reader)
             await world.restart(leader)
             await moving
             await archive.catch_up()
@@ -187,7 +187,7 @@ def test_a_nearly_full_disk_slows_a_move_and_keeps_the_archive(tmp_path):
         process.disk_bytes = FREE_BYTES[Space.LOW] + 150_000
         async with archive.running(world):
             moving = asyncio.create_task(move(world, target))
-            await wait_for(lambda: process.raft.backlog.has_lagging_reader)
+            await eventually(lambda: process.raft.backlog.has_lagging_reader)
             assert process.raft.backlog.size_bytes < 50_000
             await moving
             await archive.catch_up()
@@ -221,7 +221,7 @@ async def test_a_move_that_waits_for_the_archiver_can_be_undone(world):
     async with Archive().running(world) as archive:
         archive.store.put_seconds = 1000.0
         await world.move(SHARD, target)
-        await wait_for(lambda: process.raft.backlog.has_lagging_reader)
+        await eventually(lambda: process.raft.backlog.has_lagging_reader)
         await world.move(SHARD, 3 - target)
         await world.settle(5.0)
 

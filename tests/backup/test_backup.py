@@ -10,7 +10,7 @@ import signal
 import subprocess
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from shardkv.client import BeingRestored
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from tests.backup.object_servers import CREDENTIALS, object_server
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -242,7 +243,7 @@ def test_a_killed_upload_is_resumed(source: LiveCluster, place: tuple[str, list[
     command = [*SHARDKV, "backup", "create", url, "--rate", "2", *options]
     upload = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     store = open_in_background(url, options)
-    wait_until(lambda: count(store, "chunks/") >= 3)
+    until(lambda: count(store, "chunks/") >= 3)
     assert upload.poll() is None, "the upload is throttled, so it cannot have finished yet"
     upload.send_signal(signal.SIGKILL)
     upload.wait()
@@ -267,13 +268,6 @@ def count(store: Any, prefix: str) -> int:
         return len([item async for item in store.list(prefix)])
 
     return asyncio.run(run())
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition was not met in time"
-        time.sleep(0.02)
 
 
 def corruptions(file: Path) -> Iterator[None]:
@@ -357,7 +351,7 @@ def kill_restore(cluster: LiveCluster, url: str) -> None:
     environment = os.environ | cluster.environment
     command = [*SHARDKV, "restore", url, "--rate", "1", "--scratch", str(cluster.directory)]
     cut = subprocess.Popen(command, env=environment, cwd="/")
-    wait_until(lambda: is_rejected(cluster))
+    until(lambda: is_rejected(cluster))
     assert cut.poll() is None, "the restore is throttled, so it cannot have finished yet"
     cut.send_signal(signal.SIGKILL)
     cut.wait()

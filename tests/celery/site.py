@@ -7,26 +7,17 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from shardkv import QueueStats
 from tests.celery.application import make_app, runs
 from tests.check.sources import ROOT
+from tests.waiting import until
 
 CELERY = [sys.executable, "-m", "celery", "-A", "tests.celery.worker_app"]
 CLAIM_TTL = 4
 WAIT = 60  # No test waits this long unless it fails.
-
-
-def until(condition: Callable[[], object], seconds: float = WAIT):
-    deadline = time.monotonic() + seconds
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "the condition did not come true"
-        time.sleep(0.01)
-    return value
 
 
 class Process:

@@ -15,7 +15,8 @@ from shardkv.celery import TooLarge, inbox
 from shardkv.celery.broadcasts import SeenKeys
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import Receiver, keys, stats
-from tests.celery.site import WAIT, until
+from tests.celery.site import WAIT
+from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 

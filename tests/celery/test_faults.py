@@ -15,7 +15,8 @@ from celery import chord
 from bench.live import SHARDKV, LiveCluster
 from shardkv import PermissionDenied
 from tests.celery.application import make_app
-from tests.celery.site import WAIT, Site, until
+from tests.celery.site import WAIT, Site
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -21,7 +21,8 @@ from shardkv.celery.options import TUNING
 from shardkv.celery.prefetch import Prefetch
 from shardkv.celery.routes import Routes
 from tests.celery.helpers import Receiver, inside_task, keys, stats
-from tests.celery.site import WAIT, until
+from tests.celery.site import WAIT
+from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -18,7 +18,8 @@ from shardkv.celery.burials import Burials
 from shardkv.celery.worker import WorkerStep
 from tests.celery.application import runs
 from tests.celery.helpers import Receiver, keys, stats
-from tests.celery.site import WAIT, until
+from tests.celery.site import WAIT
+from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -11,7 +11,8 @@ from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 
 from shardkv.celery import TaskBuried, TooLarge
 from shardkv.testing import ThrowawayCluster
-from tests.celery.site import CLAIM_TTL, WAIT, Site, until
+from tests.celery.site import CLAIM_TTL, WAIT, Site
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -18,7 +18,8 @@ from shardkv.wire.security.renewal_advice import certificate_advice
 from shardkv.wire.security.tls import Tls, TlsFiles
 from tests.check.shell_blocks import shell_blocks
 from tests.cli.commands import forget
-from tests.node.test_loopback import assert_fails, run, until
+from tests.node.test_loopback import assert_fails, run
+from tests.waiting import until
 
 NEW_CA = (
     "openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 999 "

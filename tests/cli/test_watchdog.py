@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 
 import psutil
@@ -14,6 +13,7 @@ import pytest
 
 from shardkv.process.local_cluster import Cluster
 from shardkv.process.watchdog import Watchdog
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -51,13 +51,6 @@ sys.stdin.read()
 """
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def is_running(pid):
     with suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
@@ -85,15 +78,15 @@ def test_all_servers_and_the_directory_go_when_the_test_is_killed(tmp_path):
         pids = [int(pid) for pid in test.stdout.readline().split()]
         assert len(pids) == 5 and all(map(is_running, pids))
         test.send_signal(signal.SIGKILL)  # Its forked child lives on until standard input is closed.
-        wait_until(lambda: not any(map(is_running, pids)) and not os.listdir(tmp_path / "tmp"))
-    wait_until(lambda: not processes_that_name(tmp_path))
+        until(lambda: not any(map(is_running, pids)) and not os.listdir(tmp_path / "tmp"))
+    until(lambda: not processes_that_name(tmp_path))
 
 
 def test_a_cluster_that_is_starting_ends_too_and_a_chosen_directory_stays(tmp_path):
     with started(STARTING_TEST, tmp_path) as test:
-        wait_until((tmp_path / "data" / "cluster.json").exists)
+        until((tmp_path / "data" / "cluster.json").exists)
         test.terminate()
-    wait_until(lambda: not processes_that_name(tmp_path))
+    until(lambda: not processes_that_name(tmp_path))
     assert (tmp_path / "data" / "cluster.json").exists()
 
 
@@ -102,7 +95,7 @@ def test_a_script_can_leave_a_cluster_running(tmp_path):
         pass  # The end of its standard input makes the script exit normally.
     cluster = Cluster.load(tmp_path / "data")
     try:
-        wait_until(lambda: not any("watchdog" in str(each.info) for each in processes_that_name(tmp_path)))
+        until(lambda: not any("watchdog" in str(each.info) for each in processes_that_name(tmp_path)))
         assert [process.running for process in cluster.processes] == [True, True]
     finally:
         cluster.stop_all()
@@ -115,5 +108,5 @@ def test_a_closed_watchdog_exits_and_spares_other_programs(tmp_path):
     with subprocess.Popen(command, stdin=subprocess.PIPE) as other:
         watchdog.close()
     assert other.returncode == 0
-    wait_until(lambda: not processes_that_name(tmp_path))
+    until(lambda: not processes_that_name(tmp_path))
     assert tmp_path.exists()

@@ -10,7 +10,6 @@ if __name__ == "__main__":
 
 import gc
 import sys
-import time
 import warnings
 from contextlib import contextmanager
 
@@ -18,6 +17,7 @@ from shardkv.client import ShardClerk
 from shardkv.client.waiting import Wakeup
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from tests.client import interrupted_calls
+from tests.waiting import until
 
 calls = interrupted_calls.blocking()
 EVERY_WAIT, EVERY_LINE, EVERY_STACK = "every wait", "every line", "every stack"
@@ -89,13 +89,6 @@ class Interrupter:
         return on_line
 
 
-def until(condition, message):
-    deadline = time.monotonic() + 15
-    while not condition():
-        assert time.monotonic() < deadline, message
-        time.sleep(0.0005)
-
-
 def holds_nothing(clerk):
     """Whether the clerk renews no lease, claim or snapshot, and has no turn."""
     core = clerk._core
@@ -127,7 +120,12 @@ def interrupt_everywhere(clerk, other, name, make_error, places):
             interrupter.caught = None
             if not holds_nothing(clerk):
                 gc.collect()
-        until(lambda: holds_nothing(clerk), f"{name} has left a lock, turn or snapshot")
+        until(
+            lambda: holds_nothing(clerk),
+            seconds=15,
+            poll_seconds=0.0005,
+            describe=lambda: f"{name} has left a lock, turn or snapshot",
+        )
 
 
 @contextmanager

@@ -38,6 +38,7 @@ from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.security.auth import NodeName
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -70,16 +71,9 @@ def is_direct(clerk: ShardClerk, call: Callable[[], object]) -> bool:
     return path_of(clerk).completed.total() > before
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 15
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.0005)
-
-
 def go_direct(clerk: ShardClerk) -> None:
-    until(lambda: is_direct(clerk, lambda: clerk.put("key/warm", "")))
-    until(lambda: is_direct(clerk, lambda: clerk.get("key/warm")))
+    until(lambda: is_direct(clerk, lambda: clerk.put("key/warm", "")), seconds=15, poll_seconds=0.0005)
+    until(lambda: is_direct(clerk, lambda: clerk.get("key/warm")), seconds=15, poll_seconds=0.0005)
 
 
 @contextmanager
@@ -134,7 +128,7 @@ def test_threads_share_frames(cluster: ThrowawayCluster) -> None:
         go_direct(clerk)
         with suspended(replica_of(cluster)):
             calls = [threads.submit(clerk.put, f"key/{number}", "") for number in range(16)]
-            until(lambda: len(clerk._core.outstanding) == 16)
+            until(lambda: len(clerk._core.outstanding) == 16, seconds=15, poll_seconds=0.0005)
             assert len(path_of(clerk).attempts) <= 1
         assert [call.result() for call in calls] == [None] * 16
         assert not is_direct(clerk, lambda: clerk.put("key", ""))
@@ -154,7 +148,7 @@ def test_the_write_of_another_thread_waits_for_the_direct_one(clerk: ShardClerk)
         sending.wait()
         second = threads.submit(clerk.append, "key", "second;")
         try:
-            until(lambda: len(clerk._core.outstanding) == 2)
+            until(lambda: len(clerk._core.outstanding) == 2, seconds=15, poll_seconds=0.0005)
             clerk.put("other key", "is not held up")
             assert clerk.get("key") is None
         finally:
@@ -201,7 +195,7 @@ def test_closing_the_clerk_ends_a_direct_call(cluster: ThrowawayCluster, clerk: 
     stream._wait = wait_for_reply = mock.Mock(wraps=stream._wait)
     with ThreadPoolExecutor(1) as thread, suspended(replica_of(cluster)):
         call = thread.submit(clerk.put, "key", "")
-        until(lambda: wait_for_reply.called)
+        until(lambda: wait_for_reply.called, seconds=15, poll_seconds=0.0005)
         clerk.close()
         assert isinstance(call.exception(), OutcomeUnknown)
     assert not path_of(clerk).streams
@@ -215,7 +209,7 @@ def test_an_idle_clerk_closes_its_second_connection(
     monkeypatch.setattr(driver, "DIRECT_OPTIONS", DirectOptions(route_seconds=0.2, redial_seconds=0))
     with cluster.clerk() as clerk:
         go_direct(clerk)
-        until(lambda: not path_of(clerk).streams)
+        until(lambda: not path_of(clerk).streams, seconds=15, poll_seconds=0.0005)
         go_direct(clerk)
 
 
@@ -282,7 +276,7 @@ def test_a_write_is_applied_at_most_once_and_in_order_wherever_a_signal_hits(
         handler, allowed = lambda: clerk.append("key", "own;"), {b"own;first;next;", b"first;own;next;"}
     seen = set()
     for number in count():
-        until(lambda: is_direct(clerk, lambda: clerk.delete("key")))
+        until(lambda: is_direct(clerk, lambda: clerk.delete("key")), seconds=15, poll_seconds=0.0005)
         with suppress(KeyboardInterrupt):
             if not at_instruction(number, handler, lambda: clerk.append("key", "first;")):
                 break
@@ -294,7 +288,7 @@ def test_a_write_is_applied_at_most_once_and_in_order_wherever_a_signal_hits(
 def test_two_signals_in_a_row_do_not_delay_the_write_of_another_thread(
     clerk: ShardClerk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    until(lambda: is_direct(clerk, lambda: clerk.delete("key")))
+    until(lambda: is_direct(clerk, lambda: clerk.delete("key")), seconds=15, poll_seconds=0.0005)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(path_of(clerk), "transfer_to_core", lambda *_: interrupt())
         patch.setattr(path_of(clerk), "finish", lambda *_: interrupt())
@@ -383,7 +377,11 @@ def test_the_direct_path_uses_tls_and_the_login(secure: tuple[ThrowawayCluster, 
         clerk.put("key/large", large)
         go_direct(clerk)
         values: list[bytes | None] = []
-        until(lambda: is_direct(clerk, lambda: values.append(clerk.get("key/large"))))
+        until(
+            lambda: is_direct(clerk, lambda: values.append(clerk.get("key/large"))),
+            seconds=15,
+            poll_seconds=0.0005,
+        )
         assert set(values) == {large}
         with pytest.raises(PermissionDenied) as raised:
             clerk.put("other", "")
@@ -402,8 +400,12 @@ def test_a_user_with_a_quota_of_connections_keeps_to_one(
         assert dialer is not None
         cluster.run("admin", "quota", "set", "--for-user", "app", "--connections", "1")
         try:
-            until(lambda: not dialer.may_open_blocking(address))
-            until(lambda: not is_direct(clerk, lambda: clerk.get("key")) and not path_of(clerk).streams)
+            until(lambda: not dialer.may_open_blocking(address), seconds=15, poll_seconds=0.0005)
+            until(
+                lambda: not is_direct(clerk, lambda: clerk.get("key")) and not path_of(clerk).streams,
+                seconds=15,
+                poll_seconds=0.0005,
+            )
             if server == "announces the quota":
                 assert not any(is_direct(clerk, lambda: clerk.get("key")) for _ in range(50))
                 assert not path_of(clerk).streams

@@ -31,12 +31,12 @@ from tests.client.interrupter import (
     TimeLimit,
     holds_nothing,
     interrupt_everywhere,
-    until,
     unused_objects_allowed,
 )
 from tests.client.one_group import DONE, MUTE, OneGroup
 from tests.client.test_timeouts import CALLS
 from tests.sim.world import in_world
+from tests.waiting import until
 
 ERRORS = TimeLimit, TimeoutError, KeyboardInterrupt
 
@@ -83,7 +83,12 @@ def test_a_function_does_not_run_again_after_a_signal_during_its_commit(group, e
         group.fate = lambda frame: DONE
         group.gate.clear()  # The caller gets no reply before it has handled the signal.
         group.arrive(frame)
-        until(lambda: clerk._core.outstanding and not clerk._waking, "the caller does not wait")
+        until(
+            lambda: clerk._core.outstanding and not clerk._waking,
+            seconds=15,
+            poll_seconds=0.0005,
+            describe=lambda: "the caller does not wait",
+        )
         signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
         return MUTE
 
@@ -144,7 +149,12 @@ def test_interrupted_snapshots_do_not_use_up_the_limit_of_open_ones(cluster):
             while (error := interrupter.run(take, TimeLimit)) is not None:
                 error.__traceback__ = interrupter.caught = None
                 clerk.get(LOW)
-                until(lambda: not clerk._core.snapshots._owned, "a snapshot has stayed open")
+                until(
+                    lambda: not clerk._core.snapshots._owned,
+                    seconds=15,
+                    poll_seconds=0.0005,
+                    describe=lambda: "a snapshot has stayed open",
+                )
     finally:
         gc.enable()
 
@@ -157,7 +167,12 @@ def test_a_clerk_whose_closing_was_interrupted_can_be_closed(group):
             clerk.lock(LOCK).acquire()
             error = interrupter.run(clerk.close, TimeLimit)
             clerk.close()
-            until(lambda: other.holder(LOCK) is None, "the lock was not released")
+            until(
+                lambda: other.holder(LOCK) is None,
+                seconds=15,
+                poll_seconds=0.0005,
+                describe=lambda: "the lock was not released",
+            )
             if error is None:
                 break
 

@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import ANY_VERSION, JSON, ClerkClosed, Mirror, ShardClerk
 from shardkv.testing import ThrowawayCluster
-from tests.client.test_watches_in_programs import wait_for
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -42,7 +42,7 @@ def test_a_condition_that_blocks_delays_no_update(shardkv_clerk: ShardClerk) -> 
     def condition() -> bool:
         assert threading.current_thread() is threading.main_thread()
         shardkv_clerk.put("a/1", "v")
-        wait_for(lambda: "a/1" in mirror)
+        until(lambda: "a/1" in mirror, seconds=15)
         return mirror.put_if("a/2", "v", 0)
 
     with shardkv_clerk.mirror("a/") as mirror:
@@ -53,7 +53,7 @@ def test_a_condition_that_blocks_delays_no_update(shardkv_clerk: ShardClerk) -> 
 def test_another_thread_can_close_a_mirror(shardkv_clerk: ShardClerk) -> None:
     with ThreadPoolExecutor() as pool, shardkv_clerk.mirror("a/") as mirror:
         waiting = pool.submit(mirror.wait, bool)
-        wait_for(lambda: bool(mirror._feed._waiters))
+        until(lambda: bool(mirror._feed._waiters), seconds=15)
     assert isinstance(waiting.exception(15), ClerkClosed)
 
 
@@ -78,8 +78,8 @@ def test_a_mirror_stays_correct_when_signals_interrupt_its_calls(shardkv_clerk: 
                     mirror.wait(bool)
         finally:
             signal.signal(signal.SIGALRM, before)
-        wait_for(lambda: dict(mirror) == dict(shardkv_clerk.scan(prefix="a/")))
-        wait_for(lambda: not mirror._feed.own_writes.ahead)
+        until(lambda: dict(mirror) == dict(shardkv_clerk.scan(prefix="a/")), seconds=15)
+        until(lambda: not mirror._feed.own_writes.ahead, seconds=15)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -87,7 +87,7 @@ def test_a_forked_child_writes_and_waits(shardkv_clerk: ShardClerk) -> None:
     with shardkv_clerk.mirror("a/") as mirror, ThreadPoolExecutor() as pool:
         version = mirror.put_if("a/1", "parent", 0)
         waiting = pool.submit(mirror.wait, lambda: mirror["a/1"] == b"child", 15)
-        wait_for(lambda: bool(mirror._feed._waiters))
+        until(lambda: bool(mirror._feed._waiters), seconds=15)
         child = os.fork()
         if not child:
             try:

@@ -8,24 +8,17 @@ import os
 import signal
 import sys
 import threading
-import time
 import traceback
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from shardkv import AsyncShardClerk, DeadlineExceeded, Mirror, Reset, ShardClerk, ShardKVError, Stale, Synced
 from shardkv.testing import ThrowawayCluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
-
-
-def wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 15
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_another_thread_can_close_a_watch(shardkv_clerk: ShardClerk) -> None:
@@ -33,14 +26,14 @@ def test_another_thread_can_close_a_watch(shardkv_clerk: ShardClerk) -> None:
     assert isinstance(watch, Generator) and isinstance(watch.send(None), Reset)
     with ThreadPoolExecutor() as pool:
         rest = pool.submit(list, watch)
-        wait_for(lambda: bool(watch._feed._waiters))
+        until(lambda: bool(watch._feed._waiters), seconds=15)
         watch.close()
         assert rest.result(15) == []
 
 
 def test_a_watch_survives_a_timeout_and_ctrl_c(shardkv_clerk: ShardClerk) -> None:
     def interrupt() -> None:
-        wait_for(lambda: bool(watch._feed._waiters))
+        until(lambda: bool(watch._feed._waiters), seconds=15)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
@@ -60,7 +53,7 @@ def test_a_mirror_keeps_its_clerk_alive(shardkv_cluster: ThrowawayCluster, shard
     with shardkv_cluster.clerk().mirror("a/") as mirror:
         gc.collect()
         shardkv_clerk.put("a/1", "v")
-        wait_for(lambda: "a/1" in mirror)
+        until(lambda: "a/1" in mirror, seconds=15)
 
 
 def test_a_copy_of_a_mirror_has_whole_transactions(
@@ -105,7 +98,7 @@ def test_watches_and_mirrors_resume_in_a_forked_child(shardkv_clerk: ShardClerk)
             changes = (event.value for event in watch if not isinstance(event, Synced))
             assert [next(changes), next(changes)] == [b"2", b"3"]
             clerk.put("a/1", "4")
-            wait_for(lambda: mirror["a/1"] == b"4")
+            until(lambda: mirror["a/1"] == b"4", seconds=15)
             os._exit(0)
         except BaseException:
             traceback.print_exc()
@@ -113,7 +106,7 @@ def test_watches_and_mirrors_resume_in_a_forked_child(shardkv_clerk: ShardClerk)
             os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
     assert [next(watch).value for _ in range(3)] == [b"2", b"3", b"4"]
-    wait_for(lambda: mirror["a/1"] == unused["a/1"] == b"4")
+    until(lambda: mirror["a/1"] == unused["a/1"] == b"4", seconds=15)
 
 
 def test_a_mirror_whose_loop_has_stopped_raises(shardkv_cluster: ThrowawayCluster) -> None:
@@ -132,7 +125,7 @@ def test_a_mirror_whose_loop_has_stopped_raises(shardkv_cluster: ThrowawayCluste
 
     with asyncio.Runner() as runner:
         clerk, mirror = runner.run(begin())
-        wait_for(is_stale)
+        until(is_stale, seconds=15)
         assert runner.run(read()) == 0
         runner.run(clerk.close())
 

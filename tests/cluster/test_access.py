@@ -24,8 +24,8 @@ from shardkv.process.secret_file import read_secrets
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.wire.security.secrets import key_id
-from tests.cluster.real_processes import eventually
 from tests.live_files import contents
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -105,7 +105,7 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
 
     with ShardClerk(live.controllers, timeout=10, login=app) as clerk:
         # The change reaches the groups shortly.
-        eventually(lambda: not denied(lambda: clerk.put("app/1", "three")))
+        until(lambda: not denied(lambda: clerk.put("app/1", "three")), seconds=20)
         assert clerk.get("app/1") == b"three"
         assert list(clerk.scan("app/", "app0")) == [(b"app/1", b"three")]
         for work in (lambda: clerk.get("other"), lambda: clerk.put("other", "x")):
@@ -147,7 +147,9 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
 
         # A revoked role takes effect shortly, also on open connections.
         assert shardkv(live, "admin", "user", "set", "app", "--role", "read-only", login=root).returncode == 0
-        eventually(lambda: denied(lambda: clerk.put("app/1", "three")))  # Until then, this write succeeds.
+        until(
+            lambda: denied(lambda: clerk.put("app/1", "three")), seconds=20
+        )  # Until then, this write succeeds.
         assert denied(lambda: clerk.put("app/1", "four"))
         assert clerk.get("app/1") == b"three"
 
@@ -158,15 +160,15 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
             changed = shardkv(live, "admin", "user", "set", "app", "--prefix", prefix, login=root)
             assert changed.returncode == 0, changed.stderr
             if prefix == "else/":
-                eventually(lambda: denied(lambda: clerk.get("app/1")))
+                until(lambda: denied(lambda: clerk.get("app/1")), seconds=20)
                 assert shardkv(live, "put", "app/1", "three", login=root).returncode == 0
                 with pytest.raises(PermissionDenied, match="may not read the whole range"):
                     next(changes)
-        eventually(lambda: not denied(lambda: clerk.get("app/1")))
+        until(lambda: not denied(lambda: clerk.get("app/1")), seconds=20)
 
         # A group that starts while no controller replies uses its stored copy of the users.
         restart_groups_alone(live, lambda address: get_stale(address) is grpc.StatusCode.PERMISSION_DENIED)
-        eventually(lambda: clerk.get("app/1") == b"three")
+        until(lambda: clerk.get("app/1") == b"three", seconds=20)
 
     token_file = tmp_path / "token"
     token_file.write_text(root.token + "\n")
@@ -178,7 +180,7 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
     )
     assert shardkv(live, "admin", "access", "disable", login=Login("root", fresh)).returncode == 0
     with live.clerk() as clerk:
-        eventually(lambda: not denied(lambda: clerk.get("other")))
+        until(lambda: not denied(lambda: clerk.get("other")), seconds=20)
 
     secret = (live.directory / "secret").read_text().strip()
     check_audit(live)
@@ -278,13 +280,13 @@ def restart_groups_alone(live: LiveCluster, expected: Callable[[str], bool]) -> 
     cluster = live.cluster()
     groups = [process for process in cluster.processes if process.role == "group"]
     # A replica that has no copy of the users yet would not have them after the restart either.
-    eventually(lambda: all((Path(process.data) / ACCOUNTS).exists() for process in groups))
+    until(lambda: all((Path(process.data) / ACCOUNTS).exists() for process in groups), seconds=20)
     for process in cluster.processes:
         cluster.kill(process)
     for process in groups:
         cluster.start(process)
     for process in groups:
-        eventually(lambda address=process.address: expected(address))  # type: ignore[misc]
+        until(lambda address=process.address: expected(address), seconds=20)  # type: ignore[misc]
     for process in cluster.processes:
         if process.role == "controller":
             cluster.start(process)

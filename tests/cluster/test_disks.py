@@ -21,7 +21,8 @@ from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory
 from shardkv.wire.security.secrets import Secrets
-from tests.cluster.real_processes import eventually, joining, serve
+from tests.cluster.real_processes import joining, serve
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -45,7 +46,7 @@ def until_all_have_the_log(live: LiveCluster) -> None:
             return False
         return len({each["applied_index"] for each in statuses}) == 1
 
-    eventually(have_it)
+    until(have_it, seconds=20)
 
 
 @pytest.mark.processes

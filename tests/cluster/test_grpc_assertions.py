@@ -25,6 +25,7 @@ from shardkv.wire.security.auth import AssertedLogin, NodeName, certificate_id
 from shardkv.wire.security.tls import Tls
 from tests.cluster.test_grpc_certificates import SECONDS, trailers_of
 from tests.compat.releases import code_of
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -38,13 +39,6 @@ def identity():
 
 def add_to_both(**fields):
     return pb.TxnRequest(write=[{"key": NEAR, "add": 1}, {"key": FAR, "add": 1}], identity=identity(), **fields)
-
-
-def until(condition):
-    deadline = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Site:
@@ -70,7 +64,7 @@ class Site:
         self.replicas = [each for each in live.cluster().processes if each.role == "group"]
         for process in self.replicas:
             get = partial(self.stub("ann", process.address).Get, pb.GetRequest(key=b"other"), timeout=SECONDS)
-            until(lambda get=get: trailers_of(get).get("shardkv-error") == "denied")
+            until(lambda get=get: trailers_of(get).get("shardkv-error") == "denied", seconds=SECONDS)
 
     def stub(self, user, address, kind=KVStub):
         path = self.authority.directory / user
@@ -156,7 +150,7 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
             since_rule.since_ms = int(1000 * time.time())
             return not trailers_of(lambda: list(stubs[0].History(since_rule, timeout=SECONDS)))
 
-        until(is_retained)
+        until(is_retained, seconds=SECONDS)
 
         # A repetition is applied once, at any replica and with either login, but another user's call is new.
         incr, txn = pb.IncrRequest(key=NEAR, by=1, identity=identity()), add_to_both()
@@ -194,12 +188,12 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
         put = pb.PutRequest(key=FAR, value=b"3")
         first.Put(put, timeout=SECONDS)
         assert trailers_of(partial(second.Put, put, timeout=1.5))["shardkv-error"] == "busy"
-        until(partial(is_audited, live.leader(site.far), "cy", "asserted login"))
+        until(partial(is_audited, live.leader(site.far), "cy", "asserted login"), seconds=SECONDS)
 
         for address in live.controllers:
             if address != (leader := live.leader(0)).address:
                 assert site.pin(address) == {}
-                until(partial(is_audited, leader, "root", "pin"))
+                until(partial(is_audited, leader, "root", "pin"), seconds=SECONDS)
                 assert audited(leader, kind="admin", origin_serial=serial_of(tmp_path / "root.pem"))
         assert check_origins(site, "root") == {"asserted login"}
         assert check_origins(site, "ann") == {"asserted login", "login"}
@@ -223,7 +217,7 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
         with pytest.raises(grpc.RpcError) as ended:
             list(watch)
         assert ended.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
-        until(lambda: b"is revoked" in status()[1])
+        until(lambda: b"is revoked" in status()[1], seconds=SECONDS)
 
 
 def test_an_older_replica_runs_no_asserted_call_and_callers_are_redirected(
@@ -238,7 +232,9 @@ def test_an_older_replica_runs_no_asserted_call_and_callers_are_redirected(
             cluster.stop([second])
             cluster.start(second)
             # Until it serves, its port may be closed, and its group may elect another leader.
-            until(lambda second=second: attempt(live, "health", second.address).returncode == 0)
+            until(
+                lambda second=second: attempt(live, "health", second.address).returncode == 0, seconds=SECONDS
+            )
         for gid, process in old.items():
             if live.leader(gid).address != process.address:
                 live.run("admin", "transfer-leader", str(gid), "1")

@@ -11,7 +11,8 @@ import pytest
 
 from tests.cluster.silent_proxy import SilentProxy
 from tests.cluster.test_grpc_streams import KV_WATCH, listening
-from tests.wire.streams import eventually, run_scenario
+from tests.waiting import eventually
+from tests.wire.streams import run_scenario
 
 pytestmark = pytest.mark.costly
 
@@ -45,7 +46,7 @@ def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_wat
         async with connected() as (idle_proxy, idle), connected() as (watch_proxy, watching):
             watch = watching.unary_stream(KV_WATCH)(b"")
             for proxy, channel in ((idle_proxy, idle), (watch_proxy, watching)):
-                await eventually(lambda proxy=proxy: proxy.connections[0].pings >= 6)
+                await eventually(lambda proxy=proxy: proxy.connections[0].pings >= 6, seconds=30)
                 assert channel.get_state() is grpc.ChannelConnectivity.READY and len(proxy.connections) == 1
             assert not watch.done()
 

@@ -33,7 +33,7 @@ from shardkv.wire.kv.user_sessions import user_session, with_user_sessions
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NoAudit
 from shardkv.wire.security.secrets import Secrets
-from tests.cluster.real_processes import eventually
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 SESSION = b"s" * 16
@@ -202,7 +202,7 @@ def test_the_smaller_listeners_of_a_cluster_with_tls(
             Path(process.data) / "log",
             "access control is off: every client that has a certificate of the CA may",
         )
-        eventually(partial(has_once, log, line))
+        until(partial(has_once, log, line), seconds=20)
 
     # The page serves browsers on this machine, but not other sites' pages in them.
     assert page_status(live, ca) == 200

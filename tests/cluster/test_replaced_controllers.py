@@ -6,9 +6,7 @@ import json
 import os
 import socket
 import subprocess
-import time
 import urllib.request
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -22,15 +20,9 @@ from shardkv.client import PermissionDenied, ShardClerk
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.address import split_address
 from tests.cluster.real_processes import until_it_accepts
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
-
-
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.1)
 
 
 def test_every_part_finds_the_new_controller(tmp_path: Path) -> None:
@@ -56,14 +48,18 @@ def test_every_part_finds_the_new_controller(tmp_path: Path) -> None:
         start("backup", "archive", (tmp_path / "archive").as_uri(), "--interval", "0.3")
         for address in (new, proxy):
             until_it_accepts(address)
-        wait_until(Path(old.data, "backed-up.json").exists, "the archiver does not start")
+        until(Path(old.data, "backed-up.json").exists, describe=lambda: "the archiver does not start")
 
         live.run("admin", "member", "replace", "0", "1", f"2={new}")
-        wait_until(
-            (tmp_path / "new/backed-up.json").exists, "the archiver does not report to the new controller"
+        until(
+            (tmp_path / "new/backed-up.json").exists,
+            describe=lambda: "the archiver does not report to the new controller",
         )
         for replica in replicas:
-            wait_until(Path(replica.data, "controllers").exists, "a replica has not stored the new address")
+            until(
+                Path(replica.data, "controllers").exists,
+                describe=lambda: "a replica has not stored the new address",
+            )
         cluster.kill(old)
         for replica in replicas:
             cluster.kill(replica)
@@ -92,6 +88,6 @@ def test_every_part_finds_the_new_controller(tmp_path: Path) -> None:
                 versions = {each["users_version"] for each in status["groups"]["1"].values()}
                 return versions == {status["controllers"][new]["users_version"]}
 
-            wait_until(all_have_the_users, "a replica keeps old users")
+            until(all_have_the_users, describe=lambda: "a replica keeps old users")
             with pytest.raises(PermissionDenied):
                 eve.put("k", "w")

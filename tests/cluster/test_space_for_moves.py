@@ -10,6 +10,7 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -48,7 +49,10 @@ def test_a_shard_that_does_not_fit_is_served_and_migrates_when_there_is_space(
             cluster.run("admin", "move", "1", "1", "--wait")
         fill(clerk)
         cluster.run("admin", "move", "1", "2")
-        until(lambda: any("have no space" in line for line in cluster.json("admin", "status")["problems"]))
+        until(
+            lambda: any("have no space" in line for line in cluster.json("admin", "status")["problems"]),
+            seconds=40,
+        )
         for n in range(100):
             clerk.put(f"during-{n}", "x")
             assert clerk.get(KEYS[n]) == VALUE
@@ -57,7 +61,7 @@ def test_a_shard_that_does_not_fit_is_served_and_migrates_when_there_is_space(
         cluster.run("admin", "move", "1", "1", "--wait")  # This reverts the move.
         assert cluster.state(1) == "SERVING"
         # Group 2 learns of that from group 1, and deletes its partial copy.
-        until(lambda: cluster.state(2) == "ABSENT")
+        until(lambda: cluster.state(2) == "ABSENT", seconds=40)
         assert clerk.get("during-99") == b"x"
         subprocess.run(["mount", "-o", "remount,size=1g", str(cluster.disk)], check=True)
         cluster.run("admin", "move", "1", "2", "--wait")  # Now the shard fits.
@@ -70,10 +74,3 @@ def fill(clerk: ShardClerk) -> None:
         with clerk.batch() as batch:
             for key in KEYS[begin : begin + 50]:
                 batch.put(key, VALUE)
-
-
-def until(condition, seconds: float = 40.0) -> None:  # type: ignore[no-untyped-def]
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition was not met in time"
-        time.sleep(0.2)

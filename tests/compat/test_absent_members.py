@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
 
@@ -18,6 +16,7 @@ from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of, run_with
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -25,13 +24,6 @@ pytestmark = pytest.mark.processes
 def running(code: Path):
     """Start processes and commands with this code."""
     return mock.patch.dict(os.environ, {"PYTHONPATH": str(code)})
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def restart(cluster: LiveCluster, index: int, code: Path) -> None:

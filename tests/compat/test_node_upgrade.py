@@ -14,16 +14,10 @@ from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of
 from tests.node.workload import KEYS
+from tests.waiting import until
 
 PORTS = 23  # A node with one slot has this many.
 NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]
-
-
-def until(check, describe=lambda: ""):
-    deadline = time.monotonic() + 90
-    while not check():
-        assert time.monotonic() < deadline, describe()
-        time.sleep(0.2)
 
 
 class Nodes:
@@ -63,7 +57,7 @@ class Nodes:
     def restart(self, n, version, commands):
         """Follow "How to upgrade" of docs/upgrading.md, with the commands of the version `commands`."""
         can_stop = "admin", "node", "can-stop", self.addresses[n]
-        until(lambda: not self.run(commands, *can_stop, check=False).returncode)
+        until(lambda: not self.run(commands, *can_stop, check=False).returncode, seconds=90)
         self._running[n].terminate()
         assert self._running[n].wait(60) == 0
         self.start(n, version)
@@ -99,7 +93,9 @@ class Nodes:
             is_complete = [node["state"] for node in status["nodes"]] == ["active"] * nodes
             return is_complete and not (status["problems"] or status["planner"]["doing"])
 
-        until(is_settled, lambda: [status[key] for key in ("problems", "planner", "nodes")])
+        until(
+            is_settled, seconds=90, describe=lambda: [status[key] for key in ("problems", "planner", "nodes")]
+        )
         return status
 
 
@@ -133,7 +129,7 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
         for n in range(3):
             nodes.restart(n, new, commands=new if n % 2 else old)
             # At first, the leaders of the group and of the controllers still run the old release.
-            until(lambda n=n: not nodes.readiness(new, n).returncode)
+            until(lambda n=n: not nodes.readiness(new, n).returncode, seconds=90)
         assert placement(nodes.settled_status(old, 3)) == before, "the upgrade has replaced a replica"
         assert placement(nodes.settled_status(new, 3)) == before
 

@@ -21,7 +21,7 @@ import pytest
 
 from tests import nursery
 from tests.check.sources import ROOT
-from tests.node.drill import until
+from tests.waiting import until
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 USER, GROUP = map(int, re.search(r"useradd .*--uid (\d+) --gid (\d+)", DOCKERFILE).groups())
@@ -95,7 +95,7 @@ class Engine(ExitStack):
             container = Container(process, environment, log, output.tell())
         self.callback(lambda: print(f"---- {name}", container.log()[-6000:], sep="\n"))
         self.callback(container.kill)
-        until(container.has_started, describe=container.log)
+        until(container.has_started, seconds=90, describe=container.log)
         return container
 
 

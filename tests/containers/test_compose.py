@@ -18,7 +18,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.containers.engine import OWNED_DIRECTORIES, USER, Engine, run_offline
-from tests.node.drill import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -69,7 +69,11 @@ class Compose:
             self.containers[name] = self._engine.start(name, network, command, variables, mounts)
         container = self.containers[name]
         if check := service.get("healthcheck"):
-            until(lambda: not container.run(*check["test"][1:], check=False).returncode, describe=container.log)
+            until(
+                lambda: not container.run(*check["test"][1:], check=False).returncode,
+                seconds=90,
+                describe=container.log,
+            )
         return name != "init" or container.process.wait(150) == 0
 
     def _volume(self, mount):
@@ -122,7 +126,7 @@ def test_the_host_uses_the_cluster_and_lost_volumes_are_reported(tmp_path):
         progress = tmp_path / "progress"
         command = hosts.on(HOST, sys.executable, ROOT / "tests/node/workload.py", progress)
         with subprocess.Popen(command, stdin=subprocess.PIPE, **host) as workload:
-            until(progress.exists)
+            until(progress.exists, seconds=90)
             assert on_host("put", "kept", "value").returncode == 0
 
             # The replicas of a lost volume are replaced at other ports, which the host must reach too.
@@ -130,12 +134,14 @@ def test_the_host_uses_the_cluster_and_lost_volumes_are_reported(tmp_path):
             shutil.rmtree(compose.volumes / "node-1")
             code, output = compose.up()
             assert code == 1 and "missing in these volumes: node-1." in output
-            advice = until(lambda: on_host("status").stdout.partition("lost for good, `shardkv ")[2])
+            advice = until(
+                lambda: on_host("status").stdout.partition("lost for good, `shardkv ")[2], seconds=90
+            )
             assert on_host(*advice.partition("`")[0].split(), "--wait").returncode == 0
-            until(lambda: not on_host("admin", "node", "can-stop", "127.0.0.1:7500").returncode)
+            until(lambda: not on_host("admin", "node", "can-stop", "127.0.0.1:7500").returncode, seconds=90)
             compose.stop("node-2")
             size = progress.stat().st_size
-            until(lambda: progress.stat().st_size > size + 16)
+            until(lambda: progress.stat().st_size > size + 16, seconds=90)
             workload.stdin.close()
             assert workload.wait() == 0
 

@@ -12,7 +12,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.containers.engine import Engine, run_offline
-from tests.node.drill import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -57,5 +57,5 @@ def test_the_first_process_obeys_sigterm_before_its_command_sets_a_handler(tmp_p
     with Hosts(1) as hosts, Engine(tmp_path) as engine:
         command = ["shardkv", "get", "key", "--controllers=127.0.0.1:7400", "--timeout=100"]
         container = engine.start("client", hosts.names[0], command, {})
-        until(lambda: "eventpoll" in container.run("ls", "-l", "/proc/1/fd", check=False).stdout)
+        until(lambda: "eventpoll" in container.run("ls", "-l", "/proc/1/fd", check=False).stdout, seconds=90)
         assert container.stop(30) == 143

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import time
 from contextlib import ExitStack
 from operator import itemgetter
 from pathlib import Path
@@ -18,6 +17,7 @@ from shardkv.cli.main import main
 from shardkv.client import ShardClerk
 from tests.cli.commands import forget
 from tests.majority.cells import Condition, Kind
+from tests.waiting import until
 
 # The data set. Its halves are in different groups, if there are two.
 KEYS = [b"data/%02d" % n for n in range(40)]
@@ -124,15 +124,17 @@ class Cluster:
 
     def until(self, condition, seconds: float = 60):
         """Wait until `condition` returns something true, and return that. A command may fail meanwhile."""
-        deadline, failure = time.monotonic() + seconds, None
-        while time.monotonic() < deadline:
+        failure = None
+
+        def attempt():
+            nonlocal failure
             try:
-                if result := condition():
-                    return result
+                return condition()
             except CommandFailed as error:
                 failure = error
-            time.sleep(0.3)
-        raise AssertionError(f"timed out: {failure}")
+                return None
+
+        return until(attempt, seconds, poll_seconds=0.3, describe=lambda: f"timed out: {failure}")
 
     # ---- Queries
 

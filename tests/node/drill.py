@@ -12,7 +12,6 @@ import shlex
 import shutil
 import ssl
 import subprocess
-import time
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -28,6 +27,7 @@ from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -71,15 +71,6 @@ PROGRAMS = {
         esac
     """,
 }
-
-
-def until(check, seconds=90, describe=lambda: ""):
-    """Poll until `check` returns something true, and return that."""
-    deadline = time.monotonic() + seconds
-    while not (result := check()):
-        assert time.monotonic() < deadline, describe()
-        time.sleep(0.5)
-    return result
 
 
 class Drill:
@@ -173,7 +164,7 @@ class Drill:
             with suppress(OSError):
                 return self.query("up == 1")
 
-        until(is_scraping, describe=(self.homes[ADMIN] / "prometheus.log").read_text)
+        until(is_scraping, seconds=90, describe=(self.homes[ADMIN] / "prometheus.log").read_text)
 
     # ---- Machines
 

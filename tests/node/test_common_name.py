@@ -16,7 +16,8 @@ import redis
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
-from tests.node.test_loopback import PORTS, until
+from tests.node.test_loopback import PORTS
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

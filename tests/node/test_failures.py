@@ -9,7 +9,8 @@ import pytest
 
 from tests.check.shell_blocks import shell_blocks
 from tests.node import drill as drills
-from tests.node.drill import ADMIN, Drill, until
+from tests.node.drill import ADMIN, Drill
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
@@ -41,7 +42,9 @@ class Operator:
         if self.spares and re.search("add a (machine|node)", self.shown):
             address = self.drill.addresses[host := self.spares.pop(0)]
             self.drill.add(host)
-            until(lambda: f"{address}:7400" in self.drill.run(ADMIN, "shardkv admin node list").stdout)
+            until(
+                lambda: f"{address}:7400" in self.drill.run(ADMIN, "shardkv admin node list").stdout, seconds=90
+            )
         for host, command in dict.fromkeys(COMMAND.findall(self.shown)):
             if REPAIRS.match(command):
                 done = self.drill.run(self.drill.host_of(host) if host else ADMIN, command, check=False)
@@ -56,7 +59,7 @@ class Operator:
             self.look()
             return is_done()
 
-        until(step, 150, lambda: self.shown)
+        until(step, 150, poll_seconds=0.5, describe=lambda: self.shown)
 
     def is_healthy(self):
         return not (self.exit_status or self.problems or "planner" in self.shown)
@@ -125,7 +128,7 @@ def start_machines(operator):
     """Take the first advice, so none of the last resorts may run."""
     named = re.findall(r"node (\S+) does not answer: start the machine", operator.shown)
     operator.drill.start(*map(operator.drill.host_of, named))
-    until(lambda: operator.look() or operator.is_healthy(), describe=lambda: operator.shown)
+    until(lambda: operator.look() or operator.is_healthy(), seconds=90, describe=lambda: operator.shown)
 
 
 def free_space(operator):
@@ -250,7 +253,7 @@ def check(operator, state):
             and (state.exit_status or kinds == {problem["kind"] for problem in health["problems"]})
         )
 
-    until(agree, describe=lambda: f"{state.name}: {seen}\n{operator.shown}")
+    until(agree, seconds=90, describe=lambda: f"{state.name}: {seen}\n{operator.shown}")
     print(f"---- {state.name}: {sorted({alert['alertname'] for alert in seen['alerts']})}\n{operator.shown}")
 
 

@@ -33,7 +33,8 @@ from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.listener import is_grpc
 from tests.cluster.test_grpc_node import EXAMPLE
-from tests.node.test_loopback import PORTS, run, until
+from tests.node.test_loopback import PORTS, run
+from tests.waiting import until
 
 RETRY = {"maxAttempts": 5, "initialBackoff": "0.1s", "maxBackoff": "1s", "backoffMultiplier": 2}
 CONFIG = {

@@ -23,8 +23,8 @@ from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.compat.stored_clusters import as_bytes, expected, unpack
 from tests.node.test_grpc_port import counted, install_node_client
-from tests.node.test_loopback import until
 from tests.node.workload import KEYS
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(400), needs_namespaces[-1]]
 

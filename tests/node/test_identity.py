@@ -18,7 +18,8 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
 from tests.compat.releases import code_of, run_with
-from tests.node.test_loopback import PORTS, has_exited, run, until
+from tests.node.test_loopback import PORTS, has_exited, run
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

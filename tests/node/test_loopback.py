@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from shardkv.wire.security.auth import Login
 from tests.cli.commands import forget
 from tests.cli.test_documented_commands import NEEDS_NODES, described, fields
 from tests.compat.releases import code_of, run_with
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -50,13 +50,6 @@ def run(line):
 def assert_fails(line, cause):
     result = run(line)
     assert result.exit_code and cause in result.stderr, result.output
-
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 async def codes(address, login):

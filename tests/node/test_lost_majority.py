@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.node import drill as drills
-from tests.node.drill import ADMIN, DATA, Drill, until
+from tests.node.drill import ADMIN, DATA, Drill
 from tests.node.test_failures import block
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
@@ -25,7 +26,7 @@ def test_a_schedule_with_keep_1_holds_the_backup_that_put_back_needs(tmp_path):
             return json.loads(admin(f"shardkv backup list {STORE} -o json"))
 
         def wait_for_log(text, count=1):
-            until(lambda: log.read_text().count(text) >= count, describe=log.read_text)
+            until(lambda: log.read_text().count(text) >= count, seconds=90, describe=log.read_text)
 
         def is_archived(moment):
             end = backups()[-1]["archived_until"]
@@ -40,7 +41,7 @@ def test_a_schedule_with_keep_1_holds_the_backup_that_put_back_needs(tmp_path):
         drill.run(0, "systemctl stop shardkv-node")  # The survivor lacks the following writes.
         admin("(echo key,value; seq -f 'order/%g,paid' 100) | shardkv load")
         moment = datetime.now(UTC)
-        until(lambda: is_archived(moment), describe=log.read_text)
+        until(lambda: is_archived(moment), seconds=90, describe=log.read_text)
         drill.kill(1, 2)
 
         commands = block("A majority is lost")
@@ -50,7 +51,7 @@ def test_a_schedule_with_keep_1_holds_the_backup_that_put_back_needs(tmp_path):
         drill.run(0, commands)
         admin(block("Rebuild the map"))
         wait_for_log(" shows 2", count=2)
-        until(lambda: "7 days: group 1 was recovered" in admin(f"shardkv backup list {STORE}"))
+        until(lambda: "7 days: group 1 was recovered" in admin(f"shardkv backup list {STORE}"), seconds=90)
         assert [len(backup["holds"]) for backup in backups()] == [1, 0]
         assert admin("shardkv count").strip() == "0"
         admin(f"shardkv backup put-back {STORE} --at {moment.isoformat()}")

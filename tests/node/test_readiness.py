@@ -16,7 +16,8 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
-from tests.node.test_loopback import PORTS, run, until
+from tests.node.test_loopback import PORTS, run
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

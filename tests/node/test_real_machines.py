@@ -16,8 +16,9 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, ip
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.node.test_guide import ADMIN, Machines
-from tests.node.test_loopback import has_exited, until
+from tests.node.test_loopback import has_exited
 from tests.node.workload import KEYS
+from tests.waiting import until
 
 pytestmark = needs_namespaces
 

@@ -16,7 +16,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.node.test_guide import ADMIN, Machines, blocks
-from tests.node.test_loopback import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[-1]]
 

@@ -25,7 +25,8 @@ from shardkv.wire.security.auth import Login
 from shardkv.wire.security.tls import Tls
 from tests.cli.commands import forget
 from tests.node.test_common_name import kill_with_children
-from tests.node.test_loopback import PORTS, assert_fails, run, until
+from tests.node.test_loopback import PORTS, assert_fails, run
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

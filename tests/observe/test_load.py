@@ -40,7 +40,7 @@ from shardkv.load.workload import (
     bench_key,
     parse_mix,
 )
-from tests.storage.rocks_files import wait_until
+from tests.waiting import until
 
 PRECISION = 2.0**-FRACTION_BITS
 
@@ -260,14 +260,14 @@ def test_workers_end_with_a_parent_that_is_killed_even_if_the_cluster_is_gone_to
         parent = subprocess.Popen(command, env=where, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         children = Path(f"/proc/{parent.pid}/task/{parent.pid}/children")
         with cluster.clerk() as clerk:
-            wait_until(lambda: any(clerk.scan(b"")))  # By now a worker is running.
+            until(lambda: any(clerk.scan(b"")), seconds=20)  # By now a worker is running.
         workers = [Path(f"/proc/{pid}") for pid in children.read_text().split()]
         for process in cluster.cluster().processes:
             os.kill(process.pid, signal.SIGKILL)
         parent.kill()
         parent.wait()
         assert len(workers) >= 2
-        wait_until(lambda: not any(worker.exists() for worker in workers))
+        until(lambda: not any(worker.exists() for worker in workers), seconds=20)
 
 
 @pytest.mark.processes

@@ -31,7 +31,8 @@ from tests.bad_sectors import BadSectors
 from tests.raft.repairs import fill, history_of
 from tests.sim.raft_world import RaftWorld, in_world
 from tests.storage.engine_reads import READS
-from tests.storage.rocks_files import filled, stream_into, table_of, wait_until
+from tests.storage.rocks_files import filled, stream_into, table_of
+from tests.waiting import until
 
 real = pytest.mark.skipif(not bad_sectors.can_be_made, reason="a loop device takes root")
 
@@ -92,7 +93,7 @@ def test_every_reader_of_a_table_reports_its_bad_sector(tmp_path: Path, bad: Bad
             work(engine)
         except CorruptState:
             pass
-        wait_until(partial(bool, faults))
+        until(partial(bool, faults), seconds=20)
         assert isinstance(faults[0], CorruptState) and faults[0].file == str(
             directory / "db-1" / "000008.sst"
         ), faults
@@ -105,7 +106,7 @@ def test_every_reader_of_a_table_reports_its_bad_sector(tmp_path: Path, bad: Bad
 def test_the_scrub_stops_at_a_bad_sector_and_names_the_file(tmp_path: Path, bad: BadSectors) -> None:
     engine = running(tmp_path / "rocks", bad)
     scrub = Scrub(engine, 100 << 20, interval_seconds=0.01)
-    wait_until(lambda: scrub.progress.damaged == [table_of(tmp_path / "rocks").name])
+    until(lambda: scrub.progress.damaged == [table_of(tmp_path / "rocks").name], seconds=20)
     scrub.stop()
     engine.close()
 

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 from shardkv.client import AsyncShardClerk
 from shardkv.state.ownership import State
 from tests.cluster.sharded_data import KEYS, fill, rows, shards_of
 from tests.sim.world import World
-
-
-async def wait_for(condition: Callable[[], bool], seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.0005)
+from tests.waiting import eventually
 
 
 def state_at(world: World, gid: int, shard: int) -> set[State]:
@@ -46,7 +40,7 @@ async def freeze(world: World) -> tuple[int, list[bytes], dict[bytes, bytes]]:
     # These writes leave changes for the final chunk.
     writing = asyncio.ensure_future(_keep_writing(clerk, noise))
     await world.move(shard, 2)
-    await wait_for(lambda: State.FROZEN in state_at(world, 1, shard))
+    await eventually(lambda: State.FROZEN in state_at(world, 1, shard))
     writing.cancel()
     values |= noise
     partition(world, 1, 2)

@@ -25,12 +25,13 @@ from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Unreachable
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
-from tests.server.migrations import freeze, partition, state_at, wait_for
+from tests.server.migrations import freeze, partition, state_at
 from tests.sim import take_back
 from tests.sim import world as sim
 from tests.sim.hosts import service_of
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 
@@ -126,12 +127,12 @@ async def test_a_write_whose_reply_was_lost_is_applied_once_across_a_thaw(world:
     append = asyncio.ensure_future(clerk.append(key, b"2;"))
     await asyncio.sleep(0.2)
     await world.move(shard.id, target)
-    await wait_for(lambda: State.FROZEN in state_at(world, source, shard.id))
+    await eventually(lambda: State.FROZEN in state_at(world, source, shard.id))
     partition(world, source, target)
     await asyncio.sleep(1.0)
     with no_pulls(world):
         world.network.blocked_links = set(lost)
-        await wait_for(lambda: state_at(world, source, shard.id) == {State.LENDING})
+        await eventually(lambda: state_at(world, source, shard.id) == {State.LENDING})
         assert not append.done()
         world.network.heal()
         await append
@@ -150,7 +151,7 @@ async def test_a_source_does_not_close_for_a_target_without_space(world: World) 
     moved = await shards_of(world, 1)
     for shard in moved:
         await world.move(shard, 2)
-    await wait_for(lambda: all(state_at(world, 1, shard) == {State.LENDING} for shard in moved))
+    await eventually(lambda: all(state_at(world, 1, shard) == {State.LENDING} for shard in moved))
     seen: set[State] = set()
     for _ in range(300):
         await asyncio.sleep(0.05)
@@ -169,7 +170,9 @@ async def test_a_source_does_not_close_for_a_target_that_runs_out_of_space_at_th
     values = await fill(world, 200)
     shard = (await shards_of(world, 1))[0]
     await world.move(shard, 2)
-    await wait_for(lambda: any(rows(p)[shard].cursor.phase == JOURNAL for p in world.of(2) if shard in rows(p)))
+    await eventually(
+        lambda: any(rows(p)[shard].cursor.phase == JOURNAL for p in world.of(2) if shard in rows(p))
+    )
     for process in world.of(2):
         world.set_space(process, Space.LOW)
     await asyncio.sleep(1.0)
@@ -246,7 +249,7 @@ def test_a_move_back_cancels_an_unfinished_migration(space: Space) -> None:
         await world.settle(10.0)
         descriptor = rows(await world.leader(1))[shard]
         assert descriptor.state is State.SERVING and descriptor.epoch == epoch
-        await wait_for(lambda: state_at(world, 2, shard) == {State.ABSENT})
+        await eventually(lambda: state_at(world, 2, shard) == {State.ABSENT})
         await all_there(world, values)
         await is_served(world, keys[0])
         world.check_leftovers()
@@ -273,7 +276,7 @@ async def test_moves_back_and_forth_while_the_target_is_down_end_where_the_map_s
     assert await clerk.get(KEYS[0]) == values[KEYS[0]]
     await world.start_all()
     await world.settle()
-    await wait_for(lambda: state_at(world, 2, shard) == {State.ABSENT})
+    await eventually(lambda: state_at(world, 2, shard) == {State.ABSENT})
     await all_there(world, values)
 
 
@@ -306,7 +309,7 @@ async def test_a_move_to_a_dead_group_blocks_no_split_or_merge_and_is_rolled_bac
         "`--wait` shows this advice"
     )
     await world.move(stuck, 1)
-    await wait_for(lambda: state_at(world, 1, stuck) == {State.SERVING}, SERVED_SECONDS)
+    await eventually(lambda: state_at(world, 1, stuck) == {State.SERVING}, SERVED_SECONDS)
     await world.split(stuck, moved[1])
     for key in moved:
         await is_served(world, key)
@@ -320,7 +323,7 @@ async def wait_until_caught_up(world: World, gid: int) -> None:
     """Wait until every replica of a group has caught up with the current map."""
     num = (await world.config()).num
     machines = [process.group.machine.ownership for process in world.of(gid)]
-    await wait_for(
+    await eventually(
         lambda: all(
             machine.config_num == num
             and not any(

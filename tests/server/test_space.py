@@ -6,7 +6,6 @@ import asyncio
 import os
 import subprocess
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.sim.world import World, in_world
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -41,12 +41,6 @@ def test_disk_space_is_read_from_the_status_of_an_older_version(status: dict[str
     assert ReplicaStatus.parse(status).space == space
 
 
-async def wait_for(condition: Callable[[], bool], seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 @in_world(groups=(1,))
 async def test_a_quorum_without_space_accepts_only_deletes_and_recovers(world: World) -> None:
     clerk = world.clerk()
@@ -55,14 +49,16 @@ async def test_a_quorum_without_space_accepts_only_deletes_and_recovers(world: W
     for process in members[:2]:
         world.set_space(process, Space.LOW)
     leader = members[2]  # The only replica with space leads.
-    await wait_for(lambda: leader.raft.is_leader and not quorum_has_space(leader.raft.core))
+    await eventually(
+        lambda: leader.raft.is_leader and not quorum_has_space(leader.raft.core), poll_seconds=0.01
+    )
     with pytest.raises(OutOfSpace, match="nearly full"):
         await clerk.put(b"during", b"2")
     assert await clerk.get(b"before") == b"1"
     assert await clerk.delete(b"before") is True
     for process in members:
         world.set_space(process, Space.ENOUGH)
-    await wait_for(lambda: quorum_has_space(leader.raft.core))
+    await eventually(lambda: quorum_has_space(leader.raft.core), poll_seconds=0.01)
     await clerk.put(b"after", b"3")
     assert await clerk.get(b"during") is None, "the rejected write was not applied"
 
@@ -73,14 +69,16 @@ async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: Wor
     await clerk.put(b"first", b"0")
     full = next(p for p in world.of(1) if p.raft.is_leader)
     world.set_space(full, Space.FULL)
-    await wait_for(lambda: any(p.raft.is_leader for p in world.of(1) if p is not full))
+    await eventually(lambda: any(p.raft.is_leader for p in world.of(1) if p is not full), poll_seconds=0.01)
     stood = full.raft.core.log.last_index
     for n in range(50):
         await clerk.put(b"key-%d" % n, b"x" * 100)
     assert full.raft.core.log.last_index <= stood + 2, "no entries are sent to a replica whose disk is full"
     world.set_space(full, Space.ENOUGH)
     leader = next(p for p in world.of(1) if p.raft.is_leader)
-    await wait_for(lambda: full.raft.machine.applied.index >= leader.raft.core.commit_index)
+    await eventually(
+        lambda: full.raft.machine.applied.index >= leader.raft.core.commit_index, poll_seconds=0.01
+    )
 
 
 @pytest.mark.costly

@@ -17,9 +17,10 @@ from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
-from tests.server.migrations import freeze, state_at, wait_for
+from tests.server.migrations import freeze, state_at
 from tests.sim.lost_groups import give_up
 from tests.sim.world import World, in_world
+from tests.waiting import eventually
 
 
 @pytest.mark.costly
@@ -134,7 +135,7 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     world.network.blocked_links = set()
     lines = await give_up(world, 2)
     assert any("What was written later is LOST" in line for line in lines), lines
-    await wait_for(lambda: state_at(world, 1, shard) == {State.SERVING})
+    await eventually(lambda: state_at(world, 1, shard) == {State.SERVING})
     clerk = world.clerk()
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
 

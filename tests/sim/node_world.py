@@ -45,6 +45,7 @@ from tests.sim.node_machine import (
 from tests.sim.node_rules import NodeRules
 from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.world import CLUSTER, World
+from tests.waiting import eventually
 
 OPTIONS = NodeOptions(
     heartbeat_seconds=0.4,
@@ -442,15 +443,18 @@ class NodeWorld(World):
     # ---- Waiting
 
     async def until(self, condition, timeout=80.0, explain=list):
-        deadline = world_time() + timeout
-        while not condition():
+        def is_met():
+            if condition():
+                return True
             self.check_failures()
-            if world_time() > deadline:
-                listing = await self.listing()
-                raise AssertionError(
-                    "\n".join(["timed out:", *explain(), *listing.doing, *listing.waits, *self.describe()])
-                )
-            await asyncio.sleep(0.1)
+            return False
+
+        try:
+            await eventually(is_met, timeout, poll_seconds=0.1)
+        except TimeoutError as error:
+            listing = await self.listing()
+            lines = ["timed out:", *explain(), *listing.doing, *listing.waits, *self.describe()]
+            raise AssertionError("\n".join(lines)) from error
 
     def is_idle(self) -> bool:
         """Whether the planner has nothing to do, and all groups have all of their voters intact."""

@@ -30,6 +30,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.durability import DurabilityChecker
 from tests.sim.loop import Host
 from tests.sim.network import NetworkFaults, SimNetwork, SimTransport
+from tests.waiting import eventually
 
 
 class ListMachine(InMemoryMachine):
@@ -230,9 +231,7 @@ class RaftWorld:
         return [node for node in nodes if node in self.replicas and self.core(node).is_leader]
 
     async def until(self, condition: Callable[[], object], timeout: float = 30.0) -> None:
-        async with asyncio.timeout(timeout):
-            while not condition():
-                await asyncio.sleep(0.005)
+        await eventually(condition, timeout, poll_seconds=0.005)
 
     async def leader(self, among: Iterable[int] | None = None, timeout: float = 30.0) -> int:
         """Wait for a leader that has committed an entry of its own term."""

@@ -22,13 +22,14 @@ from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.cases import cases
 from tests.cluster.sharded_data import rows
-from tests.server.migrations import partition, wait_for
+from tests.server.migrations import partition
 from tests.sim import table_moves
 from tests.sim.engine import SimEngine, SimTableWriter, pack_table, unpack_table
 from tests.sim.loop import world_time
 from tests.sim.node_machine import older_release
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 
@@ -52,7 +53,7 @@ async def stop_amid_tables(world: World) -> int:
     """Begin a move, and partition the groups once the target has a table. Returns the target."""
     target = 3 - await owner(world)
     await world.move(SHARD, target)
-    await wait_for(lambda: world.tables["ingested tables"] > 0)
+    await eventually(lambda: world.tables["ingested tables"] > 0)
     partition(world, 1, 2)
     await asyncio.sleep(1.0)
     assert {rows(process)[SHARD].cursor.phase for process in world.of(target)} == {DATA}
@@ -257,7 +258,7 @@ def test_shards_send_their_tables_one_after_the_other(monkeypatch: pytest.Monkey
     @in_world(controllers=1, replicas=1, shards=1, migration=SMALL_TABLES)
     async def scenario(world: World) -> None:
         await begin_two_moves(world)
-        await wait_for(lambda: ranges)
+        await eventually(lambda: ranges)
         lines = describe_migrations(await world.overview())
         assert sum("waiting for its turn" in line for line in lines) == 1, lines
         await world.settle()
@@ -270,10 +271,10 @@ def test_shards_send_their_tables_one_after_the_other(monkeypatch: pytest.Monkey
 @in_world(controllers=1, replicas=1, shards=1, migration=SMALL_TABLES)
 async def test_an_unreachable_source_does_not_block_the_tables_of_another(world: World) -> None:
     await begin_two_moves(world)
-    await wait_for(lambda: world.tables["ingested tables"] > 0)
+    await eventually(lambda: world.tables["ingested tables"] > 0)
     (target,) = world.of(3)
     copy, _ = (fetcher := target.group.leader_tasks._fetcher)._tables.turn
     ((stalled, _),) = [key for key, each in fetcher.copies.items() if each is copy]
     partition(world, rows(target)[stalled].peer.gid, 3)
-    await wait_for(lambda: sum(row.serves for row in rows(target).values()) == 1)
+    await eventually(lambda: sum(row.serves for row in rows(target).values()) == 1)
     assert rows(target)[stalled].cursor.phase == DATA

@@ -16,7 +16,8 @@ from shardkv.storage.engine import WriteBatch
 from shardkv.storage.reclaim import DeletedSpans
 from shardkv.storage.rocks import RocksEngine
 from tests.live_files import table_bytes
-from tests.storage.rocks_files import META, check_all, wait_until
+from tests.storage.rocks_files import META, check_all
+from tests.waiting import until
 
 KEYS = [b"d%04d" % n for n in range(400)]
 MB = 1_000_000
@@ -58,7 +59,7 @@ def test_a_range_that_was_just_deleted_can_be_freed_without_a_delay(tmp_path: Pa
     async def scenario() -> None:
         engine.write([(KEYS[40], b"e")], {}, META)
         engine.reclaim_at_once(KEYS[40], b"e")
-        wait_until(lambda: table_bytes(tmp_path) < MB // 2)  # The event loop does not run meanwhile.
+        until(lambda: table_bytes(tmp_path) < MB // 2, seconds=20)  # The event loop does not run meanwhile.
 
     with closing(filled(tmp_path)) as engine:
         asyncio.run(scenario())

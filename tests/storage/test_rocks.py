@@ -18,15 +18,8 @@ from shardkv.storage.checksums import Checksums, Scrub, is_covered
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, read_durable_value
 from tests.storage.engine_reads import READS
-from tests.storage.rocks_files import (
-    check_all,
-    filled,
-    flip,
-    reopened_after,
-    stream_into,
-    table_of,
-    wait_until,
-)
+from tests.storage.rocks_files import check_all, filled, flip, reopened_after, stream_into, table_of
+from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 
@@ -182,7 +175,7 @@ def test_a_table_from_just_before_a_crash_is_verified_before_its_hash_is_stored(
     engine = RocksEngine(tmp_path)
     reported: list[BaseException] = []
     engine.on_fault = reported.append
-    wait_until(lambda: reported)
+    until(lambda: reported, seconds=20)
     engine.close()
     assert isinstance(reported[0], CorruptState)
     assert name not in Checksums.load(tmp_path / "db-1").files
@@ -214,15 +207,15 @@ def test_the_scrub_runs_in_rounds_and_stops_at_corruption(tmp_path: Path) -> Non
     reported: list[BaseException] = []
     engine.on_fault = reported.append
     scrub = Scrub(engine, 100 << 20, interval_seconds=0.01)
-    wait_until(lambda: scrub.progress.rounds >= 2)
+    until(lambda: scrub.progress.rounds >= 2, seconds=20)
     assert scrub.progress.bytes_total > table_of(tmp_path).stat().st_size
     assert time.time() - scrub.progress.last_round_at < 10
     assert not reported
     # Corrupt the filter, which no read would report.
     flip(table_of(tmp_path), table_of(tmp_path).stat().st_size - 4000, 1)
-    wait_until(lambda: reported)
+    until(lambda: reported, seconds=20)
     assert isinstance(reported[0], CorruptState) and reported[0].file == str(table_of(tmp_path))
-    wait_until(lambda: scrub.progress.damaged == [table_of(tmp_path).name])
+    until(lambda: scrub.progress.damaged == [table_of(tmp_path).name], seconds=20)
     scrub.stop()
     engine.close()
 
@@ -233,7 +226,7 @@ def test_the_scrub_keeps_to_its_rate_and_is_stopped_by_close(tmp_path: Path) -> 
     engine.start_scrub(100_000)
     size = sum(engine.files().values())
     began = time.monotonic()
-    wait_until(lambda: engine.scrub_progress().bytes_checked > 50_000)
+    until(lambda: engine.scrub_progress().bytes_checked > 50_000, seconds=20)
     assert engine.scrub_progress().bytes_checked < size, "the scrub has kept to its rate"
     assert engine.scrub_progress().bytes_total == size
     engine.close()
@@ -265,7 +258,7 @@ def test_the_scrub_meets_compactions_and_an_installed_snapshot_without_a_false_a
                 source.close()
 
     asyncio.run(work())
-    wait_until(lambda: scrub.progress.rounds >= 1)
+    until(lambda: scrub.progress.rounds >= 1, seconds=20)
     scrub.stop()
     assert not reported and not scrub.progress.damaged
     receiver.close()

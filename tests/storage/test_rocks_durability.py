@@ -33,7 +33,8 @@ from shardkv.wire.kv import frames
 from shardkv.wire.util.files import replace_durably
 from tests.live_files import copy_open_database
 from tests.power import Power
-from tests.storage.rocks_files import META, filled, flip, reopened_after, stream_into, table_of, wait_until
+from tests.storage.rocks_files import META, filled, flip, reopened_after, stream_into, table_of
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -175,11 +176,11 @@ def test_a_table_that_is_created_between_scrub_rounds_is_hashed_soon(tmp_path: P
     monkeypatch.setattr("shardkv.storage.checksums.POLL_SECONDS", 0.05)
     engine = filled(tmp_path)
     scrub = Scrub(engine, 1 << 30, interval_seconds=60.0)
-    wait_until(lambda: scrub.progress.rounds)
+    until(lambda: scrub.progress.rounds, seconds=20)
     engine.write([], {b"dnew": b"1"}, SnapshotMeta(8, 2))
     engine._db.flush()  # RocksDB does this by itself when its memtables are full.
     (new,) = live_tables(engine._db) - engine.files().keys()
-    wait_until(lambda: new in engine.files())
+    until(lambda: new in engine.files(), seconds=20)
     assert scrub.progress.rounds == 1
     scrub.stop()
     engine.close()

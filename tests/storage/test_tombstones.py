@@ -16,6 +16,7 @@ from shardkv.storage.tombstones import EmptyRanges, TooManyTombstones
 from tests.cases import cases
 from tests.sim.world import World, in_world
 from tests.storage.rocks_files import META, filled, stream_into
+from tests.waiting import until
 
 
 def put(engine, changes):
@@ -215,8 +216,6 @@ def test_taking_the_first_key_costs_the_same_however_many_were_taken_before(tmp_
 
 
 def test_a_table_with_a_long_run_of_tombstones_is_compacted_automatically(tmp_path: Path):
-    from tests.storage.rocks_files import wait_until
-
     engine = RocksEngine(tmp_path / "db")
     names = [b"djob/%08d" % n for n in range(2 * tombstones.OPTIONS.check_after_tombstones)]
     put(engine, dict.fromkeys(names, b"") | {b"dlast": b""})
@@ -226,7 +225,9 @@ def test_a_table_with_a_long_run_of_tombstones_is_compacted_automatically(tmp_pa
     def marks() -> int:
         return sum(table["num_deletions"] for table in engine._db.live_files())
 
-    wait_until(lambda: engine._db.live_files() and marks() < tombstones.OPTIONS.check_after_tombstones / 10)
+    until(
+        lambda: engine._db.live_files() and marks() < tombstones.OPTIONS.check_after_tombstones / 10, seconds=20
+    )
     engine.close()
 
 

@@ -137,11 +137,6 @@ class Scene:
             pass
         return True
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20):
-            while not condition():
-                await asyncio.sleep(0.005)
-
     async def close(self) -> None:
         await self.listener.close()
         self._held.close()

@@ -173,11 +173,6 @@ def run_scenario(scenario: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-async def eventually(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
-
-
 def node(member: Member = B, *secrets: str) -> NodeLogin:
     return NodeLogin(member, Secrets(secrets or [SECRET]))
 

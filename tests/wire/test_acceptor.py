@@ -24,6 +24,7 @@ from shardkv.wire.rpc.stream import (
 )
 from shardkv.wire.security.auth import AuthState
 from shardkv.wire.security.tls import Tls
+from tests.waiting import eventually
 from tests.wire.acceptor_scene import (
     LoginAuthorizer,
     Scene,
@@ -40,7 +41,7 @@ def test_silent_connections_of_one_source_lock_out_neither_clients_nor_peers() -
         await scene.open()
         flood = [scene.connect("127.0.0.2") for _ in range(50)]
         peer, user = await scene.login("node"), await scene.login("user")
-        await scene.until(
+        await eventually(
             lambda: (
                 scene.listener.acceptor.status().turned_away.get("the limit of connections is reached", 0) >= 46
             )
@@ -101,7 +102,7 @@ def test_a_caller_that_logs_in_before_a_replica_has_loaded_its_users_stays(
             patch.setattr(LoginAuthorizer, "auth_state", lambda *_: (AuthState.UNAUTHENTICATED, ""))
             user = await scene.login("user")
         acceptor = scene.listener.acceptor
-        await scene.until(lambda: acceptor.status().known == 1 or bool(acceptor.turned_away))
+        await eventually(lambda: acceptor.status().known == 1 or bool(acceptor.turned_away))
         assert await scene.call(user) == b"x"
 
     run_scenario(work)
@@ -115,7 +116,7 @@ def test_connections_that_time_out_together_are_not_closed_in_one_loop_iteration
         await scene.open(unauthenticated=100, hello_seconds=0.3)
         late = [scene.connect("127.0.0.2") for _ in range(60)]
         unauthenticated = lambda: scene.listener.acceptor.status().strangers  # noqa: E731
-        await scene.until(lambda: unauthenticated() == len(late))
+        await eventually(lambda: unauthenticated() == len(late))
         while (before := unauthenticated()) > 0:
             await asyncio.sleep(0)
             assert before - unauthenticated() <= ACCEPTOR_OPTIONS.close_batch
@@ -143,12 +144,12 @@ def test_an_unauthenticated_connection_gets_no_memory_and_frames_of_users_are_co
             + b"echo"
             + bytes(20_000),
         )
-        await scene.until(lambda: held() >= 120_000)
+        await eventually(lambda: held() >= 120_000)
         assert held() < 121_000, "only a running call and a partial frame count, and nothing unauthenticated"
         scene.gate.set()
-        await scene.until(lambda: held() < 21_000)
+        await eventually(lambda: held() < 21_000)
         user.close()
-        await scene.until(lambda: held() == 0)
+        await eventually(lambda: held() == 0)
         # Streams, transports and their counters form reference cycles, and the collector may run much later.
         assert not any(len(stream._parser) for stream in scene.listener._streams)
 
@@ -167,22 +168,22 @@ def test_a_listener_without_a_free_descriptor_closes_its_oldest_unauthenticated_
         await scene.open(unauthenticated=50)
         unauthenticated = [scene.connect("127.0.0.2") for _ in range(5)]
         user = await scene.login("user")
-        await scene.until(lambda: scene.listener.acceptor.status().strangers == 5)
+        await eventually(lambda: scene.listener.acceptor.status().strangers == 5)
         # These wait in the backlog until the next loop iteration.
         waiting = [scene.connect("127.0.0.3") for _ in range(3)]
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))) + 1, hard))
         try:
             fill_up(scene._held)
-            await scene.until(lambda: scene.listener.acceptor.status().accept_failures > 0)
+            await eventually(lambda: scene.listener.acceptor.status().accept_failures > 0)
             assert scene.listener.acceptor.status().accepting_pauses
             assert await scene.call(user) == b"x"
-            await scene.until(lambda: scene.listener.acceptor.status().accepted == 9)
+            await eventually(lambda: scene.listener.acceptor.status().accepted == 9)
             assert await scene.is_closed(unauthenticated[0])
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         assert await scene.call(user) == b"x"
-        await scene.until(lambda: not scene.listener.acceptor.status().accepting_pauses)
+        await eventually(lambda: not scene.listener.acceptor.status().accepting_pauses)
         assert all(connection.fileno() >= 0 for connection in waiting)
 
     run_scenario(work)
@@ -243,8 +244,8 @@ def test_half_open_handshakes_block_no_other_and_each_rejection_logs_one_line(
         before, there = len(os.listdir("/proc/self/fd")), scene.listener.acceptor.status().strangers
         assert there >= 200
         scene.listener.acceptor._hello_seconds = 0.0
-        await scene.until(lambda: scene.listener.acceptor.status().strangers == 0)
-        await scene.until(lambda: len(os.listdir("/proc/self/fd")) <= before - there)
+        await eventually(lambda: scene.listener.acceptor.status().strangers == 0)
+        await eventually(lambda: len(os.listdir("/proc/self/fd")) <= before - there)
 
     run_scenario(work)
 

@@ -18,8 +18,9 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
+from tests.waiting import eventually
 from tests.wire import acceptor_scene
-from tests.wire.streams import A, Memory, Server, dialled, eventually, run_scenario
+from tests.wire.streams import A, Memory, Server, dialled, run_scenario
 from tests.wire.test_handshake import cut
 from tests.wire.test_proofs_tls import certified
 
@@ -65,7 +66,7 @@ def test_a_process_ends_its_streams_to_a_revoked_server_and_opens_no_more(tmp_pa
         server, files = await Server(A, Secrets(), other).open(), TlsFiles(own)
         dialer = TcpDialer("c", files)
         waiting = asyncio.create_task(dialer.call(server.address, "slow", b"", 60.0))
-        await eventually(lambda: server.calls)
+        await eventually(lambda: server.calls, seconds=30)
         assert files.revoke([certificate_id(other.shown())])
         with pytest.raises(Unreachable):
             await waiting
@@ -122,7 +123,7 @@ def test_a_listener_closes_only_the_connections_with_a_revoked_certificate(tmp_p
             for connection in (ann, bob):
                 await connection.call("echo", b"", 60.0)
             scene.connect().send(b"\x16\3\1\1\0" + bytes(10))  # This handshake has no certificate yet.
-            await scene.until(lambda: acceptor.status().accepted == 3)
+            await eventually(lambda: acceptor.status().accepted == 3)
             acceptor.evict_revoked({certificate_id(revoked.shown())})
             assert acceptor.status().turned_away == {REVOKED: 1}
             with pytest.raises(Unreachable):

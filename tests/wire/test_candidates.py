@@ -28,7 +28,8 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Login, Member, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import Tls
-from tests.wire.streams import SECRET, TOKEN, USERS, A, eventually, run_scenario
+from tests.waiting import eventually
+from tests.wire.streams import SECRET, TOKEN, USERS, A, run_scenario
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback")
 
@@ -254,7 +255,9 @@ def test_a_call_is_sent_once_and_the_losers_are_closed(monkeypatch):
     async def scenario():
         async with name_of(*["works"] * 5) as name:
             assert await name.call() == OK
-            await eventually(lambda: sum(s.is_open for each in name.machines for s in each.streams) == 1)
+            await eventually(
+                lambda: sum(s.is_open for each in name.machines for s in each.streams) == 1, seconds=30
+            )
             assert sum(machine.calls for machine in name.machines) == 1
 
     run_scenario(scenario)

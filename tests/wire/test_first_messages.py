@@ -32,6 +32,7 @@ from shardkv.wire.rpc.stream import (
     pack_hello,
 )
 from shardkv.wire.security.auth import LOGIN, LoginKind
+from tests.waiting import eventually
 from tests.wire.acceptor_scene import Scene, run_scenario
 from tests.wire.certificates import certify
 
@@ -67,7 +68,7 @@ def test_half_a_hello_costs_as_little_as_silence() -> None:
         kind, *_ = RECORD.unpack(await scene._receive(slow, RECORD.size))
         assert kind == PONG
         scene.connect().close()
-        await scene.until(lambda: accepting.status().accepted == 2 and accepting.status().strangers == 1)
+        await eventually(lambda: accepting.status().accepted == 2 and accepting.status().strangers == 1)
         assert begun == 1, "some callers only check whether the port is open"
         for given_up in (b"S", hello[:3], hello[:40]):
             gone = scene.connect()
@@ -144,7 +145,7 @@ def test_a_caller_that_left_without_a_login_is_a_suspect_once_the_users_are_load
             caller.send(hello)
             caller.shutdown(socket.SHUT_WR)
             assert await scene.is_closed(caller)
-            await scene.until(lambda: accepting.status().strangers == 0)
+            await eventually(lambda: accepting.status().strangers == 0)
             assert accepting._handshakes.is_suspect("127.0.0.2") == knows_users
 
     run_scenario(work)
@@ -158,7 +159,7 @@ def test_a_user_with_too_many_connections_does_not_make_the_address_a_suspect() 
         await scene.login("user", "127.0.0.3")
         for _ in range(2):
             (await scene.login("user", "127.0.0.2")).close()
-            await scene.until(lambda: accepting.status().strangers == 0)
+            await eventually(lambda: accepting.status().strangers == 0)
         assert not accepting._handshakes.is_suspect("127.0.0.2")
 
     run_scenario(work)
@@ -201,7 +202,7 @@ def test_a_caller_that_failed_to_log_in_waits_before_its_next_try_and_blocks_no_
         for _ in range(2):
             assert await scene.is_closed(await fail("127.0.0.2"))
         third = asyncio.create_task(fail("127.0.0.2"))
-        await scene.until(lambda: scene.listener.acceptor.status().handshakes_waiting == 1)
+        await eventually(lambda: scene.listener.acceptor.status().handshakes_waiting == 1)
         user = await scene.login("user", "127.0.0.3")
         assert await scene.call(user) == b"x" and not third.done()
         third.cancel()
@@ -231,7 +232,7 @@ def test_most_callers_of_a_crowd_with_another_protocol_wait_for_the_deadline(
         crowd = [scene.connect("127.0.0.2") for _ in range(20)]
         for one in crowd:
             one.send(b"GET / HTTP/1.1\r\n\r\n")
-        await scene.until(lambda: scene.listener.acceptor.status().strangers == 17)
+        await eventually(lambda: scene.listener.acceptor.status().strangers == 17)
         assert await scene.call(await scene.login("user")) == b"x"
         assert scene.listener.acceptor.status().handshakes_begun == 0, "a new address does not wait"
         for one in crowd:
@@ -258,11 +259,11 @@ def test_callers_that_speak_another_protocol_are_dropped_first(monkeypatch: pyte
         await scene.open(unauthenticated=6)
         accepting = scene.listener.acceptor
         clients = [scene.connect("127.0.0.2") for _ in range(3)]
-        await scene.until(lambda: accepting.status().strangers == 3)
+        await eventually(lambda: accepting.status().strangers == 3)
         for number in range(20):
             scene.connect(f"127.0.1.{number}").send(b"GET / HTTP/1.1\r\n\r\n")
             await asyncio.sleep(0.002)
-        await scene.until(lambda: accepting.status().accepted == 23)
+        await eventually(lambda: accepting.status().accepted == 23)
         for client in clients:
             client.send(anonymous_hello("c"))
             _, status, _ = HELLO.unpack(await scene._receive(client, HELLO.size))

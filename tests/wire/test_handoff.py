@@ -13,6 +13,7 @@ from shardkv.wire.rpc import handoff
 from shardkv.wire.rpc.handoff import HandoffReceiver, HandoffSender
 from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import MAGIC
+from tests.waiting import eventually
 from tests.wire import streams
 from tests.wire.acceptor_scene import Scene, run_scenario
 
@@ -103,7 +104,7 @@ def test_a_connection_that_waits_to_be_diverted_can_be_evicted() -> None:
         task = await diverting
         scene.listener.acceptor.evict_all("a test")
         assert await scene.is_closed(client)
-        await scene.until(task.cancelled)
+        await eventually(task.cancelled)
 
     run_scenario(scenario)
 

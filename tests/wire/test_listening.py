@@ -16,6 +16,7 @@ import uvloop
 
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import ListeningSockets
+from tests.waiting import eventually
 from tests.wire.acceptor_scene import fill_up
 
 
@@ -31,9 +32,7 @@ class RecordingAcceptor:
         self.sources.append(address[0])
 
     async def until(self, sources: list[str]) -> None:
-        async with asyncio.timeout(10):
-            while self.sources != sources:
-                await asyncio.sleep(0.005)
+        await eventually(lambda: self.sources == sources, seconds=10)
 
 
 def test_a_taken_port_leaks_nothing_and_a_free_one_accepts_both_address_families() -> None:

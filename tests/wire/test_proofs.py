@@ -25,6 +25,7 @@ from shardkv.wire.security.auth import (
     Operator,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
+from tests.waiting import eventually
 from tests.wire.streams import (
     EVERYBODY,
     SECRET,
@@ -35,7 +36,6 @@ from tests.wire.streams import (
     Server,
     Wire,
     dialled,
-    eventually,
     node,
     node_hello,
     run_scenario,
@@ -281,7 +281,7 @@ def test_the_stream_of_a_caller_who_has_lost_access_is_ended() -> None:
             await connection.call("echo", b"nothing has changed for this caller", 5.0)
             authorizer.still = False
             stream.recheck()
-            await eventually(lambda: not stream.is_open)
+            await eventually(lambda: not stream.is_open, seconds=30)
         server.close()
 
     run_scenario(scenario)
@@ -296,14 +296,14 @@ def test_a_caller_that_revokes_its_own_access_still_gets_the_reply(monkeypatch):
         server = await Server(authorizer=authorizer).open()
         async with dialled(server.address, node()) as connection:
             removal = asyncio.create_task(connection.call("slow", b"", 20.0))
-            await eventually(lambda: server.calls)
+            await eventually(lambda: server.calls, seconds=30)
             (stream,) = server.streams
             authorizer.still = False
             stream.recheck()
             await asyncio.sleep(0.1)  # Wait ten times as long as a stream without calls would stay open.
             server.may_answer.set()
             assert parse_reply(await removal) == (Code.OK, b"")
-            await eventually(lambda: not stream.is_open)
+            await eventually(lambda: not stream.is_open, seconds=30)
         server.close()
 
     run_scenario(scenario)
@@ -380,9 +380,9 @@ def test_followers_have_their_streams_before_they_need_votes():
     async def scenario():
         server = await Server().open()
         transport = TcpTransport("c", 1, "127.0.0.1:1", {1: server.address}, login=node())
-        await eventually(lambda: server.streams and server.caller.member == B)
+        await eventually(lambda: server.streams and server.caller.member == B, seconds=30)
         server.streams[-1].abort()  # The stream is also dialled again after it breaks.
-        await eventually(lambda: len(server.streams) == 2 and server.caller.member == B)
+        await eventually(lambda: len(server.streams) == 2 and server.caller.member == B, seconds=30)
         await transport.close()
         server.close()
 

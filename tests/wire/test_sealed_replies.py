@@ -25,7 +25,8 @@ from shardkv.wire.security.auth import Member, NodeLogin, Operator
 from shardkv.wire.security.sealing import seal, sealed_verifier, unseal
 from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.sim.world import World, in_world
-from tests.wire.streams import SECRET, Server, eventually, node, run_scenario
+from tests.waiting import eventually
+from tests.wire.streams import SECRET, Server, node, run_scenario
 
 
 def test_only_the_secret_opens_a_sealed_reply_and_tampering_is_detected() -> None:
@@ -76,7 +77,7 @@ def test_controllers_send_each_other_no_verifier_in_clear(tmp_path: Path) -> Non
         envelope = Envelope(1, 2, 1, AppendEntries(0, 0, (Entry(1, 1, EntryKind.COMMAND, user),), 0, 0))
         first, second = replica(1), replica(2)
         first.send([envelope])
-        await eventually(lambda: server.one_way_messages)
+        await eventually(lambda: server.one_way_messages, seconds=30)
         posted, stream = server.one_way_messages[0]
         assert b"root" not in posted and verifier[:16] not in posted and verifier[-16:] not in posted
         assert second.unpack(posted, stream) == [envelope]

@@ -22,7 +22,8 @@ from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
 from tests.cases import cases
 from tests.sim.loop import run
-from tests.wire.streams import B, Server, eventually, run_scenario
+from tests.waiting import eventually
+from tests.wire.streams import B, Server, run_scenario
 
 
 class Processes:
@@ -158,13 +159,13 @@ def test_a_connection_uses_the_new_secret_before_the_old_one_is_rejected() -> No
         connection.start_call("echo", b"2", 20, early.append)
         secrets.replace(["new", "old"])
         assert await connection.call("echo", b"3", 5) == b"\0" + b"3"
-        await eventually(lambda: early == [b"\0" + b"2"])
+        await eventually(lambda: early == [b"\0" + b"2"], seconds=30)
         assert (by_old.caller.key, server.caller.key) == (key_id("old"), key_id("new"))
 
         connection.start_call("echo", b"4", 20, lost.append)
         secrets.replace(["newest", "new", "old"])
         server.streams[1].abort()  # The stream breaks before the server has read the call.
-        await eventually(lambda: lost)
+        await eventually(lambda: lost, seconds=30)
         assert isinstance(lost[0], Unreachable) and not broke
         await connection.close()
         server.close()
@@ -205,10 +206,10 @@ def test_a_corrupt_secret_file_changes_no_secret_of_a_running_process(tmp_path, 
         known = Secrets([mine])
         watching = asyncio.create_task(SecretFile(file, known).watch())
         file.write_text(f"# ours\n{mine}\nour guess\n")
-        await eventually(lambda: "line 3 is not a secret" in caplog.text)
+        await eventually(lambda: "line 3 is not a secret" in caplog.text, seconds=30)
         assert list(known) == [mine] and "guess" not in caplog.text
         file.write_text(f"# ours\n{following}\n")
-        await eventually(lambda: list(known) == [following])
+        await eventually(lambda: list(known) == [following], seconds=30)
         watching.cancel()
 
     run_scenario(scenario)

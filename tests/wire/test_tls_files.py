@@ -13,7 +13,7 @@ import socket
 import ssl
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -26,16 +26,10 @@ from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.client import ShardClerk, ShardKVError, Tls
 from shardkv.process.local_cluster import Process
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
+from tests.waiting import until
 from tests.wire.certificates import authority, certify, flags, serial_of, write_revocations
 
 pytestmark = pytest.mark.processes
-
-
-def eventually(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition was not met in time"
-        time.sleep(0.05)
 
 
 def signed_again(tls: Tls, days: float) -> bytes:
@@ -116,7 +110,7 @@ def test_a_renewed_certificate_is_used_by_new_connections_without_a_restart(
         for process in processes:  # One process is signalled, and the others poll their files.
             if process is processes[0]:
                 os.kill(process.pid, signal.SIGHUP)
-        eventually(lambda: all(shown_by(process, node) == serial_of(node.cert) for process in processes))
+        until(lambda: all(shown_by(process, node) == serial_of(node.cert) for process in processes), seconds=20)
         assert shown_by(group, node) != before
         assert clerk.get("k") == b"before"
         clerk.put("k", "after")
@@ -142,15 +136,15 @@ def test_unusable_files_change_nothing_and_are_reported(live: LiveCluster, node:
     node.cert.write_bytes(another.cert.read_bytes())  # This certificate belongs to another key.
     os.kill(group.pid, signal.SIGHUP)
     # The status may name another process that has polled its files, and a thread writes the audit log.
-    eventually(lambda: audit_of(group, kind="certificate", allowed=False))
-    eventually(lambda: "cannot use its new TLS files" in status_lines(live, reader))
+    until(lambda: audit_of(group, kind="certificate", allowed=False), seconds=20)
+    until(lambda: "cannot use its new TLS files" in status_lines(live, reader), seconds=20)
     assert shown_by(group, reader) == serial
     assert metric(group, "shardkv_certificate_files_broken") == 1
     (refused,) = audit_of(group, kind="certificate", allowed=False)[-1:]
     assert "node.pem" in refused["why"]
     node.cert.write_bytes(good)
     os.kill(group.pid, signal.SIGHUP)
-    eventually(lambda: metric(group, "shardkv_certificate_files_broken") == 0)
+    until(lambda: metric(group, "shardkv_certificate_files_broken") == 0, seconds=20)
 
 
 def test_a_revoked_certificate_is_of_no_use_at_once(live: LiveCluster, node: Tls, group: Process) -> None:
@@ -170,13 +164,14 @@ def test_a_revoked_certificate_is_of_no_use_at_once(live: LiveCluster, node: Tls
                 return True
             return False
 
-        eventually(refused)  # This also holds on the streams that were already open.
-    eventually(
+        until(refused, seconds=20)  # This also holds on the streams that were already open.
+    until(
         lambda: any(
             "revoked" in line["why"]
             for process in live.cluster().processes
             for line in audit_of(process, kind="tls", allowed=False)
-        )
+        ),
+        seconds=20,
     )
     with ShardClerk(live.controllers, timeout=20, tls=node) as clerk:
         assert clerk.get("k") == b"mine", "other clients keep working"

@@ -1,6 +1,5 @@
 """A small client of the Kubernetes API, with informers: local copies of all objects of a kind."""
 
-import asyncio
 import json
 
 import aiohttp
@@ -72,8 +71,3 @@ def path_of(kind, body):
     metadata = body["metadata"]
     scope = f"namespaces/{metadata['namespace']}/" if "namespace" in metadata else ""
     return f"/api/v1/{scope}{kind}/{metadata['name']}"
-
-
-async def wait_for(condition):
-    while not condition():
-        await asyncio.sleep(POLL_SECONDS)

@@ -10,9 +10,10 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from tests.containers.kubernetes.api import POLL_SECONDS, path_of, wait_for
+from tests.containers.kubernetes.api import POLL_SECONDS, path_of
 from tests.containers.kubernetes.pod_inputs import Waiting
 from tests.containers.kubernetes.runtime import GATEWAY
+from tests.waiting import eventually
 
 PORT = 10250
 ZONES = {"machine-1": "a", "machine-2": "b", "machine-3": "c", "machine-4": "a", "machine-5": "b"}
@@ -96,9 +97,9 @@ class PodWorker:
                 status = await self._run_container(launch)
                 if status == 0 and self._pod["spec"]["restartPolicy"] == "OnFailure":
                     await self._report(is_ready=False, phase="Succeeded")
-                    await wait_for(self._is_deleted)
+                    await eventually(self._is_deleted, seconds=None, poll_seconds=POLL_SECONDS)
             with suppress(TimeoutError):
-                await asyncio.wait_for(wait_for(self._is_deleted), RETRY_SECONDS)
+                await eventually(self._is_deleted, RETRY_SECONDS, poll_seconds=POLL_SECONDS)
         self._runtime.remove_network(self._network)
         await self._api.delete(path_of("pods", self._pod), self._uid)
 
@@ -129,7 +130,7 @@ class PodWorker:
         self.container.send_signal(signal.SIGKILL)
 
     async def _stop_when_deleted(self):
-        await wait_for(self._is_deleted)
+        await eventually(self._is_deleted, seconds=None, poll_seconds=POLL_SECONDS)
         await self._stop()
 
     async def _stop(self):

@@ -14,7 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.containers.kubernetes.api import wait_for
+from tests.containers.kubernetes.api import POLL_SECONDS
+from tests.waiting import eventually
 
 SUBNET = "10.88.0"
 GATEWAY = f"{SUBNET}.1"  # The address of the bridge, at which pods and the API server reach the sandbox.
@@ -111,7 +112,11 @@ class Runtime:
                 *unshare, "sh", "-ec", text, start_new_session=True, **streams
             )
         container = Container(process, launch)
-        await wait_for(lambda: container.has_dropped_privileges() or process.returncode is not None)
+        await eventually(
+            lambda: container.has_dropped_privileges() or process.returncode is not None,
+            seconds=None,
+            poll_seconds=POLL_SECONDS,
+        )
         return container
 
 
