@@ -4,6 +4,9 @@ obstore retries a request for a few seconds after a transient failure. An outage
 keeps retrying if the store has replied before. A store that has never replied probably has a wrong address, so
 its error is raised at once.
 
+A bucket with Object Lock rejects uploads without a checksum, whereas some other stores reject the header
+`x-amz-checksum-sha256`. So uploads have that header only once the store has asked for a checksum.
+
 Only `open.open_store` imports this file.
 """
 
@@ -14,6 +17,7 @@ import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -46,29 +50,44 @@ RETRY_REQUESTED = re.compile(
     r"(408|429|503)\b|<Code>(RequestTimeout|IncompleteBody|SlowDown|Throttling|RequestLimitExceeded"
     r"|PriorRequestNotComplete|OperationAborted|ConditionalRequestConflict)"
 )
+# Amazon S3 says "Content-MD5 OR x-amz-checksum- HTTP header is required", with a generic error code.
+CHECKSUM_REQUIRED = re.compile(r"status code: 400\b.*<Error\b.*(Content-?MD5|checksum)", re.I | re.S)
+
+
+class ChecksumRequired(BackupError):
+    """The store has rejected an upload for its missing or unsuitable checksum."""
 
 
 class ObjectStore(Store):
     """A backup store in an S3 bucket."""
 
-    def __init__(self, url: str, inner: Any) -> None:
+    def __init__(self, url: str, inner: Any, with_checksums: Any = None) -> None:
+        """`inner` is obstore's client, and `with_checksums` one that sends a checksum with each upload."""
         super().__init__(url)
         self._inner = inner
+        self._with_checksums = with_checksums or inner
         self._has_replied = False
 
     async def put(self, name: str, data: bytes) -> None:
-        await self._request(name, "not written", lambda: obstore.put_async(self._inner, name, data))
+        await self._upload(name, data)
 
     async def put_new(self, name: str, data: bytes) -> bool:
-        def put() -> Awaitable[Any]:
-            # Use a single request, because a multipart upload does not check whether the object exists.
-            return obstore.put_async(self._inner, name, data, mode="create", use_multipart=False)
-
         try:
-            await self._request(name, "not written", put)
+            # Use a single request, because a multipart upload does not check whether the object exists.
+            await self._upload(name, data, mode="create", use_multipart=False)
         except EXISTS:
             return False
         return True
+
+    async def _upload(self, name: str, data: bytes, **options: Any) -> None:
+        def put() -> Awaitable[Any]:
+            return obstore.put_async(self._inner, name, data, **options)
+
+        try:
+            await self._request(name, "not written", put)
+        except ChecksumRequired:
+            self._inner = self._with_checksums
+            await self._request(name, "not written", put)
 
     async def get(self, name: str) -> bytes:
         async def read() -> bytes:
@@ -120,6 +139,8 @@ class ObjectStore(Store):
                 message = f"{self.url}: {name} was {what}: {cause_of(error)}"
                 if STORE_FULL.search(str(error)):
                     raise StoreFull(message) from None
+                if CHECKSUM_REQUIRED.search(str(error)) and not is_requested:
+                    raise ChecksumRequired(message) from None
                 is_transient = is_requested or (
                     isinstance(error, GenericError) and not PERMANENT_ERROR.search(str(error))
                 )
@@ -174,7 +195,8 @@ def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
     client = {"allow_http": endpoint.startswith("http://"), "timeout": REQUEST_TIMEOUT}
     hidden = os.environ.pop("AWS_ENDPOINT_URL_S3", None)  # obstore would prefer it to --endpoint.
     try:
-        return ObjectStore(url, S3Store.from_url(url, **options, client_options=client, retry_config=RETRIES))
+        connect = partial(S3Store.from_url, url, **options, client_options=client, retry_config=RETRIES)
+        return ObjectStore(url, connect(), connect(checksum_algorithm="SHA256"))
     except (BaseError, ValueError) as error:
         raise BackupError(f"{url}: {error}") from None
     finally:

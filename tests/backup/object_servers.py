@@ -80,9 +80,10 @@ def serving(
     port: int = 0,
     tls: ssl.SSLContext | None = None,
     errors: Sequence[tuple[int, str]] = (),
+    bucket: type[Bucket] = Bucket,
 ) -> Iterator[int]:
     server = ThreadingHTTPServer(
-        ("127.0.0.1", port), type("Ours", (Bucket,), {"kept": kept, "errors": list(errors)})
+        ("127.0.0.1", port), type("Ours", (bucket,), {"kept": kept, "errors": list(errors)})
     )
     server.handle_error = lambda *arguments: None  # A client may reject the certificate.
     if tls is not None:
