@@ -11,9 +11,9 @@ backups, so a new one is due at once.
 
 `cli/commands/archive.py` creates the schedule, whose `run_once` and `wait` are called in turn.
 
-The schedule decides by what the store contains, so a restart or a second copy continues the same schedule. But
-the results of verification are only in memory. A restart verifies the current backup again. An older corrupt
-one then counts towards `keep` again, if none of its chunks is missing.
+The schedule decides by what the store contains, so a restart or a second copy continues the same schedule. A
+restart verifies the current backup again. An older one that has failed its verification never counts towards
+`keep` (`corrupt_backups.py`).
 
 These rules keep a restorable backup:
 
@@ -42,6 +42,7 @@ from statistics import median_high
 from shardkv.backup import catalog
 from shardkv.backup.archiver import QUERY_TIMEOUT_SECONDS, Archiver
 from shardkv.backup.clusters import groups_of
+from shardkv.backup.corrupt_backups import CorruptBackups
 from shardkv.backup.create import Backup
 from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.gc_lock import remove_abandoned_flags, schedule_lock
@@ -81,7 +82,7 @@ class Schedule:
         self._current: Manifest | None = None
         self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
         self._verified = ""  # The last backup that was verified. It is read again only before a deletion.
-        self._corrupt: set[str] = set()  # The ids of the backups that have failed their verification.
+        self._corrupt = CorruptBackups(self.store)
         # The current backup was corrupt, so the next one must write its chunks again instead of reusing them.
         self._must_rewrite = False
         self._has_garbage = self.keep is not None  # An earlier run may have ended before its collection.
@@ -174,6 +175,7 @@ class Schedule:
         manifests, errors = await catalog.scan(self.store)
         for error in errors:
             self.on_note(f"{error}. No space is freed until you remove it with `shardkv backup delete`")
+        await self._corrupt.sync()
         ours = await self.controller.incarnations(QUERY_TIMEOUT_SECONDS)
         self._own = [manifest for manifest in manifests if not groups_of(manifest).isdisjoint(ours)]
         self._has_foreign = len(self._own) < len(manifests)
@@ -181,7 +183,8 @@ class Schedule:
         self._current = None
         for manifest in self._own:  # The oldest comes first, so the latest suitable one wins.
             is_from_future = manifest.time_ms > now_ms + TOLERANCE_MS
-            if not is_from_future and manifest.id not in self._corrupt:
+            # What another process has found corrupt is verified again, and so either replaced or cleared.
+            if not is_from_future and manifest.id not in self._corrupt.found:
                 age_seconds = (now_ms - manifest.time_ms) / 1000
                 self._current = manifest
                 self._current_at = asyncio.get_running_loop().time() - age_seconds
@@ -228,10 +231,11 @@ class Schedule:
             async with catalog.reading(self.store, manifest):
                 await catalog.verify(self.store, manifest)
         except Damaged as error:
-            self._corrupt.add(manifest.id)
             if manifest is self._current:
                 self._must_rewrite = True
+            await self._corrupt.add(manifest.id)
             raise Damaged(f"backup {manifest.id} cannot be restored, and does not count: {error}") from None
+        await self._corrupt.discard(manifest.id)
         if manifest is self._current:
             self._verified = manifest.id
 

@@ -9,6 +9,7 @@ A store has these objects:
     cleaning/now            a deletion is running, so a backup must wait
     cleaning/heartbeat-<id> changes while the backup with that id is running (gc_lock.py)
     holds/<incident>.json   a backup that the schedule keeps after a recovery or a loss (holds.py)
+    corrupt/<id>            a backup that has failed its verification (corrupt_backups.py)
     encryption.json         the id of the key, if the other objects are encrypted (encryption.py)
 
     archive/<cluster>/<gid>-<incarnation>/<first>-<last>-<digest>   entries first to last of a group's log
@@ -57,10 +58,10 @@ except ImportError:
     fastest_zlib = zlib
 
 # Every object's name begins with one of these.
-TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds")
+TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds", "corrupt")
 OBJECT_NAME = re.compile(
     r"chunks/[0-9a-f]{2}/[0-9a-f]{64}|backups/[\w-]+\.json|pending/[\w-]+|cleaning/now"
-    r"|cleaning/heartbeat-[\w-]+|holds/[\w-]+\.json"
+    r"|cleaning/heartbeat-[\w-]+|holds/[\w-]+\.json|corrupt/[\w-]+"
     r"|accounts/[^/]+/[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{64}"
     r"|archive/[^/]+/\d+(-[0-9a-f]+)*/(watermark|[0-9a-f]+-[0-9a-f]+-[0-9a-f]+)",
     re.ASCII,

@@ -12,10 +12,11 @@ import pytest
 
 from shardkv.backup import catalog, gc_lock, schedule
 from shardkv.backup.archiver import Archiver, Break
+from shardkv.backup.corrupt_backups import CorruptBackups
 from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
 from shardkv.backup.schedule import Schedule
-from shardkv.backup.store import chunk_name
+from shardkv.backup.store import DirectoryStore, StoreFull, chunk_name
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.wire.calls import Code, reject
 from tests.backup.archived_logs import HOUR, Cluster, made, puts, restored, single_group_log
@@ -327,3 +328,58 @@ async def test_the_chunks_of_a_deleted_backup_are_freed(world, *_):
     await world.run(keep=1, after_ms=DAY)
     needed = set(map(chunk_name, (await catalog.find(world.store, "b2")).digests()))
     assert {name for name in world.store.objects if name.startswith("chunks/")} == needed
+
+
+async def find_second_backup_corrupt(world):
+    """Returns the schedule, and the intact chunk by its name."""
+    await world.run()
+    world.log.now_ms += DAY
+    name = chunk_name((await world.create()).groups[1].chunks[0])
+    intact = {name: world.store.objects[name]}
+    world.store.objects[name] = b"corrupt"
+    running = await world.start(keep=2)
+    with pytest.raises(Damaged):
+        await running.run_once()
+    return running, intact
+
+
+@scenario
+async def test_a_corrupt_backup_does_not_count_after_a_restart(world, *_):
+    await find_second_backup_corrupt(world)
+    assert await world.run(keep=2, after_ms=DAY) == await world.run(keep=2) == ["b1", "b2", "b3"]
+    assert await world.run(keep=2, after_ms=DAY) == await world.run(keep=2) == ["b3", "b4"]
+    assert "corrupt/b2" not in world.store.objects
+
+
+@scenario
+async def test_a_repaired_backup_counts_once_it_is_verified(world, *_):
+    _, intact = await find_second_backup_corrupt(world)
+    world.store.objects |= intact
+    assert await world.run(keep=2) == ["b1", "b2"]
+    assert await world.run(keep=2, after_ms=DAY) == ["b2", "b3"]
+
+
+@scenario
+async def test_a_corrupt_backup_is_recorded_once_the_store_has_space(world, *_):
+    put = world.store.put
+
+    async def put_unless_record(name, data):
+        if name.startswith("corrupt/"):
+            raise StoreFull(name)
+        await put(name, data)
+
+    with mock.patch.object(world.store, "put", put_unless_record):
+        running, _ = await find_second_backup_corrupt(world)
+        await running.run_once()
+    await running.run_once()
+    assert await world.run(keep=2) == ["b1", "b2", "b3"]
+
+
+@scenario
+async def test_a_directory_keeps_the_record_of_a_corrupt_backup(world, tmp_path, _):
+    store = DirectoryStore(f"file://{tmp_path}", create=True)
+    await store.put(manifest_name("b1"), b"")
+    await CorruptBackups(store).add("b1")
+    restarted = CorruptBackups(store)
+    await restarted.sync()
+    assert "b1" in restarted and not store.foreign
