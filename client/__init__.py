@@ -76,6 +76,7 @@ from shardkv.client.errors import (
     TransactionMisused,
     TransactionTooLarge,
     Unavailable,
+    UndoConflict,
     ValueTooLarge,
 )
 from shardkv.client.history import PastChange
@@ -179,6 +180,7 @@ __all__ = [
     "TransactionMisused",
     "TransactionTooLarge",
     "Unavailable",
+    "UndoConflict",
     "UndoOutcome",
     "UndoResult",
     "ValueTooLarge",

@@ -30,6 +30,7 @@ ShardKVError
 │   └── BatchDenied      the failed writes were denied to the caller; also a PermissionDenied
 ├── Stale                a watch or mirror may be out of date: see its `age`
 ├── ChangesLost          the servers do not have all changes that a watch, `history` or `undo` needs
+├── UndoConflict         a strict `undo` would skip a key that has changed since
 ├── ClerkClosed          the clerk is closed
 └── ForkedClerk          the lock or open transaction belongs to the parent of this forked process
 
@@ -321,6 +322,10 @@ class ChangesLost(ShardKVError):
 
     The watch has ended. To go on, watch without `after`, which lists the current keys.
     """
+
+
+class UndoConflict(ShardKVError):
+    """An `undo` with `strict=True` wrote nothing, because it would skip a key that has changed since."""
 
 
 class ClerkClosed(ShardKVError):

@@ -34,7 +34,7 @@ from shardkv.client.history_plan import HistoryPlanner, Plan
 from shardkv.client.history_survey import NOT_READ, read_page
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.shardctrler.shard_map import Config, Gid, Retention
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
@@ -116,6 +116,7 @@ class HistoryPager:
         self._since_ms = to_wall_ms(since)
         self._allows_gaps = allows_gaps
         self._logs: list[_GroupLog] | None = None  # The logs that are not exhausted. It is None until planned.
+        self.retention = Retention()  # The rule in the shard map with which the listing was planned.
         if isinstance(since, datetime):
             _warn_if_future(since)
 
@@ -165,6 +166,7 @@ class HistoryPager:
         while True:
             try:
                 config = await _latest_map(controller, calls, deadline)
+                self.retention = config.retention or Retention()
                 joins = [(group.gid, group.joined) for group in config.groups.values()]
                 request = HistoryRequest(self._span, self._since_ms, config.num, joins)
                 return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)

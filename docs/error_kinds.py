@@ -49,6 +49,7 @@ MEANINGS = {
     # These kinds are literals.
     "Bug": "The command met an unexpected error, which you should report with `SHARDKV_TRACEBACK=1`.",
     "ChangesLost": "The servers no longer have all the changes that the command asked for.",
+    "UndoConflict": "`undo --strict` wrote nothing, because it would skip a key that has changed since.",
     "Conflict": "`tx` did nothing, because a key did not have the expected value.",
     "Disk": "The replica has stopped, because its disk has failed.",
     "Interrupted": "Ctrl-C or another signal interrupted the command.",

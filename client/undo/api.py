@@ -6,7 +6,7 @@ by page. The plan and the rules are in `client/undo/`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
 from shardkv.client.entries import to_entry
@@ -15,10 +15,11 @@ from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
 from shardkv.client.transactions import AsyncTransactions
+from shardkv.client.undo.checks import check_complete, check_no_conflict, gap_error, transaction_warnings
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
 from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key
-from shardkv.client.undo.rules import UndoRules, check_complete, incomplete
+from shardkv.client.undo.rules import UndoRules
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import Status
 
@@ -35,6 +36,7 @@ class AsyncUndo(AsyncTransactions):
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
+        strict: bool = False,
         partial: bool = False,
         assume_no_ttl: bool = False,
         on_start: Callable[[datetime], object] | None = None,
@@ -48,9 +50,13 @@ class AsyncUndo(AsyncTransactions):
         call is not atomic. After a failure, repeat it with the same `since` and `until`. A timedelta names a
         later time at each call, so give datetimes if you may have to repeat it.
 
+        Skipping a key may revert only a part of a transaction. The result then has `warnings`.
+
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
         - `dry_run`: write nothing, and only report.
+        - `strict`: raise UndoConflict before the first write if any key would be skipped as written later or
+          made permanent. A key that is written after this check is still skipped, so stop the writers first.
         - `partial`: go on if the log has a gap, or lacks an earlier value or TTL. Otherwise that raises
           ChangesLost before the first write.
         - `assume_no_ttl`: below feature level 7, the log records neither TTLs nor registrations. With this,
@@ -69,26 +75,28 @@ class AsyncUndo(AsyncTransactions):
         seconds = self.timeout if timeout is None else check_seconds(timeout)
         with temporary_plan() as plan:
             gap = None
+            pager = UndoPager(span, since, until, allows_gaps=False)
             try:
-                until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=False), seconds)
+                until = await self._plan_undo(plan, pager, seconds)
             except ChangesLost as error:
                 gap = str(error)
                 if not partial:
-                    raise incomplete(gap) from None
+                    raise gap_error(gap, span, pager.retention) from None
                 plan.clear()
                 until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining)
+            found: UndoResult[bytes] = UndoResult(until)
+            if strict or not partial:
+                checked = plan.pages(only_incomplete=not strict)
+                await self._undo_pages(checked, rules, found, seconds, dry_run=True)
             if not partial:
-                await self._check_undo(plan, rules, until, seconds)
+                check_complete(found)
+            if strict:
+                check_no_conflict(found)
             if on_start is not None:
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
-            for page in plan.pages():
-                outcomes = await self._undo_page(page, rules, seconds, dry_run)
-                for key, outcome in outcomes.items():
-                    count_key(result, key, outcome)
-                    if on_key is not None:
-                        on_key(key, outcome)
+            await self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key)
             return result
 
     async def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:
@@ -102,14 +110,27 @@ class AsyncUndo(AsyncTransactions):
             if pager.is_done:
                 return until
 
-    async def _check_undo(self, plan: UndoPlan, rules: UndoRules, until: datetime, timeout: float) -> None:
-        """Raise ChangesLost if a key needs a write, but its earlier state is unknown."""
-        found: UndoResult[bytes] = UndoResult(until)
-        for page in plan.pages(only_incomplete=True):
-            outcomes = await self._undo_page(page, rules, timeout, dry_run=True)
-            for key, outcome in outcomes.items():
-                count_key(found, key, outcome)
-        check_complete(found)
+    async def _undo_pages(
+        self,
+        pages: Iterable[list[KeyRecord]],
+        rules: UndoRules,
+        result: UndoResult[bytes],
+        timeout: float,
+        dry_run: bool,
+        on_key: Callable[[bytes, UndoOutcome], object] | None = None,
+    ) -> None:
+        """Undo these keys, and add their outcomes and any warnings to `result`."""
+        written_back = 0
+        for page in pages:
+            outcomes = await self._undo_page(page, rules, timeout, dry_run)
+            for record in page:
+                outcome = outcomes[record.key]
+                count_key(result, record.key, outcome)
+                if record.is_written_later and outcome is UndoOutcome.UNCHANGED:
+                    written_back += 1
+                if on_key is not None:
+                    on_key(record.key, outcome)
+        result.warnings.extend(transaction_warnings(result, written_back))
 
     async def _undo_page(
         self, page: list[KeyRecord], rules: UndoRules, timeout: float, dry_run: bool

@@ -21,6 +21,8 @@ class UndoOutcome(StrEnum):
     - `EXPIRED`: the key stays absent, because its earlier value would have expired by now.
     - `LOCK`: the key is skipped, because it is or was a lock, a slot of a semaphore or a registration.
     - `WRITTEN_LATER`: the key is skipped, because it was written after the period.
+    - `MADE_PERMANENT`: the key is skipped. Its earlier value would have expired, but its new one has no TTL,
+      which may be the work of a later `expire`.
     - `UNKNOWN_VALUE`: the key is skipped, because the log lacks its earlier value.
     - `UNKNOWN_TTL`: the key is skipped, because the log does not say whether it was a lock or had a TTL.
     """
@@ -33,6 +35,7 @@ class UndoOutcome(StrEnum):
     WRITTEN_LATER = "written_later"
     UNKNOWN_VALUE = "unknown_value"
     UNKNOWN_TTL = "unknown_ttl"
+    MADE_PERMANENT = "made_permanent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,8 @@ class UndoResult(Generic[KeyT]):
     """The number of keys for each `UndoOutcome`, as in `counts["restored"]`."""
     keys: dict[str, list[KeyT]] = field(default_factory=lambda: {each.value: [] for each in UndoOutcome})
     """The first 1,000 keys for each `UndoOutcome`. The callback `on_key` gets all keys."""
+    warnings: list[str] = field(default_factory=list)
+    """These sentences say why a transaction may be reverted only in part."""
 
 
 def count_key(result: UndoResult[bytes], key: bytes, outcome: UndoOutcome) -> None:

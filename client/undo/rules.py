@@ -16,18 +16,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from shardkv.client.entries import Entry
-from shardkv.client.errors import ChangesLost
-from shardkv.client.requests import Request, quoted, with_ttl
+from shardkv.client.requests import Request, with_ttl
 from shardkv.client.undo.plan import KeyRecord
-from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.client.undo.results import UndoOutcome
 from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.kv.versions import ABSENT, pack_if_version
-from shardkv.wire.util.text import plural
 
 # TTLs that differ by at most this count as equal, because a restored TTL starts only when its write commits.
 TTL_TOLERANCE_SECONDS = 2.0
-NAMED_KEYS = 3  # An error names this many keys for each cause.
 
 
 class Decision(NamedTuple):
@@ -55,6 +52,8 @@ class UndoRules:
         version = ABSENT if current is None else current.version or ABSENT
         if record.is_written_later or not self._is_as_logged(record, current):
             return Decision(UndoOutcome.WRITTEN_LATER)
+        if has_expired and _may_be_made_permanent(record, current):
+            return Decision(UndoOutcome.MADE_PERMANENT)
         if not record.is_value_known and not has_expired:
             return Decision(UndoOutcome.UNKNOWN_VALUE)
         if record.previous is None or has_expired:
@@ -88,33 +87,11 @@ class UndoRules:
         return self.has_gap and hash(current.value) == record.value_hash
 
 
-def check_complete(found: UndoResult[bytes]) -> None:
-    """Raise ChangesLost if the log lacks the earlier value or TTL of any of these keys."""
-    causes = []
-    if found.counts[UndoOutcome.UNKNOWN_VALUE]:
-        causes.append(
-            f"the previous value is unknown for {_name_keys(found, UndoOutcome.UNKNOWN_VALUE)}, because more "
-            "than 16 MiB of values were replaced at once"
-        )
-    if found.counts[UndoOutcome.UNKNOWN_TTL]:
-        causes.append(
-            f"{_name_keys(found, UndoOutcome.UNKNOWN_TTL)} changed below feature level 7, where the log "
-            "records neither TTLs nor registrations (`shardkv admin raise-level` fixes that for later "
-            "changes). To write such keys back as permanent ones, give --assume-no-ttl (`assume_no_ttl=True`)"
-        )
-    if causes:
-        raise incomplete("; ".join(causes))
+def _may_be_made_permanent(record: KeyRecord, current: Entry | None) -> bool:
+    """Whether `expire` may have removed the TTL of a key that had one before the period.
 
-
-def incomplete(cause: str) -> ChangesLost:
-    return ChangesLost(
-        f"nothing was written, because not everything can be undone: {cause}. To undo the remainder, give "
-        "--partial (`partial=True`)"
-    )
-
-
-def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> str:
-    count = found.counts[outcome]
-    names = ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
-    more = ", …" if count > NAMED_KEYS else ""
-    return f"{plural(count, 'key')} ({names}{more})"
+    `expire` keeps the version and is not logged, and the log lacks the TTL that a write has set. So the mistake
+    itself may have removed the TTL, but a key that somebody may rely on is not deleted on that guess. The
+    exception is a key that still has its earlier value, because then only its TTL can be the mistake.
+    """
+    return current is not None and current.ttl is None and current.value != record.previous

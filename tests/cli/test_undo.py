@@ -61,7 +61,11 @@ def test_the_command_previews_writes_and_can_be_repeated():
             period = re.search(r"--since \S+ --until \S+", preview)[0]
             next_millisecond()
             clerk.put("app/new", "wanted")
+            assert re.search(r"transaction.*\n.*--strict", run(f"undo app/ {period}", "app").stderr)
+            strict = run(f"undo app/ {period} --strict --yes", "app")
+            assert strict.exit_code == 1 and "nothing was written" in strict.stderr
             done = run(f"undo app/ {period} --yes -o json", "app")
+            assert json.loads(done.stdout)["warnings"][0] in done.stderr
             assert json.loads(done.stdout)["keys"]["restored"] == [{"base64": "YXBwL/8="}]
             assert period in done.stderr
             assert run(f"undo app/ {period} --yes", "app").stdout.splitlines() == [
@@ -70,3 +74,10 @@ def test_the_command_previews_writes_and_can_be_repeated():
                 "1 key already as before, 1 key skipped (written later)",
             ]
             assert dict(clerk.scan(prefix="app/")) == {b"app/new": b"wanted", b"app/\xff": b"good"}
+
+            # The command prints its period between the check and the first write.
+            repeated = f"undo app/ --since {mistake} --strict --yes"
+            with mock.patch("shardkv.cli.commands.undo.print_line", lambda *_, **__: clerk.put("app/new", "x")):
+                overtaken = run(repeated, "app")
+            assert overtaken.exit_code == 1 and "after the check" in overtaken.stderr
+            assert run(repeated, "app").exit_code == 0 and clerk.get("app/new") is None

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv import JSON, ChangesLost, ShardKVError
+from shardkv import JSON, ChangesLost, ShardKVError, UndoConflict
 from shardkv.client.undo import plan, results
 from shardkv.state import change_log_reader, change_rows
 from tests.server.test_group_levels import request_level, supporting
@@ -254,3 +254,81 @@ async def test_a_timedelta_means_that_long_ago(world):
                 await reader.undo("", since=timedelta(minutes=1), until=timedelta(seconds=-1))
         await clerk.undo("", since=timedelta(minutes=1), until=timedelta(seconds=10))
     assert await stored(clerk) == {"a": "good", "b": "new"}
+
+
+async def transfer_twice(world, later_amount):
+    """Move money from a to b in the returned period, and from b to c after it."""
+    clerk = await retaining(world, a="100", b="100", c="100")
+    since = await now(world)
+    await clerk.atomic().add("a", -50).add("b", 50).commit()
+    until = await now(world)
+    await clerk.atomic().add("b", -later_amount).add("c", later_amount).commit()
+    return clerk, {"since": since, "until": until}
+
+
+@one_group
+async def test_the_preview_the_result_and_a_repetition_warn_of_half_a_transaction(world):
+    clerk, period = await transfer_twice(world, 1)
+    for prefix in "ab":
+        assert not (await clerk.undo(prefix, **period, dry_run=True)).warnings
+    for dry_run in (True, False, False):
+        (warning,) = (await clerk.namespace(b"").undo(**period, dry_run=dry_run)).warnings
+        assert warning.startswith("1 key is skipped") and "transaction" in warning
+
+
+@mock.patch.object(plan, "PAGE_KEYS", 1)
+@one_group
+async def test_a_strict_undo_writes_nothing_if_a_key_on_any_page_was_written_later(world):
+    clerk, period = await transfer_twice(world, 1)
+    for options in ({}, {"partial": True}, {"dry_run": True}):
+        with pytest.raises(UndoConflict, match=r"1 key \('b'\) would be skipped as written later, so"):
+            await clerk.namespace(b"").undo(**period, strict=True, on_start=pytest.fail, **options)
+    assert await stored(clerk) == {"a": "50", "b": "149", "c": "101"}
+    async with clerk.lock("lock"):
+        result = await clerk.undo("", since=period["since"], strict=True)
+    assert await stored(clerk) == dict.fromkeys("abc", "100") and not result.warnings
+    assert not (await clerk.undo("", since=period["since"], until=result.until, strict=True)).warnings
+
+
+@one_group
+async def test_a_later_write_of_the_earlier_value_causes_a_warning(world):
+    clerk, period = await transfer_twice(world, 50)
+    (warning,) = (await clerk.undo("", **period, strict=True)).warnings
+    assert warning.startswith("1 key is as before only because of a later write")
+
+
+@one_group
+async def test_a_key_that_expire_has_made_permanent_is_not_deleted(world):
+    clerk = await retaining(world)
+    for key in "abc":
+        await clerk.put(key, "1", ttl=5)
+    since = await now(world)
+    await clerk.incr("a")
+    for key in "bc":
+        await clerk.put(key, "2", ttl=100)
+    until = await now(world)
+    for key in "ab":
+        await clerk.expire(key, None)
+    await asyncio.sleep(10)
+    with pytest.raises(UndoConflict, match=r"2 keys .* made permanent"):
+        await clerk.undo("", since=since, until=until, strict=True)
+    result = await clerk.undo("", since=since, until=until)
+    assert outcomes(result) == {"made_permanent": "a b", "deleted": "c"} and result.warnings
+    assert await stored(clerk) == {"a": "2", "b": "2"}
+
+
+@one_group
+async def test_partial_is_advised_only_if_some_of_the_keys_are_retained(world):
+    clerk = world.clerk()
+
+    async def error(prefix):
+        with pytest.raises(ChangesLost) as raised:
+            await clerk.undo(prefix, since=0)
+        return str(raised.value)
+
+    assert "no changes are retained" in await error("shop/")
+    await retain(world, b"shop/")
+    mistyped, wider, early = [await error(prefix) for prefix in ("shpo/", "sh", "shop/a")]
+    assert "'shop/' are retained" in mistyped and "partial" not in mistyped
+    assert "'shop/' are retained" in wider and "--partial" in wider
+    assert "Check the prefix" not in early and "--partial" in early

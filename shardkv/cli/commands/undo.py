@@ -13,6 +13,7 @@ from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import json_bytes, print_json, print_line, warn
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
+from shardkv.client.undo.checks import CONFLICTS
 from shardkv.client.undo.pager import BadPeriod, format_time
 from shardkv.client.undo.plan import PlanFileError
 from shardkv.client.undo.results import UndoOutcome, UndoResult
@@ -25,6 +26,7 @@ LABELS = {
     UndoOutcome.EXPIRED: "skipped (TTL has expired)",
     UndoOutcome.LOCK: "skipped (lock, semaphore or registration)",
     UndoOutcome.WRITTEN_LATER: "skipped (written later)",
+    UndoOutcome.MADE_PERMANENT: "skipped (made permanent)",
     UndoOutcome.UNKNOWN_VALUE: "skipped (previous value unknown)",
     UndoOutcome.UNKNOWN_TTL: "skipped (previous TTL unknown)",
 }
@@ -43,6 +45,11 @@ PREVIEW_LABELS = LABELS | {UndoOutcome.RESTORED: "to restore", UndoOutcome.DELET
 @click.option(
     "--yes", is_flag=True, help="Write the keys. Without it, the command only shows what it would do."
 )
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Write nothing if any key would be skipped as written later or made permanent.",
+)
 @click.option("--partial", is_flag=True, help="Go on even if not everything can be undone.")
 @click.option(
     "--assume-no-ttl",
@@ -53,13 +60,14 @@ PREVIEW_LABELS = LABELS | {UndoOutcome.RESTORED: "to restore", UndoOutcome.DELET
 @escaped_option
 @controllers_option
 @timeout_option
-@output_option_with("counts, dry_run, gap, keys, since, until (keys has the first 1,000 of each outcome)")
+@output_option_with("counts, dry_run, gap, keys, since, until, warnings (keys has the first 1,000 of each outcome)")
 @handle_errors
 def undo(
     prefix: str,
     since: TimeOption,
     until: TimeOption | None,
     yes: bool,
+    strict: bool,
     partial: bool,
     assume_no_ttl: bool,
     controllers: str | None,
@@ -72,13 +80,17 @@ def undo(
     its TTL, or is deleted; '' stands for all keys. Locks, semaphores, registrations and keys that were written
     later are skipped and listed. `shardkv admin retain` chooses the retained keys.
 
+    Skipping a key may revert only a part of a transaction, and the command warns of that. With --strict, it
+    writes nothing instead, and exits with status 1. Stop the writers first: a key that is written during the
+    run is still skipped, and --strict then exits with status 1 after the other keys are reverted.
+
     If the log has a gap, or lacks an earlier value or TTL, the command writes nothing, and exits with status 1.
     It is not atomic. After an interruption, repeat it with the --since and --until that it has printed.
 
     \b
     Examples:
       shardkv undo config/ --since 15m
-      shardkv undo config/ --since 15m --until 10m --yes
+      shardkv undo config/ --since 15m --until 10m --strict --yes
     """
     labels = LABELS if yes else PREVIEW_LABELS
     since_text = format_time(datetime.fromtimestamp(since.seconds, UTC))
@@ -100,6 +112,7 @@ def undo(
                 since=since.seconds,
                 until=None if until is None else until.seconds,
                 dry_run=not yes,
+                strict=strict,
                 partial=partial,
                 assume_no_ttl=assume_no_ttl,
                 on_start=print_period if yes else None,
@@ -115,17 +128,29 @@ def undo(
         warn("shardkv: a star is an ordinary character in PREFIX, so give only what precedes it")
     if output == "json":
         print_json({"dry_run": not yes, "since": since_text, **_document(result)})
-        return
+    else:
+        _print_totals(result, labels)
+        if not yes:
+            print_line(f"this was a preview; to write, repeat the command with {period(result.until)} --yes")
+    for warning in result.warnings:
+        warn(f"shardkv: {warning}")
+    has_conflict = any(result.counts[outcome] for outcome in CONFLICTS)
+    if has_conflict and strict:
+        warn("shardkv: keys changed after the check of --strict, and are skipped: stop their writers")
+        raise SystemExit(1)
+    if has_conflict and result.warnings and not yes:
+        warn("shardkv: with --strict, nothing is written if any key would be skipped as written later")
+
+
+def _print_totals(result: UndoResult[bytes], labels: dict[UndoOutcome, str]) -> None:
     totals = []
     for outcome, label in labels.items():
         count = result.counts[outcome]
         if count:
             totals.append(f"{plural(count, 'key')} {label}")
     print_line(", ".join(totals) or "no retained key with this prefix has changed in the period")
-    if not yes:
-        print_line(f"this was a preview; to write, repeat the command with {period(result.until)} --yes")
 
 
 def _document(result: UndoResult[bytes]) -> dict[str, object]:
     keys = {outcome: [json_bytes(key) for key in listed] for outcome, listed in result.keys.items()}
-    return {"until": format_time(result.until), "gap": result.gap, "counts": result.counts, "keys": keys}
+    return {"until": format_time(result.until), "gap": result.gap, "counts": result.counts, "keys": keys, "warnings": result.warnings}

@@ -1,0 +1,104 @@
+"""The errors and warnings of an undo that cannot revert everything. This module is pure.
+
+The change log does not say which writes belong to one transaction. So whenever an undo reverts some keys and
+leaves others, it may revert only a part of a transaction.
+"""
+
+from __future__ import annotations
+
+from shardkv.client.errors import ChangesLost, UndoConflict
+from shardkv.client.requests import quoted, watch_range
+from shardkv.client.undo.results import UndoOutcome, UndoResult
+from shardkv.shardctrler.shard_map import Retention
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.watches import Span
+from shardkv.wire.util.text import plural
+
+NAMED_KEYS = 3  # An error names this many keys for each cause.
+# A strict undo does not begin if any key has one of these outcomes.
+CONFLICTS = {
+    UndoOutcome.WRITTEN_LATER: "written later",
+    UndoOutcome.MADE_PERMANENT: "made permanent",
+}
+
+
+def check_no_conflict(found: UndoResult[bytes]) -> None:
+    """Raise UndoConflict if any of these keys would be skipped because it has changed since the period."""
+    causes = [
+        f"{_name_keys(found, outcome)} would be skipped as {reason}"
+        for outcome, reason in CONFLICTS.items()
+        if found.counts[outcome]
+    ]
+    if causes:
+        raise UndoConflict(
+            f"nothing was written, because {', and '.join(causes)}, so a transaction could be reverted only in "
+            "part. To revert later writes too, give a later --until (`until`). To skip these keys, leave out "
+            "--strict (`strict=True`)"
+        )
+
+
+def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[str]:
+    """Say why a transaction may be reverted only in part.
+
+    `written_back` counts the keys that a later write has returned to their earlier state.
+    """
+    counts = result.counts
+    reverted = counts[UndoOutcome.RESTORED] + counts[UndoOutcome.DELETED]
+    skipped = sum(counts[each] for each in (*CONFLICTS, UndoOutcome.UNKNOWN_VALUE, UndoOutcome.UNKNOWN_TTL))
+    warnings = []
+    if skipped and (reverted or written_back):
+        warnings.append(
+            f"{plural(skipped, 'key is', 'keys are')} skipped while others are reverted, so a transaction that "
+            "wrote both kinds is reverted only in part. Check the skipped keys"
+        )
+    if written_back and reverted:
+        warnings.append(
+            f"{plural(written_back, 'key is', 'keys are')} as before only because of a later write. Unless an "
+            "earlier undo made that write, a transaction may be reverted only in part"
+        )
+    return warnings
+
+
+def gap_error(gap: str, span: Span, retention: Retention) -> ChangesLost:
+    """The error for a gap in the log. It advises `--partial` only if any key in `span` is retained."""
+    retained = KeyRanges.of(watch_range(prefix, None, None) for prefix in retention.prefixes)
+    if retained.covers(*span):
+        return _incomplete(gap)
+    if retained.overlaps(*span):
+        return _incomplete(f"{gap}. Check the prefix, because only {retention.describe_keys()}")
+    return ChangesLost(
+        f"nothing was written, because the cluster does not retain the changes of these keys: "
+        f"{retention.describe_keys()}. Check the prefix. `shardkv admin retain` chooses the retained keys"
+    )
+
+
+def check_complete(found: UndoResult[bytes]) -> None:
+    """Raise ChangesLost if the log lacks the earlier value or TTL of any of these keys."""
+    causes = []
+    if found.counts[UndoOutcome.UNKNOWN_VALUE]:
+        causes.append(
+            f"the previous value is unknown for {_name_keys(found, UndoOutcome.UNKNOWN_VALUE)}, because more "
+            "than 16 MiB of values were replaced at once"
+        )
+    if found.counts[UndoOutcome.UNKNOWN_TTL]:
+        causes.append(
+            f"{_name_keys(found, UndoOutcome.UNKNOWN_TTL)} changed below feature level 7, where the log "
+            "records neither TTLs nor registrations (`shardkv admin raise-level` fixes that for later "
+            "changes). To write such keys back as permanent ones, give --assume-no-ttl (`assume_no_ttl=True`)"
+        )
+    if causes:
+        raise _incomplete("; ".join(causes))
+
+
+def _incomplete(cause: str) -> ChangesLost:
+    return ChangesLost(
+        f"nothing was written, because not everything can be undone: {cause}. To undo the remainder, give "
+        "--partial (`partial=True`)"
+    )
+
+
+def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> str:
+    count = found.counts[outcome]
+    names = ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
+    more = ", …" if count > NAMED_KEYS else ""
+    return f"{plural(count, 'key')} ({names}{more})"
