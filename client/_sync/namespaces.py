@@ -552,6 +552,7 @@ class Namespace(Generic[KeyT, ValueT]):
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
+        strict: bool = False,
         partial: bool = False,
         assume_no_ttl: bool = False,
         on_start: Callable[[datetime], object] | None = None,
@@ -570,6 +571,7 @@ class Namespace(Generic[KeyT, ValueT]):
             start=low,
             end=high,
             dry_run=dry_run,
+            strict=strict,
             partial=partial,
             assume_no_ttl=assume_no_ttl,
             on_start=on_start,
@@ -577,7 +579,7 @@ class Namespace(Generic[KeyT, ValueT]):
             timeout=timeout,
         )
         keys = {outcome: [own_key(key) for key in listed] for outcome, listed in result.keys.items()}
-        return UndoResult(result.until, result.gap, result.counts, keys)
+        return UndoResult(result.until, result.gap, result.counts, keys, result.warnings)
 
     def mirror(
         self,

@@ -8,7 +8,7 @@ GENERATED from `client/undo/api.py` by `scripts/unasync.py`: edit that file, not
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
 from shardkv.client.blocking_transactions import Transactions
@@ -17,10 +17,11 @@ from shardkv.client.errors import ChangesLost
 from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
+from shardkv.client.undo.checks import check_complete, check_no_conflict, gap_error, transaction_warnings
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
 from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key
-from shardkv.client.undo.rules import UndoRules, check_complete, incomplete
+from shardkv.client.undo.rules import UndoRules
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import Status
 
@@ -37,6 +38,7 @@ class Undo(Transactions):
         start: Key | None = None,
         end: Key | None = None,
         dry_run: bool = False,
+        strict: bool = False,
         partial: bool = False,
         assume_no_ttl: bool = False,
         on_start: Callable[[datetime], object] | None = None,
@@ -50,9 +52,13 @@ class Undo(Transactions):
         call is not atomic. After a failure, repeat it with the same `since` and `until`. A timedelta names a
         later time at each call, so give datetimes if you may have to repeat it.
 
+        Skipping a key may revert only a part of a transaction. The result then has `warnings`.
+
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
         - `dry_run`: write nothing, and only report.
+        - `strict`: raise UndoConflict before the first write if any key would be skipped as written later or
+          made permanent. A key that is written after this check is still skipped, so stop the writers first.
         - `partial`: go on if the log has a gap, or lacks an earlier value or TTL. Otherwise that raises
           ChangesLost before the first write.
         - `assume_no_ttl`: below feature level 7, the log records neither TTLs nor registrations. With this,
@@ -71,26 +77,28 @@ class Undo(Transactions):
         seconds = self.timeout if timeout is None else check_seconds(timeout)
         with temporary_plan() as plan:
             gap = None
+            pager = UndoPager(span, since, until, allows_gaps=False)
             try:
-                until = self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=False), seconds)
+                until = self._plan_undo(plan, pager, seconds)
             except ChangesLost as error:
                 gap = str(error)
                 if not partial:
-                    raise incomplete(gap) from None
+                    raise gap_error(gap, span, pager.retention) from None
                 plan.clear()
                 until = self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining)
+            found: UndoResult[bytes] = UndoResult(until)
+            if strict or not partial:
+                checked = plan.pages(only_incomplete=not strict)
+                self._undo_pages(checked, rules, found, seconds, dry_run=True)
             if not partial:
-                self._check_undo(plan, rules, until, seconds)
+                check_complete(found)
+            if strict:
+                check_no_conflict(found)
             if on_start is not None:
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
-            for page in plan.pages():
-                outcomes = self._undo_page(page, rules, seconds, dry_run)
-                for key, outcome in outcomes.items():
-                    count_key(result, key, outcome)
-                    if on_key is not None:
-                        on_key(key, outcome)
+            self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key)
             return result
 
     def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:
@@ -104,14 +112,27 @@ class Undo(Transactions):
             if pager.is_done:
                 return until
 
-    def _check_undo(self, plan: UndoPlan, rules: UndoRules, until: datetime, timeout: float) -> None:
-        """Raise ChangesLost if a key needs a write, but its earlier state is unknown."""
-        found: UndoResult[bytes] = UndoResult(until)
-        for page in plan.pages(only_incomplete=True):
-            outcomes = self._undo_page(page, rules, timeout, dry_run=True)
-            for key, outcome in outcomes.items():
-                count_key(found, key, outcome)
-        check_complete(found)
+    def _undo_pages(
+        self,
+        pages: Iterable[list[KeyRecord]],
+        rules: UndoRules,
+        result: UndoResult[bytes],
+        timeout: float,
+        dry_run: bool,
+        on_key: Callable[[bytes, UndoOutcome], object] | None = None,
+    ) -> None:
+        """Undo these keys, and add their outcomes and any warnings to `result`."""
+        written_back = 0
+        for page in pages:
+            outcomes = self._undo_page(page, rules, timeout, dry_run)
+            for record in page:
+                outcome = outcomes[record.key]
+                count_key(result, record.key, outcome)
+                if record.is_written_later and outcome is UndoOutcome.UNCHANGED:
+                    written_back += 1
+                if on_key is not None:
+                    on_key(record.key, outcome)
+        result.warnings.extend(transaction_warnings(result, written_back))
 
     def _undo_page(
         self, page: list[KeyRecord], rules: UndoRules, timeout: float, dry_run: bool

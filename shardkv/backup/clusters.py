@@ -98,7 +98,7 @@ async def _find_owner(
         if cluster.groups & groups_of(manifest):
             return cluster
     for cluster in namesakes:
-        if _has_replaced_groups(cluster, manifest, await _read_config(store, manifest)):
+        if _has_replaced_groups(cluster, manifest, await read_config(store, manifest)):
             return cluster
     return None
 
@@ -117,7 +117,7 @@ def _has_replaced_groups(cluster: BackedUpCluster, manifest: Manifest, config: p
     return manifest.groups.keys().isdisjoint(previous.groups)
 
 
-async def _read_config(store: Store, manifest: Manifest) -> pb.Config:
+async def read_config(store: Store, manifest: Manifest) -> pb.Config:
     """The shard map in a backup, or an empty one if it is absent or corrupt."""
     if not manifest.controllers:
         return pb.Config()

@@ -12,7 +12,7 @@ A *join* is the controllers' record that a group has entered the shard map (`Cla
 backup's `config_num` are both numbers of that map's versions. Each recovery may fork a group's archived log
 into a new *series*, and `first_series` identifies the group across them (`archive.py`).
 
-`holds.py` keeps the last intact backup before each incident.
+`holds.py` keeps the last intact backup before each incident, and `incident_times.py` dates them.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from shardkv.backup.store import Store
 from shardkv.raft.protocol.messages import Term
 from shardkv.raft.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
+from shardkv.state.ownership import Ownership, State
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +36,19 @@ class Incident:
     name: str  # This is unique among all clusters, because it has the group's incarnation.
     reason: str
     earlier: Sequence[Manifest]  # The backups that precede the incident, oldest first.
+    group: ArchivedGroup
+    recovery: int = 0  # This is 1 for the group's first recovery, and so on. It is 0 for a loss.
 
 
 def count_recoveries(term: Term) -> int:
     return term // SKIPPED_TERMS
+
+
+def has_drained(ownership: Ownership) -> bool:
+    """Whether a group has left the map, and given away all of its shards. It can then lose no data."""
+    has_left = any(ownership.joins) and not ownership.addresses
+    descriptors = ownership.descriptors.values()
+    return has_left and all(each.state is State.ABSENT and not each.queue for each in descriptors)
 
 
 async def find_incidents(
@@ -90,7 +100,9 @@ def _recoveries(
     for number in range(1, count_recoveries(highest_term) + 1):
         earlier = [backup for backup in with_group if count_recoveries(backup.groups[gid].term) < number]
         reason = f"group {gid} was recovered"
-        incidents.append(Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier]))
+        incidents.append(
+            Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier], group, number)
+        )
     return incidents
 
 
@@ -102,7 +114,7 @@ def _loss(
     # Recovered controllers may lack the join of a healthy group for a while. With the backup in the name, that
     # does not use up the hold for a later, real loss.
     name = f"{group}-loss-after-{with_group[-1].id}" if with_group else f"{group}-loss"
-    return Incident(name, reason, [*before_join, *with_group])
+    return Incident(name, reason, [*before_join, *with_group], group)
 
 
 async def _before_end_of_archive(

@@ -9,12 +9,14 @@ an old value would let a former holder write again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
 from shardkv.backup import catalog
 from shardkv.backup.archive import Series
+from shardkv.backup.incident_advice import describe
+from shardkv.backup.incident_times import DatedIncident
 from shardkv.backup.manifest import BackupError, Manifest, format_time
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
@@ -95,20 +97,48 @@ async def lost_groups(controller: ControllerClient, manifest: Manifest, timeout:
 
 
 async def before_loss(
-    store: Store, controller: ControllerClient, timeout: float, warn: Callable[[str], None]
+    store: Store,
+    controller: ControllerClient,
+    timeout: float,
+    warn: Callable[[str], None],
+    recoveries: Sequence[DatedIncident] = (),
 ) -> tuple[Manifest, int]:
-    """Find the last backup before the latest loss of a group, and the time at which that group's archive ends.
+    """Find the last backup before the latest loss or recovery, and the end of what was archived before it.
 
-    Without an archive, the time is that of the backup. Raises BackupError, ControllerUnavailable.
+    If several groups have failed after that backup, the time is the latest of their ends. Without an archive,
+    it is that of the backup. Raises BackupError, ControllerUnavailable.
     """
     for manifest in reversed(await catalog.list_backups(store)):
-        if lost := await lost_groups(controller, manifest, timeout):
+        lost = await lost_groups(controller, manifest, timeout)
+        recovered = [each for each in recoveries if each.backup.id == manifest.id]
+        if not lost and not recovered:
+            continue
+        # A group that has kept everything is dated by its recovery, which may follow that of another group.
+        ends = [each.before_ms for each in recovered if not each.has_kept_all]
+        if lost:
             end_ms = await archive_end_ms(RecoveryWindows(store), controller, manifest, lost, timeout, warn)
-            return manifest, end_ms or manifest.time_ms
+            ends.append(end_ms or manifest.time_ms)
+        if recovered:
+            _warn_of_recoveries(recovered, warn)
+        return manifest, max(ends) if ends else min(each.before_ms for each in recovered)
     raise BackupError(
-        f"{store.url} has no backup from before the loss of a group of this cluster: run `shardkv admin leave "
-        "GID --data-is-lost` first, or leave out --before-loss"
+        f"{store.url} has no backup from before the loss of a group of this cluster, or before a recovery: run "
+        "`shardkv admin leave GID --data-is-lost` or `shardkv recover` first, or leave out --before-loss"
     )
+
+
+def _warn_of_recoveries(recovered: Sequence[DatedIncident], warn: Callable[[str], None]) -> None:
+    warn(
+        f"{describe(recovered)}. Only absent keys come back, so lost updates and lost deletes are not "
+        "repaired, and transactions may be left half applied. For a consistent state, use `shardkv restore` "
+        "with an empty cluster"
+    )
+    for each in recovered:
+        if each.is_cut_short:
+            warn(
+                f"the writes of group {each.incident.group.gid} after {format_time(each.before_ms)} cannot be "
+                "recovered: a part of its archive is missing or corrupt"
+            )
 
 
 async def archive_end_ms(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from shardkv.backup.archive import ArchivedGroup, ArchivedLog, Segment, Series, read_series, wall_ms_of
+from shardkv.backup.archive import ArchivedGroup, ArchivedLog, Segment, Series, logs_at, read_series, wall_ms_of
 from shardkv.backup.archive_history import History
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
 from shardkv.backup.store import Store
@@ -20,11 +20,12 @@ class RecoveryWindows:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._clusters: dict[str, dict[ArchivedGroup, list[Series]]] = {}
+        self._rejected: dict[tuple[str, int], dict[ArchivedGroup, int]] = {}  # This caches `_rejecting`.
         self.damaged: list[Damaged] = []
 
     async def end_ms(self, manifest: Manifest) -> int | None:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""
-        archived = await self._archive(manifest.cluster)
+        archived = await self.series_by_group(manifest.cluster)
         group_backups = {
             ArchivedGroup(gid, group_backup.incarnation): group_backup
             for gid, group_backup in manifest.groups.items()
@@ -38,13 +39,31 @@ class RecoveryWindows:
             if group not in group_backups and watermark is not None and watermark.time_ms < manifest.time_ms:
                 continue  # The group had left before the backup, or is of another cluster with this name.
             end_ms = await self._checked_end_ms(all_series, group_backups.get(group))
-            if watermark is not None and watermark.has_left:
+            if has_left(all_series):
                 ends_of_departed.append(end_ms)
             else:
                 ends.append(end_ms)
         # The archive of a departed group never advances, so it limits the window only if no group remains.
         until_ms = min(ends or ends_of_departed, default=0)
+        # One group's archive may end between the failure and the recovery of another.
+        while manifest.time_ms < until_ms and (rejecting := await self._rejecting(manifest.cluster, until_ms)):
+            until_ms = min(rejecting.values())
         return until_ms if manifest.time_ms < until_ms <= MAX_TIME_MS else None
+
+    async def _rejecting(self, cluster: str, at_ms: int) -> dict[ArchivedGroup, int]:
+        """The remaining groups that are between two series at this time, each with the end of the first."""
+        archived = await self.series_by_group(cluster)
+        forked = [group for group, series in archived.items() if len(series) > 1 and not has_left(series)]
+        if not forked:
+            return {}
+        if (cluster, at_ms) not in self._rejected:
+            logs = await logs_at(self._store, cluster, at_ms)
+            self._rejected[cluster, at_ms] = {
+                group: log.watermark.time_ms
+                for group, log in logs.items()
+                if group in forked and log.recovered_ms is not None and log.watermark is not None
+            }
+        return self._rejected[cluster, at_ms]
 
     async def last_end_ms(self, manifest: Manifest, is_wanted: Callable[[Series], bool]) -> int | None:
         """The latest time to which the archive of any wanted group continues the backup. Raises BackupError.
@@ -52,7 +71,7 @@ class RecoveryWindows:
         `is_wanted` gets the newest series of each group. The result is None if none goes past the backup.
         """
         ends = [0]
-        for group, all_series in (await self._archive(manifest.cluster)).items():
+        for group, all_series in (await self.series_by_group(manifest.cluster)).items():
             if is_wanted(all_series[-1]):
                 group_backup = manifest.groups.get(group.gid)
                 if group_backup is not None and group_backup.incarnation != group.incarnation:
@@ -62,7 +81,7 @@ class RecoveryWindows:
 
     async def watermark_times_ms(self, manifest: Manifest) -> list[int]:
         """The times at which the archives of the backup's remaining groups end, regardless of gaps."""
-        archived = await self._archive(manifest.cluster)
+        archived = await self.series_by_group(manifest.cluster)
         groups = [ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.groups.items()]
         watermarks = [archived[group][-1].watermark for group in groups if group in archived]
         return [watermark.time_ms for watermark in watermarks if watermark and not watermark.has_left]
@@ -74,7 +93,7 @@ class RecoveryWindows:
             self._record_error(error)
             return 0
 
-    async def _archive(self, cluster: str) -> dict[ArchivedGroup, list[Series]]:
+    async def series_by_group(self, cluster: str) -> dict[ArchivedGroup, list[Series]]:
         """The series of each group, oldest first."""
         if cluster not in self._clusters:
             by_group = self._clusters[cluster] = {}
@@ -121,6 +140,12 @@ class RecoveryWindows:
     def _record_error(self, error: Damaged) -> None:
         if str(error) not in map(str, self.damaged):
             self.damaged.append(error)
+
+
+def has_left(all_series: Sequence[Series]) -> bool:
+    """Whether the archiver has found that the group with these series is no longer in the cluster."""
+    watermark = all_series[-1].watermark
+    return watermark is not None and watermark.has_left
 
 
 def _whole_log(series: Series, earlier: Sequence[Series]) -> list[Segment]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import resource
+import shlex
 import tempfile
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from shardkv.backup.manifest import Manifest, format_time
 from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime
@@ -63,6 +65,21 @@ def parse_target_time(context: click.Context, parameter: click.Parameter, value:
         return at_ms
     except (ValueError, OverflowError):
         raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z, or `latest`") from None
+
+
+# An advised command repeats these options. It has another time, and must not show a login.
+REPEATED_OPTIONS = ("endpoint", "region", "key_file", "controllers", "scratch")
+
+
+def repeated_command(*words: str) -> str:
+    """The command `shardkv WORDS`, with the running command's options for the store and the cluster."""
+    context = click.get_current_context()
+    options = []
+    for option in context.command.params:
+        name = str(option.name)
+        if name in REPEATED_OPTIONS and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            options += [option.opts[0], str(context.params[name])]
+    return shlex.join(["shardkv", *words, *options])
 
 
 def warn_and_keep(warnings: list[str], line: str) -> None:

@@ -59,7 +59,8 @@ def test_the_thresholds_of_ttls(left, ttl, expected):
 
 def test_an_unknown_value_does_not_matter_once_it_would_have_expired():
     unknown = change(previous=None, is_previous_known=False, deadline=-1)
-    assert outcome([unknown], Entry(b"bad", None, version=VERSION)) == "deleted"
+    assert outcome([unknown], Entry(b"bad", 9, version=VERSION)) == "deleted"
+    assert outcome([unknown], Entry(b"bad", None, version=VERSION)) == "made_permanent"
 
 
 def test_a_value_counts_as_a_lock_only_in_an_old_row_and_with_an_earlier_token():

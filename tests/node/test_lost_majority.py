@@ -54,7 +54,7 @@ def test_a_schedule_with_keep_1_holds_the_backup_that_put_back_needs(tmp_path):
         until(lambda: "7 days: group 1 was recovered" in admin(f"shardkv backup list {STORE}"), seconds=90)
         assert [len(backup["holds"]) for backup in backups()] == [1, 0]
         assert admin("shardkv count").strip() == "0"
-        admin(f"shardkv backup put-back {STORE} --at {moment.isoformat()}")
+        admin(f"shardkv backup put-back {STORE} --before-loss")
         assert admin("shardkv count").strip() == "100"
         (status,) = filter(None, json.loads(drill.status("-o json").stdout)["controllers"].values())
         assert status["backups"]["backup"]["period_ms"] == 86_400_000

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -20,10 +21,12 @@ from rich.progress import (
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, create_store
 from shardkv.admin.session import Session
 from shardkv.backup import catalog
-from shardkv.backup.clusters import cluster_labels
+from shardkv.backup.clusters import cluster_labels, group_by_cluster
 from shardkv.backup.create import Backup
 from shardkv.backup.encryption import make_key_file
 from shardkv.backup.holds import Hold, active_holds
+from shardkv.backup.incident_advice import explaining_rejection, past_incident_warnings
+from shardkv.backup.incident_times import Timeline, running_terms
 from shardkv.backup.manifest import Damaged, Manifest, format_time
 from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
 from shardkv.backup.recovery_window import RecoveryWindows
@@ -53,6 +56,7 @@ from shardkv.cli.restore_options import (
     describe_newer_archive,
     parse_target_time,
     point_json,
+    repeated_command,
     scratch_directory,
     scratch_option,
     warn_and_keep,
@@ -60,6 +64,7 @@ from shardkv.cli.restore_options import (
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import forget_archiver, report_backup
+from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.text import format_duration, plural
 
 NICENESS = 10  # A backup lowers its CPU priority by this much, because its machine may also run servers.
@@ -418,7 +423,8 @@ def delete(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
     "--before-loss",
     "is_before_loss",
     is_flag=True,
-    help="After a group has lost its data, use its newest values in the archive, or else in a backup.",
+    help="After the loss of a group or `shardkv recover`, use the newest values from before that: those in the "
+    "archive, or else in a backup.",
 )
 @click.option("--prefix", default="", help="Put back only keys that begin with this.")
 @escaped_option
@@ -453,6 +459,9 @@ def put_back_command(
     values. Locks and registrations are never restored. Clients can keep running. A time between two backups
     must be covered by the archive. If URL has backups of several clusters, the default is the running one.
 
+    If a group was lost or recovered before that time, the command warns, and prints the command for the time
+    before that incident.
+
     \b
     Examples:
       shardkv backup put-back s3://bucket/prefix --at 2026-11-25T12:34:56Z --prefix orders/ --dry-run
@@ -465,18 +474,23 @@ def put_back_command(
     store = open_given_store(url, endpoint, region, key_file)
     key_range = parse_range(start, end, prefix or None)
     warnings: list[str] = []
+    command = f"{repeated_command('backup', 'put-back', url)} {range_arguments(*key_range)}"
+    if cluster:
+        command += f" --cluster {shlex.quote(cluster)}"
+    if dry_run:
+        command += " --dry-run"
 
     async def choose(session: Session) -> RestorePoint:
         warn = partial(warn_and_keep, warnings)
         if is_before_loss:
-            manifest, end_ms = await before_loss(store, session.controller, CONTROLLER_TIMEOUT_SECONDS, warn)
-            return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
+            return await _point_before_loss(session, store, warn)
         own_groups = await session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
         return await choose_restore_point(store, "", at, cluster, own_groups, warn)
 
     async def run(session: Session, directory: Path) -> tuple[RestorePoint, PutBackCounts]:
         point = await choose(session)
         manifest, at_ms = point.manifest, point.time_ms
+        timeline = Timeline(store, point.cluster, await session.controller.joins(CONTROLLER_TIMEOUT_SECONDS))
         work = Restore(store, directory)
         with transfer_bar() as bar:
             comparing = bar.add_task("compare", total=None)
@@ -484,11 +498,18 @@ def put_back_command(
             try:
                 lost = await lost_groups(session.controller, manifest, CONTROLLER_TIMEOUT_SECONDS)
                 if at is None and not is_before_loss:
-                    await _warn_of_stale_values(warnings, session, store, manifest, lost)
+                    await _warn_of_stale_values(warnings, session, timeline, manifest, lost)
                 if lost:
                     _warn_of_lost_writes(warnings, lost, at_ms)
                 async with catalog.reading(store, manifest):
-                    ranges = await work.rebuild(manifest, at_ms, key_range if is_before_loss else None)
+                    if is_before_loss:
+                        ranges = await work.rebuild(manifest, at_ms, key_range)
+                    else:
+                        async with explaining_rejection(timeline, point, work.is_drained):
+                            ranges = await work.rebuild(manifest, at_ms)
+                holders = {each.group for each in ranges}
+                for warning in await past_incident_warnings(timeline, point, holders, work.is_drained, command):
+                    warn_and_keep(warnings, warning)
                 pairs = work.pairs(ranges, *key_range)
 
                 def ttls_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
@@ -526,17 +547,33 @@ def put_back_command(
         )
 
 
+async def _point_before_loss(session: Session, store: Store, warn: Callable[[str], None]) -> RestorePoint:
+    controller = session.controller
+    joins = await controller.joins(CONTROLLER_TIMEOUT_SECONDS)
+    terms = await running_terms(session.dialer, await controller.query(None, CONTROLLER_TIMEOUT_SECONDS))
+    recoveries = []
+    for cluster in await group_by_cluster(store, await catalog.list_backups(store)):
+        timeline = Timeline(store, cluster, joins)
+        if timeline.is_running:
+            recoveries += [each for each in await timeline.incidents(terms=terms) if each.incident.recovery]
+    manifest, end_ms = await before_loss(store, controller, CONTROLLER_TIMEOUT_SECONDS, warn, recoveries)
+    return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
+
+
 async def _warn_of_stale_values(
-    warnings: list[str], session: Session, store: Store, manifest: Manifest, lost: list[int]
+    warnings: list[str], session: Session, timeline: Timeline, manifest: Manifest, lost: list[int]
 ) -> None:
     """Warn that `put-back` ignores a newer archive. It must not advise the end, when the keys are gone."""
-    windows = RecoveryWindows(store)
+    windows = timeline.windows
     warn = partial(warn_and_keep, warnings)
     if lost and await archive_end_ms(
         windows, session.controller, manifest, lost, CONTROLLER_TIMEOUT_SECONDS, warn
     ):
         warn(f"{describe_newer_archive(manifest)}. For the newest values of a lost group, use --before-loss")
         return
+    recoveries = [each for each in await timeline.incidents() if each.incident.recovery]
+    if any(manifest.time_ms < each.before_ms for each in recoveries):
+        warn(f"{describe_newer_archive(manifest)}. For the newest values before a recovery, use --before-loss")
     until_ms = await windows.end_ms(manifest)
     if until_ms:
         warn(

@@ -8,19 +8,22 @@ from functools import partial
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 from rich.filesize import decimal
 
 from shardkv.admin.restore_settings import import_user, restore_retention, restore_users, warn_of_skipped_users
 from shardkv.admin.session import Session
 from shardkv.backup import catalog
+from shardkv.backup.incident_advice import (
+    explaining_rejection,
+    how_to_restore_later_writes,
+    past_incident_warnings,
+)
+from shardkv.backup.incident_times import Timeline
 from shardkv.backup.manifest import format_time
-from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.release_0_1 import accounts_of
 from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime, choose_restore_point
+from shardkv.backup.restore_point import RestorePoint, TargetTime, choose_restore_point
 from shardkv.backup.restored_accounts import read_accounts
-from shardkv.backup.store import Store
 from shardkv.cli.backup_options import (
     MEGABYTE,
     open_given_store,
@@ -43,6 +46,7 @@ from shardkv.cli.restore_options import (
     describe_newer_archive,
     parse_target_time,
     point_json,
+    repeated_command,
     scratch_directory,
     scratch_option,
     warn_and_keep,
@@ -63,44 +67,7 @@ class _RestoreReport:
     applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
     skipped_grants: list[str] = field(default_factory=list)  # Access granted after the restored time.
     later_writes: str = ""  # This says how to restore the archive's later writes, if there are any.
-
-
-async def _how_to_restore_later_writes(store: Store, point: RestorePoint, command: str) -> str:
-    """How `command` restores everything, or "" if the archive has nothing after `point`.
-
-    The archive does not show whether a group was lost or has left.
-    """
-    windows = RecoveryWindows(store)
-    backups = point.cluster.backups
-    # Any backup counts, because an older one reaches further than one whose last writes `recover` has lost.
-    archived_ms = max([await windows.end_ms(each) or 0 for each in backups])
-    if archived_ms <= point.time_ms:
-        return ""
-    everything = f"`{command} --at {LATEST}`"
-    left_ms = await windows.last_end_ms(
-        point.manifest, lambda each: bool(each.watermark and each.watermark.has_left)
-    )
-    if left_ms and left_ms < archived_ms:
-        return (
-            f"A group has left since. If its data was lost, use `--at {format_time(left_ms)}`, when its "
-            f"archive ends. Otherwise {everything} includes all later writes"
-        )
-    latest_ms = max(archived_ms, backups[-1].time_ms)
-    return f"To include the later writes, use `--at {format_time(latest_ms)}`, or run {everything}"
-
-
-def _restore_arguments() -> list[str]:
-    """The running `restore` command, without its login and its choice of a backup."""
-    context = click.get_current_context()
-    words = ["shardkv", "restore", context.params["url"]]
-    for option in context.command.params:
-        name = str(option.name)
-        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if is_given and name in ("endpoint", "region", "key_file", "controllers", "scratch"):
-            words += [option.opts[0], str(context.params[name])]
-    if context.params["is_merging"]:
-        words.append("--merge-users")
-    return words
+    incidents: list[str] = field(default_factory=list)  # The warnings of losses before the restored time.
 
 
 @click.command()
@@ -149,6 +116,9 @@ def restore(
 
     Without --at, the archive's later writes are left out, with a warning. `--at latest` restores them too.
 
+    If a group was lost or recovered before the restored time, the command warns, and prints the command that
+    restores the time before that incident.
+
     The number of groups and replicas may differ from the original. Until the restore is complete, the cluster
     rejects clients. If the restore is interrupted, run it again: it starts from the beginning. Or delete what
     it wrote with `shardkv admin abort-restore`. If the cluster rejects the backup's revocations, the restore
@@ -173,13 +143,17 @@ def restore(
       shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
     """
     store = open_given_store(url, endpoint, region, key_file)
-    arguments = _restore_arguments()
+    this_command = repeated_command("restore", url) + (" --merge-users" if is_merging else "")
     report = _RestoreReport()
     add_warning = partial(warn_and_keep, report.warnings)
 
     async def run(session: Session, directory: Path) -> RestorePoint:
         point = await choose_restore_point(store, id, at, cluster, warn=add_warning)
         manifest = point.manifest
+        timeline = Timeline(store, point.cluster)
+        command = this_command
+        if id or cluster:
+            command += f" --cluster {shlex.quote(point.cluster.label)}"
         accounts = await read_accounts(store, point, add_warning)
         if accounts is not None:
             report.applied_changes.extend(accounts.applied_changes())
@@ -204,15 +178,22 @@ def restore(
             )
             try:
                 if at is None:
-                    selection = ["--cluster", point.cluster.label] if id or cluster else []
-                    command = shlex.join([*arguments, *selection])
-                    report.later_writes = await _how_to_restore_later_writes(store, point, command)
+                    report.later_writes = await how_to_restore_later_writes(timeline, point, command)
                 if report.later_writes:
                     add_warning(f"{describe_newer_archive(manifest)}. {report.later_writes}")
                 if not is_merging:
                     await warn_of_skipped_users(session, store, manifest, accounts, warn)
-                async with catalog.reading(store, manifest):
+                async with (
+                    catalog.reading(store, manifest),
+                    explaining_rejection(timeline, point, work.is_drained),
+                ):
                     ranges = await work.rebuild(manifest, point.time_ms)
+                holders = {each.group for each in ranges}
+                report.incidents = await past_incident_warnings(
+                    timeline, point, holders, work.is_drained, command
+                )
+                for warning in report.incidents:
+                    add_warning(warning)
                 name = manifest.id if at is None else f"{manifest.id} at {format_time(point.time_ms)}"
                 report.keys, report.size = await work.write(
                     session.controller, session.dialer, ranges, name, finish
@@ -259,7 +240,10 @@ def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
         print_line(f"! not restored, because it was first recorded after that time: {grant}")
     if report.left_out:
         print_line(f"! {report.left_out}")
-    if report.later_writes:  # The warning may have scrolled away by now.
+    # These warnings may have scrolled away by now.
+    for warning in report.incidents:
+        print_line(f"! {warning} with an empty cluster")
+    if report.later_writes:
         print_line(
             f"! the archive's later writes are NOT restored, and need an empty cluster. {report.later_writes}"
         )

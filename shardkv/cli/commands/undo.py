@@ -60,7 +60,9 @@ PREVIEW_LABELS = LABELS | {UndoOutcome.RESTORED: "to restore", UndoOutcome.DELET
 @escaped_option
 @controllers_option
 @timeout_option
-@output_option_with("counts, dry_run, gap, keys, since, until, warnings (keys has the first 1,000 of each outcome)")
+@output_option_with(
+    "counts, dry_run, gap, keys, since, until, warnings (keys has the first 1,000 of each outcome)"
+)
 @handle_errors
 def undo(
     prefix: str,
@@ -153,4 +155,10 @@ def _print_totals(result: UndoResult[bytes], labels: dict[UndoOutcome, str]) -> 
 
 def _document(result: UndoResult[bytes]) -> dict[str, object]:
     keys = {outcome: [json_bytes(key) for key in listed] for outcome, listed in result.keys.items()}
-    return {"until": format_time(result.until), "gap": result.gap, "counts": result.counts, "keys": keys, "warnings": result.warnings}
+    return {
+        "until": format_time(result.until),
+        "gap": result.gap,
+        "counts": result.counts,
+        "keys": keys,
+        "warnings": result.warnings,
+    }

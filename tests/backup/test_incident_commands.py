@@ -1,0 +1,189 @@
+"""`restore` and `put-back` name the incidents of a simulated cluster, and advise commands that work."""
+
+import asyncio
+import json
+import re
+import shlex
+from random import Random
+
+import pytest
+
+from shardkv.backup.archiver import Archiver
+from shardkv.backup.create import Backup
+from shardkv.backup.manifest import format_time
+from tests.backup.in_memory import InMemory
+from tests.server.test_versions import inline
+from tests.sim.console import Console
+from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
+
+
+class Operator:
+    def __init__(self, world, store):
+        self.world, self.store, self.clerk = world, store, world.clerk()
+
+    def now_ms(self):
+        return self._replica.wall_ms()
+
+    async def begin(self):
+        self._replica = (await self.world.leader(1)).group.replica
+        shards = (await self.world.config()).by_id.values()
+        self.keys = {shard.gid: shard.start + b"!" for shard in shards}
+        await self.back_up()
+
+    async def write(self):
+        for key in self.keys.values():
+            await self.clerk.put(key, "value")
+
+    async def back_up(self):
+        await asyncio.sleep(1)
+        await Backup(self.world.controller, self.world._dialer, self.store, Random(self.now_ms())).create()
+
+    async def archive(self):
+        await asyncio.sleep(1)
+        archiver = Archiver(self.world.controller, self.world._dialer, self.store, self.now_ms)
+        await archiver.start()
+        await archiver.run_round()
+        return archiver
+
+    async def lose(self, gid):
+        self.world.wipe_group(gid)
+        await asyncio.sleep(15)
+        await self.run(f"admin leave {gid} --data-is-lost --yes --wait")
+
+    async def recover(self, lagging, is_backed_up=False):
+        """Write, and recover all groups in turn. Returns a time just before the failure."""
+        world = self.world
+        for gid in lagging:
+            world.kill(world.of(gid)[0], power=False)
+        await self.write()
+        await (self.back_up() if is_backed_up else self.archive())
+        await asyncio.sleep(1)
+        failure = format_time(self.now_ms())
+        for gid in sorted(self.keys):
+            await asyncio.sleep(3)
+            await world.recover(world.of(gid)[0], self.now_ms())
+        assert await self.clerk.count() == len(self.keys) - len(lagging)
+        return failure
+
+    async def run(self, line, status=0):
+        done = await Console(self.world).type(*shlex.split(line))
+        assert done.exit_code == status, (done.output, done.exception)
+        return done
+
+    async def restore(self, line):
+        """Returns the number of keys, and the warnings."""
+        await self.clerk.delete_range(b"", b"")
+        report = json.loads((await self.run(f"{line} -o json")).stdout)
+        return report["keys"], report["warnings"]
+
+
+def advised(text):
+    return re.search(r"For the state before it, use `shardkv (.*?)`", text)[1]
+
+
+@pytest.fixture
+def simulate(monkeypatch):
+    store = InMemory()
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    for command in ("backup", "restore"):
+        monkeypatch.setattr(f"shardkv.cli.commands.{command}.open_given_store", lambda *_: store)
+
+    def run(scenario, groups=(1, 2), replicas=1):
+        @in_world(groups=groups, shards=len(groups), replicas=replicas, controllers=1)
+        async def in_cluster(world):
+            operator = Operator(world, store)
+            await operator.begin()
+            await scenario(operator)
+
+        in_cluster()
+
+    return run
+
+
+@pytest.mark.parametrize("is_backed_up_again", [False, True])
+def test_a_time_after_a_loss_names_the_group_and_the_command_for_the_time_before(simulate, is_backed_up_again):
+    async def scenario(operator):
+        await operator.write()
+        await operator.archive()
+        await operator.lose(2)
+        if is_backed_up_again:
+            await operator.back_up()
+        await operator.archive()
+        preview = await operator.run("backup put-back URL --at latest --dry-run")
+        assert "(group 2 was lost)" in preview.stderr
+        assert "1 would come back" in (await operator.run(advised(preview.stderr))).stdout
+        keys, (warning,) = await operator.restore("restore URL --region r --at latest")
+        assert keys == 1 and "group 2 was lost" in warning and "URL --region r --at 2" in warning
+        assert ("had left" in warning) != is_backed_up_again
+        assert await operator.restore(advised(warning)) == (2, [])
+        await operator.clerk.delete_range(b"", b"")
+        assert "group 2 was lost" in (await operator.run("restore URL")).stdout
+
+    simulate(scenario)
+
+
+def test_a_group_that_has_left_with_no_data_is_no_incident(simulate):
+    async def scenario(operator):
+        await operator.write()
+        archiver = await operator.archive()
+        await operator.world.leave(2)
+        await operator.world.settle()
+        await archiver.run_round()
+        operator.world.wipe_group(2)
+        await operator.archive()
+        assert await operator.restore("restore URL --at latest") == (2, [])
+        await operator.back_up()
+        assert await operator.restore("restore URL --at latest") == (2, [])
+
+    simulate(scenario)
+
+
+def test_before_loss_names_the_command_for_an_earlier_loss(simulate):
+    async def scenario(operator):
+        await operator.write()
+        for gid in (3, 2):
+            await operator.archive()
+            await operator.lose(gid)
+        done = await operator.run("backup put-back URL --before-loss")
+        assert "1 is back" in done.stdout and "(group 3 was lost)" in done.stderr
+        await operator.run(advised(done.stderr))
+        assert await operator.clerk.count() == 3
+
+    simulate(scenario, groups=(1, 2, 3))
+
+
+@pytest.mark.parametrize(
+    ("lagging", "is_backed_up"), [((1, 2), False), ((1,), False), ((), False), ((1,), True)]
+)
+def test_before_loss_covers_recoveries(simulate, lagging, is_backed_up):
+    async def scenario(operator):
+        await operator.recover(lagging, is_backed_up)
+        for step in (asyncio.sleep(0), operator.archive(), operator.back_up()):
+            await step
+            done = await operator.run("backup put-back URL --before-loss --dry-run")
+            assert f"{len(lagging)} would come back" in done.stdout
+            assert "group 1 was recovered" in done.stderr and "after an incident" not in done.stderr
+        await operator.run("backup put-back URL --before-loss")
+        assert await operator.clerk.count() == 2
+        _, (warning,) = await operator.restore("restore URL --at latest")
+        assert await operator.restore(advised(warning)) == (2, [])
+
+    simulate(scenario, replicas=3)
+
+
+def test_the_time_that_a_rejection_advises_suits_all_recovered_groups(simulate):
+    async def scenario(operator):
+        failure = await operator.recover(lagging=(1, 2))
+        for _ in range(2):
+            rejected = await operator.run(f"backup put-back URL --at {failure}", status=1)
+            (moment,) = set(re.findall(r"20\d\d-[\d:.T-]+Z", rejected.stderr))
+            assert "2 would" in (await operator.run(f"backup put-back URL --at {moment} --dry-run")).stdout
+            await operator.archive()
+        assert "--before-loss" in rejected.stderr
+        assert "a recovery, use --before-loss" in (await operator.run("backup put-back URL")).stderr
+        keys, (warning,) = await operator.restore("restore URL --at latest")
+        assert keys == 0 and advised(warning) == f"restore URL --at {moment}"
+
+    simulate(scenario, replicas=3)
