@@ -84,7 +84,7 @@ class AsyncUndo(AsyncTransactions):
                     raise gap_error(gap, span, pager.retention) from None
                 plan.clear()
                 until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
-            rules = UndoRules(assume_no_ttl, gap is not None, self._remaining)
+            rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, strict)
             found: UndoResult[bytes] = UndoResult(until)
             if strict or not partial:
                 checked = plan.pages(only_incomplete=not strict)
@@ -126,7 +126,7 @@ class AsyncUndo(AsyncTransactions):
             for record in page:
                 outcome = outcomes[record.key]
                 count_key(result, record.key, outcome)
-                if record.is_written_later and outcome is UndoOutcome.UNCHANGED:
+                if record.later_writes and outcome is UndoOutcome.UNCHANGED:
                     written_back += 1
                 if on_key is not None:
                     on_key(record.key, outcome)

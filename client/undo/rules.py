@@ -39,10 +39,15 @@ class UndoRules:
     assumes_no_ttl: bool  # Whether an earlier value whose TTL is unknown counts as permanent.
     has_gap: bool  # Whether the change log lacks a part of the period.
     remaining: Callable[[float], float]  # It returns the seconds until a deadline.
+    is_strict: bool = False
 
     def decide(self, record: KeyRecord, current: Entry | None) -> Decision:
         if record.was_lock or (current is not None and current.is_lock):
             return Decision(UndoOutcome.LOCK)
+        # A key in its earlier state may be the work of an interrupted undo. But an undo writes a key at most
+        # once, so a second later write is somebody else's.
+        if self.is_strict and record.later_writes > 1:
+            return Decision(UndoOutcome.WRITTEN_LATER)
         ttl = None if record.deadline is None else min(self.remaining(record.deadline), MAX_TTL_MS / 1000)
         has_expired = ttl is not None and ttl * 1000 < MIN_TTL_MS
         if has_expired and current is None:
@@ -50,7 +55,7 @@ class UndoRules:
         if self._is_as_before(record, ttl, current):
             return Decision(UndoOutcome.UNCHANGED)
         version = ABSENT if current is None else current.version or ABSENT
-        if record.is_written_later or not self._is_as_logged(record, current):
+        if record.later_writes or not self._is_as_logged(record, current):
             return Decision(UndoOutcome.WRITTEN_LATER)
         if has_expired and _may_be_made_permanent(record, current):
             return Decision(UndoOutcome.MADE_PERMANENT)

@@ -332,3 +332,17 @@ async def test_partial_is_advised_only_if_some_of_the_keys_are_retained(world):
     assert "'shop/' are retained" in mistyped and "partial" not in mistyped
     assert "'shop/' are retained" in wider and "--partial" in wider
     assert "Check the prefix" not in early and "--partial" in early
+
+
+@one_group
+async def test_a_strict_undo_does_not_bring_back_a_job_that_was_finished_later(world):
+    clerk = await retaining(world)
+    queue = clerk.queue("mail")
+    await queue.put("bill")
+    since = await now(world)
+    await queue.retry(*await queue.take(1, wait=20))
+    until = await now(world)
+    await queue.finish(*await queue.take(1, wait=20))
+    assert (await clerk.undo("", since=since, until=until, dry_run=True)).warnings
+    with pytest.raises(UndoConflict):
+        await clerk.undo("", since=since, until=until, strict=True)
