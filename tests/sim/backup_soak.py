@@ -1,0 +1,322 @@
+"""Simulates backups and the archiver under faults, and checks restores: `python -m tests.sim.backup_soak`.
+
+Each machine runs one replica of every group. Shards move, split and merge, and groups join and leave,
+also during backups. Each seed adds one of the sets of faults in `PROFILES`. Afterwards every backup is
+restored, as are random times, and the latest time of the store as it was at some points of the run.
+`backup_model.py` has the checks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import tempfile
+import time
+from collections import Counter
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+from shardkv.backup.archiver import Archiver
+from shardkv.backup.create import Backup
+from shardkv.backup.manifest import BackupError, Manifest
+from shardkv.backup.restore import Restore
+from shardkv.backup.restore_point import LATEST, TargetTime, choose_restore_point
+from shardkv.raft.errors import RaftError
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.backup.in_memory import InMemory
+from tests.sim import loop
+from tests.sim.backup_model import Model, seconds, true_ms
+from tests.sim.processes import Process, Settings
+from tests.sim.world import World
+
+PROFILES = (
+    ("transfer", "backup"),
+    ("reboot", "reboot", "transfer", "group outage", "cluster outage", "backup"),
+    ("quiet period", "quiet period", "reboot", "transfer", "backup"),
+    ("clock step", "clock step", "clock step", "reboot", "transfer", "quiet period", "backup"),
+)
+STEPS = 5
+GIDS = (1, 2, 3)
+CLOCK_ERRORS_SECONDS = (0, 0, -5, 5, -30, 30, -3600, 3600)
+ROUND_SECONDS = 4.0
+RESTORED_TIMES = 6
+
+
+class Machines(World):
+    """A world in which the replicas with the same number share a machine, and thus a wall clock."""
+
+    def __init__(self, seed: int, skews_ms: dict[int, int]) -> None:
+        self.skews_ms = skews_ms
+        super().__init__(seed, Settings(controllers=1, replicas=len(skews_ms), shards=3))
+
+    def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
+        process = super()._add(gid, replica, peers)
+        process.skew_ms = self.skews_ms[replica]
+        return process
+
+    def on(self, machine: int) -> list[Process]:
+        return [process for process in self.processes.values() if process.replica == machine]
+
+    def set_clock(self, machine: int, skew_ms: int) -> None:
+        self.skews_ms[machine] = skew_ms
+        for process in self.on(machine):
+            process.skew_ms = skew_ms
+
+    def transfer_leaders(self, machine: int) -> None:
+        for process in self.processes.values():
+            if process.gid and process.server is not None and process.raft.is_leader:
+                with suppress(RaftError):
+                    process.raft.node.transfer_leadership(machine)
+
+    async def take_down(self, processes: list[Process], duration: float) -> None:
+        for process in processes:
+            self.kill(process)
+        await asyncio.sleep(duration)
+        for process in processes:
+            await self.start(process)
+
+
+class Scenario:
+    def __init__(self, seed: int) -> None:
+        rng = self.rng = Random(seed)
+        self.faults = PROFILES[seed % len(PROFILES)]
+        # One machine costs a third of the CPU, but cannot outvote a wrong clock.
+        self.machines = [1, 2, 3] if "clock step" in self.faults or rng.random() < 0.35 else [1]
+        self.max_skew_ms = rng.choice([5, 50, 400])  # A correct clock is wrong by at most this much.
+        skews_ms = {machine: rng.randint(-self.max_skew_ms, self.max_skew_ms) for machine in self.machines}
+        self.world = Machines(seed, skews_ms)
+        self.unreliable_machine = rng.choice(self.machines)  # Only the clock of this machine is stepped.
+        self.model = Model(self.world, rng)
+        self.store = InMemory()
+        self.earlier_stores: list[InMemory] = []
+        self.backups: list[Manifest] = []
+        self.is_active = asyncio.Event()  # In a quiet period, nobody writes or changes the map.
+        self.map_changes_ms: list[int] = []
+        self.story: list[str] = []
+        self.counts = Counter[str]()
+
+    def note(self, event: str, detail: object = "") -> None:
+        self.counts[event] += 1
+        self.story.append(f"{seconds(true_ms())}: {event} {detail}")
+
+    async def run(self) -> Counter[str]:
+        try:
+            end_ms = await self.simulate()
+            await self.check_restores(end_ms)
+        except Exception as error:
+            self.world.check_failures()  # A failure inside a replica is the better explanation.
+            error.add_note("\n".join(self.story))
+            raise
+        return self.counts
+
+    # ---- The cluster's life
+
+    async def simulate(self) -> int:
+        """Returns a time that the archive must have reached."""
+        world, rng = self.world, self.rng
+        await world.start_all()
+        await world.join(1, 2)
+        await world.settle()
+        await world.wait_for_levels()
+        self.is_active.set()
+        mean_pause = rng.choice([2.0, 4.0, 8.0])
+        async with asyncio.TaskGroup() as tasks:
+            endless = [tasks.create_task(self.model.keep_writing(mean_pause, self.is_active)) for _ in range(2)]
+            endless.append(tasks.create_task(self.keep_archiving()))
+            endless.append(tasks.create_task(self.keep_changing_map(rng.choice([3.0, 6.0]))))
+            await self.back_up()
+            for _ in range(STEPS):
+                await asyncio.sleep(rng.uniform(1, 6))
+                await self.inject(rng.choice(self.faults))
+                if rng.random() < 0.2:
+                    self.copy_store()
+                world.check_failures()
+            await asyncio.sleep(ROUND_SECONDS)
+            end_ms = true_ms()
+            self.is_active.clear()
+            await asyncio.sleep(2 * ROUND_SECONDS)
+            await cancel_and_wait(*endless)
+        await world.close()
+        return end_ms
+
+    async def inject(self, fault: str) -> None:
+        world, rng = self.world, self.rng
+        machine = rng.choice(self.machines)
+        self.note(fault, f"(machine {machine})")
+        match fault:
+            case "backup":
+                await self.back_up()
+            case "transfer":
+                world.transfer_leaders(machine)
+            case "reboot":
+                await world.take_down(world.on(machine), rng.uniform(1, 10))
+            case "group outage":
+                await world.take_down(world.of(rng.choice(GIDS)), rng.uniform(3, 15))
+            case "cluster outage":
+                await world.take_down(list(world.processes.values()), rng.choice([8, 20, 45]))
+            case "quiet period":
+                # A replica that restarts now does not know how long the period was, and then leads.
+                self.is_active.clear()
+                await asyncio.sleep(rng.uniform(5, 15))
+                await world.take_down(world.on(machine), 0.5)
+                await asyncio.sleep(2)
+                world.transfer_leaders(machine)
+                self.is_active.set()
+            case "clock step":
+                world.set_clock(self.unreliable_machine, 1000 * rng.choice(CLOCK_ERRORS_SECONDS))
+                self.story.append(f"    the clocks are now wrong by {world.skews_ms} ms")
+                if rng.random() < 0.5:
+                    world.transfer_leaders(self.unreliable_machine)
+
+    async def keep_changing_map(self, mean_pause: float) -> None:
+        while True:
+            await asyncio.sleep(self.rng.expovariate(1 / mean_pause))
+            await self.is_active.wait()
+            await self.change_map()
+
+    async def change_map(self) -> None:
+        world, rng = self.world, self.rng
+        with suppress(AdminRefused, ControllerUnavailable):
+            config = await world.config()
+            key = bytes([rng.randrange(1, 255)])
+            shard, gid = config.lookup(key), rng.choice(GIDS)
+            change = rng.choice(["move", "move", "move", "split", "merge", "leave"])
+            if gid not in config.groups:
+                change = "join"
+                await world.join(gid)
+            elif change == "leave" and len(config.groups) > 1:
+                await world.leave(gid)
+            elif change == "merge":
+                await world.merge(shard.id)
+            elif change == "move" and gid != shard.gid:
+                await world.move(shard.id, gid)
+            else:
+                change = "split"
+                await world.split(shard.id, key)
+            self.note(change, f"(shard {shard.id}, group {gid})")
+            self.map_changes_ms.append(true_ms())
+
+    async def keep_archiving(self) -> None:
+        """Run the archiver, and restart it now and then."""
+        world = self.world
+        while True:
+            archiver = Archiver(world.controller, world._dialer, self.store, true_ms)
+            with suppress(ControllerUnavailable):
+                await archiver.start()
+                self.note("start of the archiver")
+                async with archiver.retaining_logs():
+                    for _ in range(self.rng.randint(3, 30)):
+                        await archiver.run_round()
+                        await asyncio.sleep(ROUND_SECONDS)
+
+    async def back_up(self) -> None:
+        """Make a backup, during a burst of writes and map changes. It must succeed."""
+        world, rng = self.world, self.rng
+
+        async def write() -> None:
+            clerk = world.clerk()
+            for _ in range(5):
+                await self.model.write(clerk)
+            await clerk.close()
+
+        async def change_map() -> None:
+            for _ in range(3):
+                await asyncio.sleep(rng.uniform(0, 0.1))
+                await self.change_map()
+
+        async def create() -> None:
+            await asyncio.sleep(rng.uniform(0, 0.2))
+            began_ms = true_ms()
+            manifest = await Backup(world.controller, world._dialer, self.store, Random(rng.random())).create()
+            is_in_time = began_ms - self.max_skew_ms <= manifest.time_ms <= true_ms() + self.max_skew_ms
+            assert is_in_time, f"the backup that began at {seconds(began_ms)} shows {seconds(manifest.time_ms)}"
+            self.story.append(f"    the backup shows {seconds(manifest.time_ms)}")
+            self.backups.append(manifest)
+
+        await asyncio.gather(write(), change_map(), create())
+
+    def copy_store(self) -> None:
+        copy = InMemory()
+        copy.objects = dict(self.store.objects)
+        self.earlier_stores.append(copy)
+
+    # ---- Restores
+
+    async def check_restores(self, end_ms: int) -> None:
+        for manifest in self.backups:
+            await self.check_restore("restore of a backup", self.store, manifest.id, None)
+        for store in [*self.earlier_stores, self.store]:
+            await self.check_restore("restore of the latest time", store, "", LATEST)
+        for at_ms in self.times_to_restore(end_ms):
+            base = self.rng.choice(["", self.backups[0].id])
+            await self.check_restore("restore of a given time", self.store, base, at_ms)
+
+    def times_to_restore(self, end_ms: int) -> list[int]:
+        """Choose times within transactions and migrations, and just before and after writes."""
+        rng = self.rng
+        times = [changed_ms + rng.randrange(300) for changed_ms in self.map_changes_ms]
+        for write in self.model.writes:
+            times.append(write.began_ms + rng.choice([-3000, rng.randrange(50), 3000]))
+        times = [at_ms for at_ms in times if self.backups[0].time_ms < at_ms < end_ms]
+        return rng.sample(times, min(RESTORED_TIMES, len(times)))
+
+    async def check_restore(self, kind: str, store: InMemory, backup_id: str, at: TargetTime) -> None:
+        point = await choose_restore_point(store, backup_id, at)
+        with tempfile.TemporaryDirectory() as directory, closing(Restore(store, Path(directory))) as restore:
+            try:
+                ranges = await restore.rebuild(point.manifest, point.time_ms)
+                self.model.check(list(restore.pairs(ranges)), *self.allowed_times(point.time_ms))
+            except (AssertionError, BackupError) as error:
+                subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
+                raise AssertionError(f"{subject}: {error}") from error
+        self.counts[kind] += 1
+
+    def allowed_times(self, at_ms: int) -> tuple[float, float]:
+        """The earliest and the latest true time that a restore of `at_ms` may show."""
+        slack_ms = 2500 if "clock step" in self.faults else 2 * self.max_skew_ms
+        return at_ms - slack_ms, at_ms + slack_ms
+
+
+def run_seed(seed: int) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+
+    async def without_thread(work, *arguments):
+        return work(*arguments)
+
+    async def run() -> Counter[str]:
+        return await Scenario(seed).run()
+
+    with loop.logging_disabled(), mock.patch.object(asyncio, "to_thread", without_thread):
+        return loop.run(run())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=200)
+    parser.add_argument("--first", type=int, default=0)
+    options = parser.parse_args()
+    gc.freeze()
+    gc.set_threshold(50_000)  # Frequent collections would only cost CPU.
+    totals, failed = Counter[str](), 0
+    for seed in range(options.first, options.first + options.seeds):
+        try:
+            totals += run_seed(seed)
+            print(f"seed {seed} passed, after {time.process_time():.0f} s of CPU", flush=True)
+        except Exception as error:
+            if options.seeds == 1:
+                raise
+            failed += 1
+            print(f"seed {seed} failed: {repr(error)[:1000]}")
+            print(f"replay it: python -m tests.sim.backup_soak --first {seed} --seeds 1", flush=True)
+    print(f"{options.seeds} seeds, {failed} failures")
+    for name, number in totals.most_common():
+        print(f"{number:>10,}  {name}")
+    raise SystemExit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()
