@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
-from shardkv.shardctrler.codec import change_from_pb, config_from_pb
+from shardkv.shardctrler.codec import change_from_pb, config_from_pb, groups_from_pb
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Incarnation
 from shardkv.wire.calls import (
@@ -349,10 +349,23 @@ class ControllerClient:
         self._adopt_founding(self._leader.address)
         return config_from_pb(pb.Config.FromString(body))
 
+    async def query_groups(self, timeout: float) -> Config:
+        """The number, groups and claims of the latest configuration, linearizably, but not its shards.
+
+        Raises ControllerUnavailable.
+        """
+        message = await self._query_without_shards(timeout)
+        self._adopt_founding(self._leader.address)
+        return groups_from_pb(message)
+
+    async def _query_without_shards(self, timeout: float) -> pb.Config:
+        """Controllers up to version 0.9 send the shards nevertheless."""
+        request = pb.QueryRequest(latest=True, without_shards=True)
+        return pb.Config.FromString(await self.call("ctl.query", request, timeout))
+
     async def joins(self, timeout: float) -> Sequence[pb.Claim]:
         """All joins of all groups, linearizably. Raises ControllerUnavailable."""
-        body = await self.call("ctl.query", pb.QueryRequest(latest=True), timeout)
-        return pb.Config.FromString(body).claims
+        return (await self._query_without_shards(timeout)).claims
 
     async def incarnations(self, timeout: float) -> set[tuple[Gid, Incarnation]]:
         """All incarnations that have ever claimed a join, linearizably. Raises ControllerUnavailable."""

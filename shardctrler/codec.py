@@ -42,10 +42,10 @@ def retention_in(message: pb.Config | pb.Change | pb.Holdings) -> Retention | No
     )
 
 
-def config_to_pb(config: Config) -> pb.Config:
+def config_to_pb(config: Config, without_shards: bool = False) -> pb.Config:
     message = pb.Config(
         num=config.num,
-        shards=[shard_to_pb(shard) for shard in config.shards()],
+        shards=[] if without_shards else [shard_to_pb(shard) for shard in config.shards()],
         retention=retention_to_pb(config.retention),
     )
     for gid in sorted(config.groups):
@@ -61,9 +61,19 @@ def config_from_pb(message: pb.Config) -> Config:
         [shard_from_pb(shard) for shard in message.shards],
         [group_from_pb(group) for group in message.groups],
     )
-    config.claims = {group.gid: group.incarnation for group in message.groups if group.incarnation}
+    config.claims = _claims_in(message)
     config.retention = retention_in(message)
     return config
+
+
+def groups_from_pb(message: pb.Config) -> Config:
+    """Like `config_from_pb`, but with only the number, the groups and their claims."""
+    groups = {group.gid: group_from_pb(group) for group in message.groups}
+    return Config(message.num, groups, claims=_claims_in(message))
+
+
+def _claims_in(message: pb.Config) -> dict[int, int]:
+    return {group.gid: group.incarnation for group in message.groups if group.incarnation}
 
 
 def change_to_pb(change: Change) -> pb.Change:

@@ -7,14 +7,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class QueryRequest(_message.Message):
-    __slots__ = ("latest", "num", "sight")
+    __slots__ = ("latest", "num", "sight", "without_shards")
     LATEST_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     SIGHT_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_SHARDS_FIELD_NUMBER: _ClassVar[int]
     latest: bool
     num: int
     sight: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, latest: bool = ..., num: _Optional[int] = ..., sight: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    without_shards: bool
+    def __init__(self, latest: bool = ..., num: _Optional[int] = ..., sight: _Optional[_Iterable[bytes]] = ..., without_shards: bool = ...) -> None: ...
 
 class Config(_message.Message):
     __slots__ = ("num", "shards", "groups", "claims", "retention")
