@@ -8,7 +8,6 @@ login or has been replaced, the error leaves `ArchiveRunner`, and its caller ret
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from itertools import count
 
@@ -45,11 +44,13 @@ class ArchiveRunner:
         on_round: Callable[[list[RoundResult]], None],
         on_note: Callable[[str], None],
     ) -> None:
-        """`interval` is the time between two rounds in seconds. `on_note` gets a line for each retry."""
+        """`interval` is the period of the rounds in seconds. `on_note` gets a line for each retry."""
         self._session = session
         self._interval = interval
         self._on_round = on_round
         self._on_note = on_note
+        self._unreported: dict[int, RoundResult] = {}  # Each group's newest result since the last report.
+        self._round_began_at = 0.0
         accounts = AccountRecorder(session.controller, session.dialer, store, encryption_login)
         self.archiver = Archiver(session.controller, session.dialer, store, accounts=accounts)
 
@@ -68,8 +69,8 @@ class ArchiveRunner:
             announcing_periods(self._session.dialer, self._session.controller, periods),
         ):
             while True:
-                await self._run_round()
-                await asyncio.sleep(self._interval)
+                await self._run_round(self._interval)
+                await self._wait_for_next_round()
 
     async def start_or_announce(self, backup_every: float) -> None:
         """Start the archiver. If the store fails and will be retried, make sure that `status` reports it."""
@@ -95,13 +96,23 @@ class ArchiveRunner:
         """How often `shardkv status` should expect a round and a backup."""
         return {"archive": self._interval, "backup": backup_every}
 
-    async def _run_round(self) -> list[RoundResult]:
-        began_ms = int(time.time() * 1000)
-        archived = await self.archiver.run_round()
-        if self.archiver.is_complete(archived):
-            await report_backup(self._session.dialer, self._session.controller.addresses, "archive", began_ms)
+    async def _run_round(self, max_wait: float | None = None) -> list[RoundResult]:
+        self._round_began_at = asyncio.get_running_loop().time()
+        archived = await self.archiver.run_round(max_wait)
+        # Slow groups finish in different rounds, so a report may need the results of several.
+        self._unreported |= {result.gid: result for result in archived}
+        results = list(self._unreported.values())
+        if self.archiver.is_complete(results):
+            self._unreported.clear()
+            until_ms = min(result.began_ms for result in results)
+            await report_backup(self._session.dialer, self._session.controller.addresses, "archive", until_ms)
         self._on_round(archived)
         return archived
+
+    async def _wait_for_next_round(self) -> None:
+        """Wait for the rest of the interval, so that waiting for a slow group does not postpone the others."""
+        elapsed = asyncio.get_running_loop().time() - self._round_began_at
+        await asyncio.sleep(max(0.0, self._interval - elapsed))
 
     async def _keep_archiving(self) -> None:
         """Run rounds until the whole cluster is unreachable, denies the login, or is replaced by another one.
@@ -117,7 +128,9 @@ class ArchiveRunner:
                 found = await controller.incarnations(RENEW_SECONDS)
             except ControllerUnavailable:
                 # Archiving goes on without the controllers, for as long as any group replies.
-                archived = await self._run_round()
+                archived = await self._run_round(self._interval)
+                if not archived and self.archiver.is_copying:
+                    archived = await self._run_round()  # The groups may only be slow.
                 if not archived:
                     raise
                 return
@@ -126,14 +139,14 @@ class ArchiveRunner:
                 reason = "the controllers have lost their map, or belong to a new cluster"
                 raise ControllerUnavailable(reason, has_replied=True)
             known = found
-            await self._run_round()
+            await self._run_round(self._interval)
 
         need_new_session = (ControllerUnavailable, AccessDenied)
         while True:
             await retry(
                 "archiving", run_checked_round, ARCHIVE_BACKOFF_SECONDS, self._on_note, need_new_session
             )
-            await asyncio.sleep(self._interval)
+            await self._wait_for_next_round()
 
     async def _keep_backing_up(self, schedule: Schedule) -> None:
         while True:

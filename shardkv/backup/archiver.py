@@ -4,6 +4,9 @@ One process archives the whole cluster, and resumes where the archive ends. Whil
 entries that it lacks (`leases.py`). If a group has dropped some nevertheless, the archive has a gap. The
 archiver reports the gap, and only a newer backup can close it.
 
+Each *round* starts one task per group, which copies that group's new entries. A task may outlast its round, and
+later rounds then skip its group. So a group that is unreachable, or has much to copy, delays no other.
+
 To detect a fork, the archiver compares the term of its last archived entry whenever the term changes, as it
 does with a new leader's first entry. The same index and term imply the same log up to there (Raft's Log
 Matching Property, section 5.3).
@@ -15,13 +18,14 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.account_records import AccountRecorder
 from shardkv.backup.archive import (
+    READ_AHEAD_OBJECTS,
     ArchivedGroup,
     Segment,
     Watermark,
@@ -36,6 +40,7 @@ from shardkv.backup.manifest import (
     Manifest,
     Missing,
 )
+from shardkv.backup.read_ahead import read_ahead
 from shardkv.backup.source import MAX_INDEX, Compacted, SourceLost, read_log, wall_clocks
 from shardkv.backup.store import Store
 from shardkv.raft.protocol.messages import Index, Term
@@ -50,6 +55,12 @@ log = logging.getLogger("shardkv.backup.archive")
 
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
+# This many groups may copy a segment or write a watermark at a time, which bounds the memory and the requests
+# to the store. At 100 ms per request, a round of 150 groups then takes 2 s.
+MAX_TRANSFERS = 16
+# A group whose first reply takes longer is slow, for example because its nearest replica has to time out before
+# each read. Slow groups share another `MAX_TRANSFERS` (a bulkhead), so that they only wait for each other.
+SLOW_REPLY_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +71,7 @@ class RoundResult:
     last: int
     entries: int
     gap_after: int = 0  # The last entry before a gap in the archive (at least 1), or 0 without a gap.
+    began_ms: int = 0  # When the copying began, by this machine's clock.
 
 
 class Break(NamedTuple):
@@ -67,6 +79,13 @@ class Break(NamedTuple):
 
     min_index: Index = 0
     min_term: Term = 0
+
+
+class _Copied(NamedTuple):
+    """The number of entries in a new segment, and the end of the group's log when they were read."""
+
+    entries: int
+    applied_index: Index
 
 
 class ForeignArchive(BackupError):
@@ -91,6 +110,7 @@ class Archiver:
         self._wall_ms = wall_ms
         self._accounts = accounts
         self._cluster = ""  # `start` reads the cluster's id.
+        self._newest: dict[ArchivedGroup, ArchivedGroup] = {}  # The newest series, by the first one.
         # The index and term of the last archived entry, for the newest series of each group.
         self._last_index: dict[ArchivedGroup, int] = {}
         self._last_term: dict[ArchivedGroup, int] = {}
@@ -100,8 +120,12 @@ class Archiver:
         self._departed: set[ArchivedGroup] = set()
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
-        self._config = Config()  # The shard map of the last round that reached the controllers.
+        self._config = Config()  # The groups as of the last round that reached the controllers.
         self._leases = ArchiverLeases(controller, dialer, self._addresses)
+        # Each group has at most one task, until a round has collected its outcome.
+        self._tasks: dict[int, asyncio.Task[RoundResult]] = {}
+        self._transfers = asyncio.Semaphore(MAX_TRANSFERS)
+        self._slow_transfers = asyncio.Semaphore(MAX_TRANSFERS)
 
     async def start(self) -> None:
         """Find the end of the existing archive. Raises BackupError, ControllerUnavailable.
@@ -117,8 +141,13 @@ class Archiver:
         archived = await list_segments(self._store, self._cluster)
         if archived:
             self._check_same_cluster(archived.keys(), incarnations)
-            for group, segments in sorted(archived.items()):
-                await self._resume_series(group, segments)
+            ordered = sorted(archived)
+            terms = read_ahead(
+                lambda group: self._read_last_term(group, archived[group]), ordered, READ_AHEAD_OBJECTS
+            )
+            async with aclosing(terms):
+                for group in ordered:
+                    self._resume_series(group, archived[group], await anext(terms))
             await self._add_departed_groups()
 
     def _check_same_cluster(
@@ -137,24 +166,32 @@ class Archiver:
             reason += ". If the controllers have lost the map, run `shardkv admin rebuild-map` first"
         raise ForeignArchive(reason)
 
-    async def _resume_series(self, group: ArchivedGroup, segments: Sequence[Segment]) -> None:
+    def _resume_series(self, group: ArchivedGroup, segments: Sequence[Segment], last_term: Term) -> None:
         """Find the end and the breaks of one series. A group's earlier series must be resumed first."""
         previous = self._newest_series(group)
         if previous != group:  # The log has forked, and this series replaces the previous one.
             self.breaks[group.first_series] = Break(min_term=self._last_term.get(previous, 0) + 1)
         self._last_index.pop(previous, None)
+        self._newest[group.first_series] = group
         last = 0
         for segment in segments:
             if segment.first > last + 1:
                 self._record_gap(group, segment.first - 1)
             last = max(last, segment.last)
         self._last_index[group] = last
+        if last_term:
+            self._last_term[group] = last_term
+
+    async def _read_last_term(self, group: ArchivedGroup, segments: Sequence[Segment]) -> Term:
+        """The term of a series' last entry, or 0 if it has none. Warns if later entries are missing."""
         watermark = await read_watermark(self._store, self._cluster, group)
+        last = term = 0
         if segments:
             newest = max(segments, key=lambda segment: segment.last)
+            last = newest.last
             with suppress(Missing):  # `backup delete` has just pruned it, so a backup is newer.
                 entries = await newest.entries(self._store)
-                self._last_term[group] = entries[-1].term
+                term = entries[-1].term
         if watermark is not None and watermark.last_index > last:
             log.warning(
                 "group %d: the archived entries %d to %d are missing: archiving them again",
@@ -162,6 +199,7 @@ class Archiver:
                 last + 1,
                 watermark.last_index,
             )
+        return term
 
     @property
     def last_terms(self) -> dict[ArchivedGroup, Term]:
@@ -172,6 +210,11 @@ class Archiver:
     def departed(self) -> frozenset[ArchivedGroup]:
         """The archived groups that have left the cluster, or are lost."""
         return frozenset(self._departed)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the task of any group has outlasted the last round."""
+        return bool(self._tasks)
 
     def _record_gap(self, group: ArchivedGroup, last_missing: Index) -> None:
         known = self.breaks.get(group.first_series, Break())
@@ -211,21 +254,25 @@ class Archiver:
             yield
         finally:
             await cancel_and_wait(renewing)
+            await self._cancel_tasks()
         await self._leases.renew()  # A departed group is needed until it learns the final position.
 
     def _newest_series(self, group: ArchivedGroup) -> ArchivedGroup:
         """The newest known series of the group."""
-        return next((series for series in self._last_index if series.first_series == group.first_series), group)
+        return self._newest.get(group.first_series, group)
 
-    async def run_round(self) -> list[RoundResult]:
+    async def run_round(self, max_wait: float | None = None) -> list[RoundResult]:
         """Bring every group's archive up to date. A group that fails is logged, and retried in the next round.
+
+        A group that needs more than `max_wait` seconds is copied in the background, and a later round returns
+        its result.
 
         Raises BackupError if the store fails.
         """
         joined = set(self._addresses)  # Without the controllers, no known group counts as departed.
         config = None
         try:
-            config = self._config = await self._controller.query(None, QUERY_TIMEOUT_SECONDS)
+            config = self._config = await self._controller.query_groups(QUERY_TIMEOUT_SECONDS)
             joined = set(config.groups)
             self._addresses |= {gid: group.addresses for gid, group in config.groups.items()}
         except ControllerUnavailable as error:
@@ -237,21 +284,49 @@ class Archiver:
                 await self._accounts.poll(self._cluster, QUERY_TIMEOUT_SECONDS)
             except BackupError as error:
                 accounts_error = error  # The logs are still archived, or else they could get a gap.
-        results = []
-        for gid, addresses in sorted(self._addresses.items()):
-            try:
-                results.append(await self._archive(gid, addresses))
-            except SourceLost as error:
-                if gid in joined:
-                    log.warning("cannot archive group %d now: %s", gid, error)
-                else:
-                    # The group has left, and its shards are elsewhere, so there will be no more entries.
-                    log.info("group %d has left the cluster and does not answer: %s", gid, error)
-                    del self._addresses[gid]
+        results = self._collect_finished(joined)
+        await self._run_tasks(max_wait)
+        results += self._collect_finished(joined)
         if config is not None and config.groups:
             await self._flag_departed(config)
         if accounts_error is not None:
             raise accounts_error
+        return results
+
+    async def _run_tasks(self, max_wait: float | None) -> None:
+        """Start a task for each group that has none, and wait for all of them."""
+        for gid in sorted(self._addresses.keys() - self._tasks.keys()):
+            self._tasks[gid] = asyncio.create_task(self._archive(gid, self._addresses[gid]))
+        if not self._tasks:
+            return
+        try:
+            await asyncio.wait(self._tasks.values(), timeout=max_wait)
+        except asyncio.CancelledError:
+            await self._cancel_tasks()
+            raise
+
+    async def _cancel_tasks(self) -> None:
+        tasks, self._tasks = self._tasks, {}
+        await cancel_and_wait(*tasks.values())
+
+    def _collect_finished(self, joined: Set[int]) -> list[RoundResult]:
+        """Remove all finished tasks, and return their results. Raises the first error other than SourceLost."""
+        results, errors = [], []
+        for gid in sorted(gid for gid, task in self._tasks.items() if task.done()):
+            task = self._tasks.pop(gid)
+            error = task.exception()
+            if error is None:
+                results.append(task.result())
+            elif not isinstance(error, SourceLost):
+                errors.append(error)
+            elif gid in joined:
+                log.warning("cannot archive group %d now: %s", gid, error)
+            else:
+                # The group has left, and its shards are elsewhere, so there will be no more entries.
+                log.info("group %d has left the cluster and does not answer: %s", gid, error)
+                del self._addresses[gid]
+        if errors:
+            raise errors[0]
         return results
 
     async def _flag_departed(self, config: Config) -> None:
@@ -261,6 +336,8 @@ class Archiver:
             is_replaced = bool(claimed) and claimed != int(group.incarnation, 16)  # Its number was reused.
             if group.gid in self._addresses and not is_replaced:
                 continue
+            if group.gid in self._tasks:
+                continue  # The task may be writing this watermark.
             watermark = await read_watermark(self._store, self._cluster, group)
             if watermark is not None and not watermark.has_left:
                 flagged = replace(watermark, has_left=True)
@@ -268,28 +345,33 @@ class Archiver:
             self._departed.add(group)
 
     def is_complete(self, archived: Sequence[RoundResult]) -> bool:
-        """Whether a round has brought the archives of all groups up to date, without a gap."""
+        """Whether these results have brought the archives of all groups up to date, without a gap."""
         without_gap = {result.gid for result in archived if not result.gap_after}
-        return bool(archived) and without_gap == self._addresses.keys()
+        return bool(archived) and without_gap >= self._addresses.keys()
 
     async def _archive(self, gid: int, addresses: tuple[str, ...]) -> RoundResult:
         """Archive the new entries of one group, then advance its watermark. Raises SourceLost, BackupError."""
-        # This call only fetches the group's incarnation.
+        loop = asyncio.get_running_loop()
+        began_at, began_ms = loop.time(), self._wall_ms()
+        # This call only fetches the group's incarnation. It is no transfer, so unreachable groups block none.
         reply = await read_log(self._dialer, addresses, MAX_INDEX, 0.0, barrier=True)
         if not reply.incarnation or not reply.claimed:
             raise SourceLost("the group has not joined, so it has no data")
+        is_slow = loop.time() - began_at > SLOW_REPLY_SECONDS
+        transfers = self._slow_transfers if is_slow else self._transfers
         group = self._newest_series(ArchivedGroup(gid, f"{reply.incarnation:016x}"))
         last = self._last_index.get(group, 0)
         count = gap_after = 0
         # The next call has a read barrier, so this round gets everything that is acknowledged by now.
         time_ms = await self._median_wall_ms(addresses)
         clock_ms = reply.clock_ms
-        # The round ends where the log ends at that call, or else a migration into this group would
-        # keep the archiver from the other groups for as long as it runs.
+        # The task ends where the log ends at that call, or else a migration into this group would keep its
+        # watermark from advancing for as long as it runs.
         until = MAX_INDEX
         while True:
             try:
-                reply = await read_log(self._dialer, addresses, last, 0.0, barrier=True)
+                async with transfers:
+                    copied = await self._copy_segment(group, addresses, last)
             except Compacted as error:
                 gap_after = max(1, last)  # 0 would mean that there is no gap.
                 last = error.base_index
@@ -302,27 +384,42 @@ class Archiver:
                     self._last_index.get(group, 0),
                 )
                 continue
-            if f"{reply.incarnation:016x}" != group.incarnation:
-                raise SourceLost("another group has this number now")
-            if await self._has_forked(group, reply, addresses):
-                group = await self._start_series(group, addresses)
+            if copied is None:
+                group = self._newest_series(group)
                 last = self._last_index[group]
                 continue
-            if reply.entries:
-                await self._put_segment(group, reply.entries)
-                count += len(reply.entries)
-                last = self._last_index[group] = reply.entries[-1].index
-                self._last_term[group] = reply.entries[-1].term
+            count += copied.entries
+            last += copied.entries
             self._leases.positions[gid] = reply.incarnation, last
-            until = min(until, reply.applied_index)
+            until = min(until, copied.applied_index)
             if last >= until:
                 break
         # The watermark must name an archived entry. After a gap with no entry behind it, `last` is not one.
         if self._last_index.get(group, 0) == last and group in self._last_term:
             watermark = Watermark(last, self._last_term[group], time_ms, clock_ms)
-            await self._store.put(watermark_name(self._cluster, group), watermark.encode(group))
+            async with transfers:
+                await self._store.put(watermark_name(self._cluster, group), watermark.encode(group))
             self._departed.discard(group)
-        return RoundResult(gid, last, count, gap_after)
+        return RoundResult(gid, last, count, gap_after, began_ms)
+
+    async def _copy_segment(
+        self, group: ArchivedGroup, addresses: tuple[str, ...], after: Index
+    ) -> _Copied | None:
+        """Archive the next entries, if there are any. At a fork, begin a new series instead, and return None.
+
+        Raises Compacted, SourceLost, BackupError.
+        """
+        reply = await read_log(self._dialer, addresses, after, 0.0, barrier=True)
+        if f"{reply.incarnation:016x}" != group.incarnation:
+            raise SourceLost("another group has this number now")
+        if await self._has_forked(group, reply, addresses):
+            await self._start_series(group, addresses)
+            return None
+        if reply.entries:
+            await self._put_segment(group, reply.entries)
+            self._last_index[group] = reply.entries[-1].index
+            self._last_term[group] = reply.entries[-1].term
+        return _Copied(len(reply.entries), reply.applied_index)
 
     async def _has_forked(self, group: ArchivedGroup, reply: pb.LogReply, addresses: tuple[str, ...]) -> bool:
         """Whether the group's log has diverged from the archive.
@@ -350,8 +447,8 @@ class Archiver:
             return 0
         return reply.entries[0].term if reply.entries else 0
 
-    async def _start_series(self, group: ArchivedGroup, addresses: tuple[str, ...]) -> ArchivedGroup:
-        """Begin a new series after a fork, and return it.
+    async def _start_series(self, group: ArchivedGroup, addresses: tuple[str, ...]) -> None:
+        """Begin a new series after a fork.
 
         It begins at the last segment whose first entry the group still has, or else at the start of the log.
         """
@@ -375,7 +472,7 @@ class Archiver:
         self.breaks[group.first_series] = Break(min_term=old_term + 1)
         group = replace(group, series=group.series + 1)
         self._last_index[group] = after
-        return group
+        self._newest[group.first_series] = group
 
     async def _median_wall_ms(self, addresses: tuple[str, ...]) -> int:
         """The median of the group's clocks and this machine's, so that one wrong clock does not matter."""

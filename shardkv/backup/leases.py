@@ -46,7 +46,7 @@ class ArchiverLeases:
     async def renew(self) -> None:
         groups = dict(self._known_groups)
         with suppress(ControllerUnavailable, AccessDenied):
-            config = await self._controller.query(None, RENEW_SECONDS)
+            config = await self._controller.query_groups(RENEW_SECONDS)
             groups |= {gid: group.addresses for gid, group in config.groups.items()}
         await asyncio.gather(*(self._renew(gid, address) for gid in groups for address in groups[gid]))
 

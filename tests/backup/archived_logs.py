@@ -156,6 +156,9 @@ class Cluster:
     async def query(self, num: None, timeout: float) -> Config:
         return Config(1, {1: Group(1, ONE.addresses, 1)})
 
+    async def query_groups(self, timeout: float) -> Config:
+        return await self.query(None, timeout)
+
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if method == "ctl.status":
             return ok_reply(b"{}")
