@@ -61,8 +61,8 @@ async def read_history(
     history = History(group, applied.index, log, is_final)
     await _check_same_log(store, group, log, applied)
     anchor = None
-    part = manifest.groups.get(group.gid)
-    if part is not None and part.incarnation == group.incarnation and part.clock_ms:
+    part = manifest.find_group(group.gid, group.incarnation)
+    if part is not None and part.clock_ms:
         anchor = Sample(applied.index, applied.term, part.clock_ms, manifest.time_ms)
     await history.read(store, at_ms, anchor)
     return history

@@ -115,7 +115,7 @@ async def verify(
         await store.get_chunk(manifest.controllers)
         read += 1
         on_progress(read)
-    for gid, group_backup in sorted(manifest.groups.items()):
+    for gid, group_backup in manifest.all_groups():
         completeness = CompletenessCheck(manifest.id, gid, group_backup)
         names = iter(group_backup.chunks)
         async for content in fetch_chunks(store, group_backup.chunks):
@@ -218,7 +218,8 @@ async def _prune_series(
     elif _has_any_group(backups[0], [group]):
         # Keep the segment with the oldest backup's last entry: it proves that the backup and the archive are
         # of the same log.
-        first_needed = min(manifest.groups[group.gid].index for manifest in with_group)
+        parts = [part for manifest in with_group for _, part in manifest.all_groups()]
+        first_needed = min(part.index for part in parts if part.incarnation == group.incarnation)
         unneeded = [segment for segment in segments if segment.last < first_needed]
     else:
         unneeded = []  # The group has joined after the oldest backup, which needs its whole log.
@@ -243,7 +244,7 @@ async def _backups_of_archived_cluster(
 
 
 def _has_any_group(manifest: Manifest, groups: Iterable[ArchivedGroup]) -> bool:
-    backed_up = {ArchivedGroup(gid, part.incarnation) for gid, part in manifest.groups.items()}
+    backed_up = {ArchivedGroup(gid, part.incarnation) for gid, part in manifest.all_groups()}
     return any(group.first_series in backed_up for group in groups)
 
 

@@ -1,9 +1,14 @@
-"""Computes a consistent cut of the groups' logs, so that no transaction is committed in only some groups.
+"""Computes a consistent cut of the groups' logs, which divides no transaction and no migration.
 
 Each log is first cut off by the clocks of its own leaders, which differ a little. So one participant of a
 two-phase commit may have committed before the chosen time, while the log of another ends before its vote. The
 other log is then extended up to the vote. The vote preceded the commit, so an extension never goes beyond what
 another group already depends on, and the iteration terminates.
+
+A migration ends with a *handover*: the source freezes the shard, the target installs its last chunk, and the
+source releases it. Each phase depends on the one before in the same way. Without the install, a released shard
+would have no holder. Without the freeze, the target would have the effects of transactions that the source
+logged after its cutoff.
 
 Some participants may have voted but still wait for the decision. They are resolved when the groups are rebuilt
 (restore.py). If an archive ends before a vote, it lacks a participant of the transaction, and the restore
@@ -15,11 +20,12 @@ from __future__ import annotations
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from enum import IntEnum
+from typing import NamedTuple, TypeVar
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import unstamp
-from shardkv.raft.protocol.messages import Entry, EntryKind, Index
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import EntryKind, Index
 from shardkv.state import commands
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SETTLE, MalformedFrame
@@ -39,9 +45,25 @@ G = TypeVar("G", bound=Hashable)
 ParticipantId = tuple[bytes, int]  # A participant is identified by a session and a sequence number.
 
 
+class Phase(IntEnum):
+    """The phases of a handover, in order."""
+
+    FREEZE = 0
+    INSTALL = 1
+    RELEASE = 2
+
+
+class Handover(NamedTuple):
+    """One phase of the handover that ends a migration."""
+
+    shard: int
+    epoch: int
+    phase: Phase
+
+
 @dataclass(slots=True)
 class EntryEvents:
-    """The two-phase commit events in one log entry."""
+    """The events of two-phase commits or of a handover in one log entry."""
 
     index: Index
     voted: list[tuple[ParticipantId, ParticipantList]] = field(default_factory=list)
@@ -49,22 +71,40 @@ class EntryEvents:
     committed: list[ParticipantId] = field(default_factory=list)
     # All participants of the session below this number are resolved everywhere.
     acked_below: list[ParticipantId] = field(default_factory=list)
+    handover: Handover | None = None
 
 
 def events_in(entries: Iterable[pb.LoggedEntry]) -> list[EntryEvents]:
-    """Extract the two-phase commit events of all entries that have any."""
+    """Extract the events of all entries that have any."""
     found = []
     for logged in entries:
-        command = unstamp(Entry(logged.index, logged.term, EntryKind(logged.kind), logged.data))[1]
-        if command[:1] != bytes([commands.FRAME]):
+        if logged.kind != EntryKind.COMMAND:
             continue
-        frame = command[commands.FRAME_HEADER.size :]
+        data = logged.data
+        if data[STAMP.size] != commands.FRAME:
+            if handover := handover_in(data):
+                found.append(EntryEvents(logged.index, handover=handover))
+            continue
+        frame = data[STAMP.size + commands.FRAME_HEADER.size :]
         if frames.has_kind(frame, TWO_PHASE_PATTERN):
             events = EntryEvents(logged.index)
             for section in frames.unpack_sections(frame):
                 _add_events(section, events)
             found.append(events)
     return found
+
+
+def handover_in(data: bytes) -> Handover | None:
+    """The phase of a handover that a stamped command is, if any. It may be a repetition without effect."""
+    _, command = commands.split_table(data, STAMP.size)
+    kind = command[0]
+    if kind == commands.INSTALL:
+        chunk = pb.Install.FromString(command[1:])
+        return Handover(chunk.shard, chunk.epoch, Phase.INSTALL) if chunk.final else None
+    if kind in (commands.FREEZE, commands.RELEASE):
+        step = pb.Step.FromString(command[1:])
+        return Handover(step.shard, step.epoch, Phase.FREEZE if kind == commands.FREEZE else Phase.RELEASE)
+    return None
 
 
 def _add_events(section: frames.Section, events: EntryEvents) -> None:
@@ -85,26 +125,22 @@ def _add_events(section: frames.Section, events: EntryEvents) -> None:
 
 
 def consistent_cut(cutoffs: Mapping[G, Index], events: Mapping[G, Sequence[EntryEvents]]) -> dict[G, Index]:
-    """Extend the cutoffs until no group depends on a transaction that another group lacks.
+    """Extend the cutoffs until no group depends on an entry that another group lacks.
 
     `events` has the events of each log around its cutoff, in order.
     """
     extended, has_changed = dict(cutoffs), True
     while has_changed:
-        committed, acked_below = set[ParticipantId](), dict[bytes, int]()
+        included = _IncludedEvents()
         for group, entries in events.items():
             for entry in entries:
                 if entry.index <= extended[group]:
-                    committed.update(entry.committed)
-                    for session, below in entry.acked_below:
-                        acked_below[session] = max(below, acked_below.get(session, 0))
+                    included.add(entry)
         has_changed = False
         for group, entries in events.items():
-            last = max(
-                (entry.index for entry in entries if _is_depended_on(entry, committed, acked_below)), default=0
-            )
-            if last > extended[group]:
-                extended[group], has_changed = last, True
+            for entry in entries:
+                if entry.index > extended[group] and included.depend_on(entry):
+                    extended[group], has_changed = entry.index, True
     return extended
 
 
@@ -137,15 +173,28 @@ def committed_transactions(
     }
 
 
-def _is_depended_on(
-    events: EntryEvents, committed: set[ParticipantId], acked_below: Mapping[bytes, int]
-) -> bool:
-    """Whether the state of another group already depends on this entry."""
-    return any(
-        (session, other) in committed
-        for (session, _), participants in events.voted
-        for other in participants.numbers
-    ) or any(
-        number < acked_below.get(session, 0)
-        for session, number in (*(participant for participant, _ in events.voted), *events.resolved)
-    )
+class _IncludedEvents:
+    """The events up to the cutoffs of all groups."""
+
+    def __init__(self) -> None:
+        self._committed = set[ParticipantId]()
+        self._acked_below: dict[bytes, int] = {}
+        self._handovers = set[Handover]()
+
+    def add(self, events: EntryEvents) -> None:
+        self._committed.update(events.committed)
+        for session, below in events.acked_below:
+            self._acked_below[session] = max(below, self._acked_below.get(session, 0))
+        if events.handover is not None:
+            self._handovers.add(events.handover)
+
+    def depend_on(self, events: EntryEvents) -> bool:
+        """Whether the state of a group already depends on this entry."""
+        if events.handover is not None:
+            shard, epoch, phase = events.handover
+            return any(Handover(shard, epoch, later) in self._handovers for later in Phase if later > phase)
+        for (session, _), participants in events.voted:
+            if any((session, other) in self._committed for other in participants.numbers):
+                return True
+        voters = [participant for participant, _ in events.voted]
+        return any(number < self._acked_below.get(session, 0) for session, number in voters + events.resolved)

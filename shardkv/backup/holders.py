@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 
 from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.manifest import BackupError
-from shardkv.shardctrler.shard_map import ShardId, overlap
+from shardkv.shardctrler.shard_map import ShardId, overlap, quote_key
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
 
 # A group has the complete shard in these states. Within one epoch, the highest rank wins.
@@ -50,7 +50,7 @@ def held_ranges(
     `when` names the target time in errors. With `wanted`, the holders of other keys may be outdated.
     """
     ranges = []
-    for start, end, copy in newest_copies(groups):
+    for start, end, copy in _newest_copies(groups):
         if copy is None:
             raise BackupError(
                 f"{when} the keys from {start!r} to {end!r} were moving between groups: "
@@ -73,7 +73,18 @@ def held_ranges(
     return ranges
 
 
-def newest_copies(groups: Sequence[GroupShards]) -> Iterator[tuple[bytes, bytes, Copy | None]]:
+def unproven_range(groups: Sequence[GroupShards]) -> str:
+    """Describe the first range whose newest values these groups may lack. Empty if they have those of all."""
+    for start, _, copy in _newest_copies(groups):
+        if copy is None:
+            return f"no reachable group has a complete copy of the shard that begins at {quote_key(start)}"
+        descriptor, group = copy
+        if descriptor.state is State.FROZEN and _target_may_have_served(descriptor, groups):
+            return f"group {group.name.gid} has given shard {descriptor.shard} to a group that was not read"
+    return ""
+
+
+def _newest_copies(groups: Sequence[GroupShards]) -> Iterator[tuple[bytes, bytes, Copy | None]]:
     """Yield each range between two boundaries, in key order, with its newest complete copy if it has one."""
     copies = [
         (descriptor, group)

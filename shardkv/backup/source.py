@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 from math import inf
@@ -15,6 +14,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
 from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, release_check, start_check
 from shardkv.shardctrler.client import AccessDenied
+from shardkv.state import layout
 from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.attempts import attempt, is_connected
@@ -30,6 +30,7 @@ RETRY_SECONDS = 0.1
 # RTTs are compared in steps of this size. They matter because each page takes one round trip.
 RTT_STEP_SECONDS = 0.002
 PAGE_RETRIES = 10  # The request for one page is retried this many times.
+KEEP_OPEN_SECONDS = 30.0  # This must be well below `server/state_views.py::ViewOptions.idle_seconds`.
 
 
 class SourceLost(BackupError):
@@ -122,32 +123,67 @@ def sort_by_rtt(dialer: Dialer, addresses: Sequence[str]) -> list[str]:
 class GroupView:
     """A snapshot of one replica's data at one entry, at which the other members run a consistency check."""
 
-    def __init__(self, dialer: Dialer, address: str, first: pb.ViewReply, check: StartedCheck) -> None:
+    def __init__(
+        self,
+        dialer: Dialer,
+        address: str,
+        first: pb.ViewReply,
+        check: StartedCheck,
+        candidates: Sequence[str] = (),
+    ) -> None:
+        """`candidates` are the members that may take over from the one at `address`."""
         self.address, self.check = address, check
+        self.sources = {address}  # All replicas that have sent pages.
         self.id, self.index, self.term = first.id, first.applied_index, first.applied_term
         self.config_num, self.clock_ms = first.config_num, first.clock_ms
         self.incarnation = first.incarnation
-        self._dialer, self._first = dialer, first
+        self._dialer, self._first, self._candidates = dialer, first, candidates
+        self._cursor = b""  # `pages` has yielded the pairs below this key.
 
     async def pages(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
-        """All pairs in key order, page by page. Raises SourceLost."""
+        """All pairs in key order, page by page, or after `fail_over` the remaining ones. Raises SourceLost."""
         reply = self._first
         while True:
-            finished, cursor, pairs = frames.unpack_page(reply.page)
+            finished, self._cursor, pairs = frames.unpack_page(reply.page)
             yield pairs
             if finished:
                 return
+            reply = await self._page(self._cursor)
+
+    async def fail_over(self) -> None:
+        """Open the same view again, at any replica that still has it. Raises SourceLost."""
+        self.address, self._first = await _open_at_any(self._dialer, self.check, self._candidates, self._cursor)
+        self.id = self._first.id
+        self.sources.add(self.address)
+
+    async def keep_open(self) -> None:
+        """Keep the view at all members, until this task is cancelled. Raises AccessDenied."""
+        while True:
+            await asyncio.sleep(KEEP_OPEN_SECONDS)
+            await _poll_check(self._dialer, self.check, self.check.members)
+
+    async def metadata(self) -> dict[bytes, bytes]:
+        """Read the group's metadata, which includes its shard descriptors. Raises SourceLost."""
+        cursor, end = layout.ALL_METADATA
+        found: dict[bytes, bytes] = {}
+        while True:
             reply = await self._page(cursor)
+            finished, cursor, pairs = frames.unpack_page(reply.page)
+            found |= {key: value for key, value in pairs if key < end}
+            if finished or cursor >= end:
+                return found
 
     async def _page(self, cursor: bytes) -> pb.ViewReply:
         """Read one page, with retries, because the view survives a lost connection. Raises SourceLost."""
         request = pb.ViewRequest(id=self.id, cursor=cursor)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CALL_TIMEOUT_SECONDS  # A call that has stalled is not repeated.
         for retries in range(PAGE_RETRIES + 1):
             try:
                 reply = await _request_view(self._dialer, self.address, request)
                 break
             except CallLost:
-                if retries == PAGE_RETRIES:
+                if retries == PAGE_RETRIES or loop.time() >= deadline:
                     raise
                 await asyncio.sleep(RETRY_SECONDS)
         if (reply.applied_index, reply.applied_term) != (self.index, self.term):
@@ -160,6 +196,11 @@ class GroupView:
             await _request_view(self._dialer, self.address, pb.ViewRequest(id=self.id, close=True))
         except BackupError:
             pass
+
+    async def release(self) -> None:
+        """Close the view, and end its check at all members."""
+        await self.close()
+        await release_check(self._dialer, self.check.members, self.check.id)
 
 
 async def _request_view(dialer: Dialer, address: str, request: pb.ViewRequest) -> pb.ViewReply:
@@ -176,26 +217,55 @@ async def open_view(
 ) -> GroupView:
     """Start a consistency check, and open a view at its entry, at a near replica that is not in `excluded`.
 
-    Raises BackupError, AccessDenied.
+    Raises SourceLost, AccessDenied.
     """
     try:
         check = await start_check(dialer, addresses)
     except CheckNotStarted as error:
         raise SourceLost(f"no leader among {', '.join(addresses)} could begin a view: {error}") from None
+    candidates = [address for address in check.members if address not in excluded]
+    candidates = rng.sample(candidates, len(candidates))
+    try:
+        address, first = await _open_at_any(dialer, check, candidates, b"")
+    except SourceLost:
+        await release_check(dialer, check.members, check.id)
+        raise
+    return GroupView(dialer, address, first, check, candidates)
+
+
+async def _open_at_any(
+    dialer: Dialer, check: StartedCheck, candidates: Sequence[str], cursor: bytes
+) -> tuple[str, pb.ViewReply]:
+    """Open a check's view at a near replica. Returns that, and the page at `cursor`. Raises SourceLost."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + OPEN_TIMEOUT_SECONDS
+    request = pb.ViewRequest(check=check.id, cursor=cursor)
     reason = "every replica that replies has a problem"
-    deadline = time.monotonic() + OPEN_TIMEOUT_SECONDS
     while True:
-        candidates = [address for address in check.members if address not in excluded]
-        for address in sort_by_rtt(dialer, rng.sample(candidates, len(candidates))):
+        for address in sort_by_rtt(dialer, candidates):
             try:
-                request = pb.ViewRequest(check=check.id)
-                return GroupView(dialer, address, await _request_view(dialer, address, request), check)
+                return address, await _request_view(dialer, address, request)
             except SourceLost as error:
                 reason = str(error)
-        if not candidates or time.monotonic() > deadline:
-            await release_check(dialer, check.members, check.id)
-            raise BackupError(f"no replica of {', '.join(addresses)} can open a view: {reason}")
+        replies = await _poll_check(dialer, check, candidates)
+        # A replica that lags, or replays its log after a restart, gets the view once it reaches the entry.
+        lost = [reply for reply in replies if reply.state == pb.GONE and reply.applied_index >= check.index]
+        if len(lost) == len(candidates) or loop.time() > deadline:
+            raise SourceLost(f"no replica of {', '.join(check.members)} can open a view: {reason}")
         await asyncio.sleep(RETRY_SECONDS)
+
+
+async def _poll_check(dialer: Dialer, check: StartedCheck, addresses: Sequence[str]) -> list[pb.CheckReply]:
+    """The state of a check at those replicas that reply. The request restarts its idle timeout."""
+    request = pb.CheckRequest(id=check.id).SerializeToString()
+
+    async def poll(address: str) -> pb.CheckReply | None:
+        try:
+            return pb.CheckReply.FromString(await call_replica(dialer, address, "kv.check", request))
+        except (SourceLost, DecodeError):
+            return None
+
+    return [reply for reply in await asyncio.gather(*map(poll, addresses)) if reply is not None]
 
 
 async def read_log(

@@ -34,6 +34,7 @@ CHANGE_LOG = b"mchanges"  # The retention rule, and the state of the change log.
 CHANGE_LOG_TAIL = b"mchanged"  # The part of that state which changes with every row.
 BARRIER = b"mbarrier"
 ALL_BARRIERS = (BARRIER, BARRIER + b"\xff")
+ALL_METADATA = (b"m", b"n")
 ALL_SESSIONS = (b"s", b"t")
 ALL_PARTICIPANTS = (b"t", b"u")
 

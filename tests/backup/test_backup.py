@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
-from shardkv.backup import create
+from shardkv.backup import create, log_tail
 from shardkv.backup import source as source_module
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.open import open_store
@@ -388,7 +388,7 @@ def test_a_backup_begins_again_if_the_log_is_compacted_meanwhile(
         finally:
             await dialer.close()
 
-    monkeypatch.setattr(create, "read_log", read_log)
+    monkeypatch.setattr(log_tail, "read_log", read_log)
     manifest = asyncio.run(run())
     assert asked >= 4 and len(manifest.groups) == 2
     assert run_json(None, "backup", "verify", f"file://{tmp_path}")["id"] == manifest.id

@@ -6,13 +6,12 @@ import asyncio
 from random import Random
 from unittest import mock
 
-from shardkv.backup import create
+from shardkv.backup import copy_set
 from shardkv.backup.create import Backup
 from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIONS
 from shardkv.backup.source import GroupView
 from shardkv.server.migration import tasks
 from shardkv.state import commands
-from shardkv.wire.calls import Code, reject
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
 from tests.sim.world import in_world
@@ -22,7 +21,7 @@ with_one_group = in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 
 async def back_up(world, *after_views, on_note=lambda note: None):
     """Make a backup, and run one of `after_views` each time that it has opened a view."""
-    open_view, actions = create.open_view, list(after_views)
+    open_view, actions = copy_set.open_view, list(after_views)
 
     async def open_and_act(*arguments):
         view = await open_view(*arguments)
@@ -30,7 +29,10 @@ async def back_up(world, *after_views, on_note=lambda note: None):
             await actions.pop(0)()
         return view
 
-    with mock.patch.object(asyncio, "to_thread", inline), mock.patch.object(create, "open_view", open_and_act):
+    with (
+        mock.patch.object(asyncio, "to_thread", inline),
+        mock.patch.object(copy_set, "open_view", open_and_act),
+    ):
         return await Backup(world.controller, world._dialer, InMemory(), Random(1), on_note=on_note).create()
 
 
@@ -47,15 +49,15 @@ async def test_a_backup_has_the_oldest_format_that_can_hold_its_view_and_its_log
 
 
 @with_one_group
-async def test_a_backup_starts_again_if_its_log_has_a_change_of_the_map(world):
+async def test_a_backup_keeps_its_view_if_its_log_has_a_change_of_the_map(world):
     async def split():
         await world.split(1, b"m")
         await world.settle()
 
     notes = []
     manifest = await back_up(world, split, on_note=notes.append)
-    assert manifest.config_num == (await world.config()).num and len(manifest.groups[1].ranges) == 2
-    assert any("the configuration changed during the backup" in note for note in notes)
+    assert len(manifest.groups[1].ranges) == 1 and manifest.groups[1].log
+    assert not any("starting again" in note for note in notes)
 
 
 @with_one_group
@@ -80,23 +82,3 @@ async def test_existing_chunks_are_reused_unless_the_backup_must_rewrite_them(wo
             work = Backup(world.controller, world._dialer, store, Random(1))
             await work.create(rewrite)
             assert bool(work.progress.reused) == is_any_reused
-
-
-@with_one_group
-async def test_a_backup_waits_for_a_group_without_shards_to_learn_the_latest_configuration(world):
-    await world.join(2)
-    await world.settle()
-    (idle,) = world.of(3 - (await world.config()).lookup(b"k").gid)
-    call, notes = world.network.call, []
-
-    async def call_without_changes(source, address, method, payload, timeout):
-        reply = await call(source, address, method, payload, timeout)
-        is_held_back = source == idle.address and method == "ctl.changes" and not notes
-        return reject(Code.RETRY, "not now") if is_held_back else reply
-
-    world.network.call = call_without_changes
-    await asyncio.sleep(10)  # Its pending poll of the controllers ends.
-    num = await world.split(1, b"m")
-    await asyncio.sleep(1)
-    assert (await back_up(world, on_note=notes.append)).config_num == num
-    assert f"group {idle.gid} has not learned configuration {num}" in notes[0]

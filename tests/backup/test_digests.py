@@ -11,13 +11,15 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.backup import catalog
 from shardkv.backup.catalog import CompletenessCheck
-from shardkv.backup.create import Backup, SourceDiffers, confirm
+from shardkv.backup.confirmation import SourceDiffers, confirm
+from shardkv.backup.create import Backup
 from shardkv.backup.manifest import (
     BackupError,
     Chunker,
@@ -166,7 +168,7 @@ def test_a_manifest_of_another_format_is_rejected_with_its_number() -> None:
     body = json.loads(data)["backup"] | {"format": 2}
     text = json.dumps(body, sort_keys=True)
     old = json.dumps({"sha256": hashlib.sha256(text.encode()).hexdigest(), "backup": body}).encode()
-    with pytest.raises(Damaged, match="x has format 2, but this version of shardkv reads only formats 4 to 6"):
+    with pytest.raises(Damaged, match="x has format 2, but this version of shardkv reads only formats 4 to 7"):
         Manifest.decode("x", old)
 
 
@@ -235,15 +237,14 @@ def test_a_replica_whose_scans_end_early_is_replaced_by_a_sound_one(seed: int) -
         store = InMemory()
         work = backup_of(world, store, seed)
         tried: list[str] = []
-        copy = work._copy
 
-        async def noted(view: GroupView, *more: Any) -> None:
+        def noted(view: GroupView, pages: Any = GroupView.pages) -> Any:
             tried.append(view.address)
-            await copy(view, *more)
+            return pages(view)
 
-        work._copy = noted  # type: ignore[method-assign, assignment]
         work._on_note = lambda line: begun_anew.extend([line] if "starting again" in line else [])
-        manifest = await work.create()
+        with mock.patch.object(GroupView, "pages", noted):
+            manifest = await work.create()
         # The operator is notified of why it takes twice as long.
         assert all("attempt 2 of 5" in line and damaged.address in line for line in begun_anew)
         assert len(begun_anew) == (tried[0] == damaged.address)

@@ -1,0 +1,146 @@
+"""A backup repeats as little as possible when replicas restart or are lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from shardkv.backup import group_copy, log_tail, source
+from shardkv.backup.copy_set import MAX_ATTEMPTS
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.source import GroupView, SourceLost
+from shardkv.server import state_views
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.backup.busy_cluster import Run, check_writes, fill, keep_writing, simulated_backups
+from tests.cases import cases
+from tests.sim.world import in_world
+from tests.waiting import eventually
+
+one_group = in_world(groups=(1,), controllers=1, shards=1)
+
+
+@pytest.fixture(autouse=True)
+def small_pages_and_chunks(monkeypatch):
+    monkeypatch.setattr(state_views, "OPTIONS", replace(state_views.OPTIONS, page_bytes=1000, log_bytes=1000))
+    monkeypatch.setattr(log_tail, "LOG_CHUNK_BYTES", 500)
+    with simulated_backups():
+        yield
+
+
+async def restart(world, process):
+    """Restart a replica cleanly, so that it does not open its views again while it replays its log."""
+    await process.group.machine.flush()
+    await world.restart(process)
+
+
+async def begin(world, rate):
+    run = Run(world, rate)
+    await eventually(lambda: run.work.progress.read)
+    return run
+
+
+async def source_of(world, gid):
+    statuses = (await world.overview()).groups[gid]
+    (address,) = [address for address, status in statuses.items() if status and status.backup_views]
+    return world.processes[address]
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen", "restarted twice"])
+def test_another_replica_continues_where_the_source_was_lost(fault, monkeypatch):
+    monkeypatch.setattr(state_views, "OPTIONS", replace(state_views.OPTIONS, idle_seconds=20))
+    monkeypatch.setattr(source, "KEEP_OPEN_SECONDS", 5)
+
+    @one_group
+    async def scenario(world):
+        pairs = await fill(world, size=1000)
+        run = await begin(world, rate=1000)
+        await asyncio.sleep(25)  # The other replicas would have closed an idle view by now.
+        lost = await source_of(world, 1)
+        if fault == "killed":
+            world.kill(lost)
+        elif fault == "frozen":
+            lost.host.pause()
+        else:
+            await restart(world, lost)
+            await eventually(lambda: run.notes)
+            await restart(world, await source_of(world, 1))
+        manifest = await run
+        assert "group 1: continuing at" in run.notes[0] and not run.repeated
+        assert run.work.progress.read == manifest.size and await run.restore() == pairs
+        assert run.ended - run.began < 60 and not run.work.warnings
+
+    scenario()
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("groups", cases([3, 30], fast=1))
+def test_a_rolling_restart_reads_no_group_more_than_twice(groups):
+    @in_world(groups=range(1, groups + 1), controllers=1, replicas=1, shards=groups)
+    async def scenario(world):
+        pairs, writes = await fill(world, keys=10 * groups, size=1000), []
+        writing = asyncio.create_task(keep_writing(world, writes, pause_seconds=0.5))
+        run = await begin(world, rate=5000)
+        for gid in range(1, groups + 1):
+            await restart(world, world.of(gid)[0])
+            await asyncio.sleep(0.5)
+        await run
+        await cancel_and_wait(writing)
+        repeats = Counter(run.repeated)
+        assert len(repeats) > groups / 2 and set(repeats.values()) == {1}
+        found = await run.restore()
+        assert pairs.items() <= found.items()
+        check_writes(found, writes, run)
+
+    scenario()
+
+
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_the_other_groups_only_add_their_logs_when_one_loses_its_view(world):
+    pairs = await fill(world, size=1000)
+    run = await begin(world, rate=5000)
+    pairs |= await fill(world, keys=7, size=600)
+    await restart(world, world.of(2)[0])
+    await run
+    assert run.repeated == ["group 2"] and await run.restore() == pairs
+    for statuses in (await world.overview()).groups.values():
+        assert not any(status.backup_views for status in statuses.values())
+
+
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_after_one_loss_the_logs_are_followed_but_the_backup_keeps_its_time(world):
+    pairs = await fill(world, size=1000)
+    run = await begin(world, rate=1000)
+    await restart(world, world.of(2)[0])
+    await eventually(lambda: run.repeated)
+    await asyncio.sleep(6)
+    await fill(world, keys=7, size=600)
+    manifest = await run
+    assert run.work.progress.written > len(manifest.digests()) and await run.restore() == pairs
+
+
+@mock.patch.object(group_copy, "MAX_CONCURRENT_GROUPS", 1)
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_a_finished_group_is_read_again_for_a_later_cut_if_it_was_recovered(world):
+    pairs = await fill(world, size=1000)
+    run = await begin(world, rate=2000)
+    await eventually(lambda: run.work.progress.read > 25_000)
+    for gid in (1, 2):
+        await world.of(gid)[0].group.machine.flush()
+        await world.recover(world.of(gid)[0])
+    await run
+    assert sorted(run.repeated) == ["group 1", "group 2"] and await run.restore() == pairs
+    assert sum("`shardkv recover` has replaced" in note for note in run.notes) == 1
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_group_that_always_loses_its_view_ends_the_backup(world):
+    lose = mock.Mock(side_effect=SourceLost("gone"))
+    with mock.patch.multiple(GroupView, pages=lose, fail_over=lose):
+        run = Run(world)
+        with pytest.raises(BackupError, match=f"failed after {MAX_ATTEMPTS} attempts: gone"):
+            await run
+    assert len(run.repeated) == MAX_ATTEMPTS - 1
