@@ -60,11 +60,10 @@ def fill(cluster: LiveCluster, value_bytes: int, megabytes: int) -> None:
     keys = megabytes * 1_000_000 // (len(KEY_FORMAT % 0) + value_bytes)
     with cluster.clerk() as clerk:
         for first in range(0, keys, BATCH_KEYS):
-            pairs = {}
-            for number in range(first, min(first + BATCH_KEYS, keys)):
-                start = rng.randrange(len(text) - value_bytes)
-                pairs[KEY_FORMAT % number] = text[start : start + value_bytes]
-            clerk.multi_put(pairs)
+            with clerk.batch() as batch:
+                for number in range(first, min(first + BATCH_KEYS, keys)):
+                    start = rng.randrange(len(text) - value_bytes)
+                    batch.put(KEY_FORMAT % number, text[start : start + value_bytes])
 
 
 def children_cpu_seconds() -> float:
