@@ -113,6 +113,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.node_soak --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.version_soak --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.queue_soak --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.backup_soak --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.

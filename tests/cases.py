@@ -1,4 +1,4 @@
-"""Divides the cases of a costly test between `make test` and `make test-slow`."""
+"""Divides the cases of a test into the first few and the further ones, which only `make test-slow` runs."""
 
 from collections.abc import Iterable
 
@@ -7,7 +7,7 @@ from hypothesis import settings
 
 
 def cases(every: Iterable[object], fast: int) -> list[object]:
-    """Return parameters for a test. `make test` runs the first `fast` cases, and `make test-slow` the rest."""
+    """Return parameters for a test. All but the first `fast` cases get the mark `more_cases`."""
     return [
         pytest.param(
             *(case if isinstance(case, tuple) else [case]),

@@ -122,7 +122,7 @@ async def test_two_benchmarks_that_end_together_remove_only_their_boundaries(wor
     assert await starts(world) == original
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_a_shard_is_not_merged_while_it_migrates(world: World) -> None:
     await world.set_auto("on")

@@ -204,7 +204,7 @@ def test_callers_with_a_retry_policy_are_never_misled() -> None:
     assert conclusions[grpc_callers.APPLIED] and conclusions[grpc_callers.UNKNOWN]
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_the_simulation_finds_errors_that_describe_only_the_last_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

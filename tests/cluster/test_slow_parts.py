@@ -193,7 +193,7 @@ def test_a_group_of_slow_replicas_keeps_serving(name):
     simulate(scenario)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["syncs of 0.8 s", "pauses of 0.2 s", "an uplink with 0.2 s more"])
 def test_elections_become_rare_if_all_replicas_stay_slow(name):
     async def scenario(group):
@@ -205,7 +205,7 @@ def test_elections_become_rare_if_all_replicas_stay_slow(name):
     simulate(scenario)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @pytest.mark.parametrize("work", ["move", "transaction"])
 def test_much_data_over_links_that_are_all_narrow_costs_one_election(work):
     async def scenario(group):

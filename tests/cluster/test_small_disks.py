@@ -85,7 +85,7 @@ def test_groups_on_one_disk_count_its_space_once() -> None:
     assert not describe_shortage({1: 1000}, {1: [ReplicaStatus.parse({})]}), "an older release reports no disk"
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1, compact_bytes=10_000)
 async def test_status_says_why_a_learner_cannot_catch_up_and_member_add_waits_for_progress(world) -> None:
     await fill(world, 200_000)

@@ -45,7 +45,7 @@ NEED_THE_LEADER = {
 }
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_every_read_but_a_snapshot_works_and_a_write_names_the_leader(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with SimulatedNodes(Kind.FOR_CLERKS, Condition.HEALTHY) as cluster:

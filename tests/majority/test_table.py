@@ -40,7 +40,7 @@ EXTRA_SECONDS = {
 MAX_REFUSAL_SECONDS = 11.0  # Even a command without --timeout waits only 10 s for the controllers.
 MAX_REAL_SECONDS = 60.0  # Real time only shows that nothing hangs.
 
-QUICK = {(Kind.NODES, Condition.FROZEN)}  # `make test` runs only this column.
+QUICK = {(Kind.NODES, Condition.FROZEN)}  # `make mutate` runs only this column.
 
 
 def marks_of(kind: Kind, condition: Condition) -> list:

@@ -590,7 +590,7 @@ def test_its_own_test_finds_the_rare_mutant(mutant: Patch, monkeypatch: pytest.M
         test()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_the_lost_groups_scenario_passes_without_a_mutant() -> None:
     """The other scenarios have this test in their own files."""
     with loop.logging_disabled():

@@ -7,7 +7,7 @@ import pytest
 from tests.mutants import queues
 from tests.sim import queue_soak
 
-pytestmark = pytest.mark.more_cases
+pytestmark = pytest.mark.costly
 
 # Each mutant has the first seed to try, and the message of the check that must find it.
 MUTANTS = [

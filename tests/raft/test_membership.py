@@ -133,7 +133,7 @@ async def test_all_voters_change_at_once_under_load(world: RaftWorld) -> None:
     assert world.values(4) == [*acknowledged, "by the new ones alone"]
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_world(3, core=Options(max_append_bytes=1, window_messages=1))
 async def test_a_new_member_with_a_small_constant_lag_is_promoted(
     world: RaftWorld,

@@ -102,7 +102,7 @@ def test_chunks_start_less_often_with_more_load_and_slower_commits_down_to_a_min
     scenario()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_a_leaving_group_at_most_doubles_the_latencies_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """If both targets copied their first chunks at full speed, all other clients would wait for 50 ms."""
     pull, install = source.pull, ShardMachine._install_chunk
@@ -180,7 +180,7 @@ async def set_move_rate(world: World, bytes_per_second: int) -> None:
     await world.controller.admin(ctl.AdminRequest(set_move_rate=limit), 60.0)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_a_light_load_leaves_a_leave_and_a_join_several_times_the_minimum_rate() -> None:
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=4)
     async def scenario(world: World) -> None:

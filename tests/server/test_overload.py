@@ -322,7 +322,7 @@ def test_a_server_predicts_the_duration_of_a_write_from_the_last_one() -> None:
     assert backlog.predicted_latency(1.25, 100) == 0.0, "nothing waits"
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_an_overloaded_leader_takes_no_lock_away(world: World) -> None:
     clerks = [world.clerk(timeout=3.0) for _ in range(20)]

@@ -301,7 +301,7 @@ async def test_the_barriers_of_a_dead_clerk_end_by_themselves(world):
 # ---- Limits
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), shards=6, controllers=1)
 async def test_twenty_greedy_clerks_all_get_snapshots_within_five_percent_of_the_time(world):
     await fill(world)

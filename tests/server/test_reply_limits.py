@@ -228,7 +228,7 @@ def test_a_frame_has_a_limit_of_operations() -> None:
                     frames.check_frame(frame, kind, Limits())
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_a_clerk_fetches_the_remainder_of_a_reply_that_is_too_large() -> None:
     async def main() -> None:
         group = OneGroup()

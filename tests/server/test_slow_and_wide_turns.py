@@ -82,7 +82,7 @@ async def test_any_number_of_clients_whose_turns_run_out_cost_two_turns(world):
     assert await longest_fast_call(world, ONE_GROUP[:2], slow, [fast], 0.6) < 2.5 * TURN_SECONDS
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_small_world
 async def test_slow_clients_do_not_starve_their_own_callers(world):
     clerks, rng = [world.clerk() for _ in range(2)], Random(1)

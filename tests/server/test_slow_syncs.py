@@ -55,7 +55,7 @@ def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(seconds: floa
     scenario()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_one_group
 async def test_a_new_clerk_writes_thousands_of_keys_a_second_with_syncs_of_half_a_second(world: World) -> None:
     world.network.on_messages = lambda *_: None  # The check of durability would read the whole log each time.
@@ -116,7 +116,7 @@ async def test_a_lone_put_waits_for_one_sync(world: World) -> None:
         await clerk.put("k", "v")
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_one_group
 async def test_grpc_callers_wait_for_about_two_syncs(world: World) -> None:
     world.network.on_messages = lambda *_: None
@@ -155,7 +155,7 @@ def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
     scenario()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @in_one_group
 async def test_a_sudden_overload_of_a_slow_group_costs_no_election_and_keeps_its_goodput(world: World) -> None:
     world.network.on_messages = lambda *_: None

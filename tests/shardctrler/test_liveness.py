@@ -286,7 +286,7 @@ def hot(rng: Random, at: float) -> float:
     return at + 0.05 * rng.random() if rng.random() < 0.8 else rng.random()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_twenty_groups_are_balanced_while_one_is_down_for_half_a_day() -> None:
     model = BalanceModel(20, 20, seconds=20, held=lambda low, high: int((high - low) * 4096 * MB))
     model.run(Load(lambda rng: hot(rng, 0.1)), 2 * HOUR)

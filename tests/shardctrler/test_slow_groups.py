@@ -329,7 +329,7 @@ async def with_a_tenth_of_the_cpu(process: Process) -> None:
         await asyncio.sleep(0.05)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("slow_down", "why"),
     [(with_a_slow_disk, "a write takes"), (with_a_tenth_of_the_cpu, "calls wait")],

@@ -96,7 +96,7 @@ def test_an_emptied_node_is_ready_once_its_replicas_are_rebuilt(nodes):
     scenario()
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @with_nodes()
 async def test_a_late_mount_makes_the_node_ready_without_a_command(world):
     node = world.nodes[0]
@@ -158,7 +158,7 @@ async def test_a_ready_node_becomes_unready_while_a_voter_cannot_count(world):
     await until_unready(world, world.node_of(follower), "the disk has not replied")
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @with_nodes()
 async def test_a_lost_directory_makes_its_node_unready_until_the_successor_votes(world):
     await until_ready(world)
@@ -195,7 +195,7 @@ async def test_a_spare_needs_the_controllers_once_after_each_start(world):
     await until_ready(world)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @with_nodes()
 async def test_an_emptied_spare_is_ready_at_once(world):
     spare = world.add_node()
@@ -259,7 +259,7 @@ def test_in_random_histories_any_node_may_stop_while_all_are_ready(seed):
     assert run_seed(seed, has_probes=True)["times that all nodes were ready"]
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @with_nodes(slots=(1,) * 4)
 async def test_all_nodes_become_ready_after_a_full_restart_and_stay_so_while_idle(world):
     for node in world.nodes:

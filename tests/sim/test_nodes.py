@@ -271,7 +271,7 @@ async def test_a_departed_group_is_deleted_only_after_its_archiver_and_unless_it
     await all_there(world, values)
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 @with_nodes(slots=(1,) * 5, zones="aabbc", controllers=5)
 async def test_five_controllers_are_repaired_after_two_die(world):
     for node in (world.nodes[0], world.nodes[3]):

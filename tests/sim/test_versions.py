@@ -38,12 +38,12 @@ def test_the_rules_of_versions_hold_through_an_upgrade_and_a_disaster() -> None:
     assert CHECKS | {"levels raised"} <= set(+version_soak.run_seed(1))
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_the_soak_checks_versions_beside_its_other_workloads() -> None:
     with loop.logging_disabled():
         assert set(+loop.run(soak.scenario(2), limit=soak.LIMIT_SECONDS).counts) >= CHECKS
 
 
-@pytest.mark.more_cases
+@pytest.mark.costly
 def test_a_few_seeds_have_every_kind_of_event() -> None:
     assert set(sum(map(version_soak.run_seed, range(2, 10)), Counter())) >= CHECKS | EVENTS
