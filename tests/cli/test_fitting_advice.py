@@ -11,6 +11,7 @@ from shardkv.admin.restore_settings import restore_users
 from shardkv.cli.main import main
 from shardkv.client.errors import DeadlineExceeded, Unavailable
 from shardkv.shardctrler.client import ControllerUnavailable
+from tests.doubles import admin_session
 
 
 def error_of(line):
@@ -46,7 +47,7 @@ def test_shardkv_up_is_suggested_only_for_a_cluster_on_this_machine(monkeypatch,
 @pytest.mark.parametrize("has_tls", [True, False])
 def test_a_restore_with_tls_warns_of_later_revocations(has_tls):
     tls = object() if has_tls else None
-    session = SimpleNamespace(controller=SimpleNamespace(import_state=mock.AsyncMock(return_value=("", ""))))
+    session = admin_session(import_state=mock.AsyncMock(return_value=("", "")))
     store = SimpleNamespace(get_chunk=mock.AsyncMock(return_value=b""))
     manifest = SimpleNamespace(controllers="digest")
     _, warning = asyncio.run(restore_users(session, store, manifest, is_merging=False, tls=tls))

@@ -14,6 +14,7 @@ from shardkv.cli.commands import history
 from shardkv.cli.main import main
 from shardkv.client.history import PastChange
 from shardkv.shardctrler.shard_map import Retention
+from tests.doubles import admin_session
 
 MONTH = Retention((b"a/",), 720 * 60, 5000 * 10**6)
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -22,7 +23,7 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 def retain(old, arguments):
     """The minutes and the MB of the rule that the command sets, and its warnings."""
     config = SimpleNamespace(retention=old, groups={})
-    session = SimpleNamespace(controller=SimpleNamespace(query=mock.AsyncMock(return_value=config)))
+    session = admin_session(query=mock.AsyncMock(return_value=config))
     with (
         mock.patch.object(history, "with_session", lambda controllers, work: asyncio.run(work(session))),
         mock.patch.object(history, "set_rule", return_value=SimpleNamespace(config=config)) as set_rule,

@@ -16,6 +16,7 @@ from shardkv.client.errors import Unavailable
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Retention
 from shardkv.wire.calls import CertificateRejected
+from tests.doubles import admin_session
 from tests.sim.loop import run as run_in_virtual_time
 
 
@@ -36,7 +37,7 @@ def test_a_certificate_with_only_a_name_gets_a_warning(tmp_path) -> None:
 )
 def test_a_new_retention_rule_names_the_prefixes_that_it_drops(monkeypatch, prefixes, is_dropped) -> None:
     old = SimpleNamespace(retention=Retention((b"a/", b"b/"), 60, 10**6))
-    session = SimpleNamespace(controller=SimpleNamespace(query=mock.AsyncMock(return_value=old)))
+    session = admin_session(query=mock.AsyncMock(return_value=old))
     monkeypatch.setattr(history, "with_session", lambda controllers, work: asyncio.run(work(session)))
     monkeypatch.setattr(history, "set_rule", mock.AsyncMock(return_value=SimpleNamespace(config=old)))
     monkeypatch.setattr(history, "describe_change_logs", lambda overview: [])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -33,6 +32,7 @@ from shardkv.wire.kv.reservations import (
     write_checksum,
 )
 from shardkv.wire.kv.transactions import Body, unpack
+from tests.doubles import controller_double
 from tests.sim.virtual_time import in_virtual_time
 
 FREE = ok_reply(pack_reply(Outcome.FREE, 1))
@@ -54,7 +54,7 @@ class Leader:
 
     def __init__(self, replicas=("g:1",)):
         self.reply, self.requests, self.unfinished_writes = FREE, [], set()
-        self.router = Router(SimpleNamespace(last_address="c:1"))
+        self.router = Router(controller_double(last_address="c:1"))
         self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
         self.router.learn_addresses(1, replicas)
         self.client = ReservationClient(

@@ -17,6 +17,7 @@ from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FIRST_BUSY, PUT, Limits, Status
 from tests.client.one_group import NOW_MS, OneGroup
+from tests.doubles import replica_double
 from tests.sim.loop import run
 
 DONE, RETRIED, FAILED, UNKNOWN = "done", "retried", "failed without an effect", "failed with an unknown outcome"
@@ -92,7 +93,7 @@ async def by_clerk(group: ScriptedGroup) -> str:
 async def by_dispatcher(group: ScriptedGroup, identity: WriteIdentity | None = None) -> str:
     """The dispatcher runs at a replica of another group."""
     machine = SimpleNamespace(gid=9, served_descriptor=lambda key: None)
-    replica = SimpleNamespace(is_leader=True, is_stalled=False, check_serving=lambda: None)
+    replica = replica_double()
     server = SimpleNamespace(machine=machine, replica=replica, now_ms=lambda: NOW_MS)
     forwarder, put = Forwarder(["c:1"], lambda _: group, Random(0)), KeyOperation(PUT, b"k", b"v")
     dispatcher = Dispatcher(server, forwarder, Limits(), Random(0), lambda: True)

@@ -61,6 +61,7 @@ from tests.cases import cases
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.cluster.grpc_world import FrontEnd, RpcFailure
+from tests.doubles import replica_double
 
 
 class Placeholder(Enum):
@@ -487,7 +488,7 @@ async def by_grpc(site, user, name, fields):
     async def handle(method, frame):
         return await group.call("g:1", method, frame, 5)
 
-    replica = SimpleNamespace(is_leader=True, leader_address="", check_serving=lambda: None)
+    replica = replica_double(leader_address="")
     server = SimpleNamespace(machine=group.machine, replica=replica, handle=handle, now_ms=lambda: NOW_MS)
     request = getattr(pb, f"{name}Request")(**fields)
 

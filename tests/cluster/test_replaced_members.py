@@ -19,6 +19,7 @@ from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
 from tests.cases import cases
+from tests.doubles import dialer_double
 from tests.sim import stalling
 from tests.sim.console import Console
 from tests.sim.loop import run, world_time
@@ -173,7 +174,7 @@ def test_an_outdated_controller_does_not_replace_the_list() -> None:
         return ok_reply(reply.SerializeToString())
 
     async def main() -> None:
-        client = ControllerClient(["new:1"], SimpleNamespace(call=call), Random(1))
+        client = ControllerClient(["new:1"], dialer_double(call), Random(1))
         await client.changes(0, 0.0, 1.0)
         assert client.address_list.with_fallbacks() == ("new:1", "old:1") and client.addresses == ("new:1",)
 

@@ -6,7 +6,6 @@ import asyncio
 import json
 from math import inf
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -34,6 +33,7 @@ from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
 from tests.cluster.test_distance import seconds_of
 from tests.dialling import Scripted
+from tests.doubles import controller_double
 from tests.sim.loop import run, world_time
 from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
@@ -311,7 +311,7 @@ async def test_a_group_that_polls_the_replicas_of_another_leaves_out_a_frozen_on
     ("addresses", "guess"), [(("a:2", "b:2", "c:2"), "b:2"), (("b:2", "b:3"), ""), (("a:2", "c:2"), "")]
 )
 def test_a_new_clerk_begins_on_the_machine_of_the_controller_that_has_replied(addresses, guess) -> None:
-    router = Router(SimpleNamespace(last_address="b:1"))
+    router = Router(controller_double(last_address="b:1"))
     router.learn_addresses(1, addresses)
     assert router.leader(1, Random(1)).address == guess
 

@@ -27,13 +27,14 @@ from shardkv.state import commands, layout
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
+from tests.doubles import replica_double
 
 GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4, "0.6": 4, "0.7": 5, "0.7.1": 5, "0.8": 6}
 
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
     """A replica that has not yet applied the entries in its log."""
-    return SimpleNamespace(machine=machine, node=SimpleNamespace(), stored_entries=lambda: stored)
+    return replica_double(machine=machine, node=SimpleNamespace(), stored_entries=lambda: stored)
 
 
 @pytest.mark.processes

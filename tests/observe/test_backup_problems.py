@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -13,6 +12,7 @@ from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration
+from tests.doubles import controller_double
 from tests.sim.virtual_time import in_virtual_time
 
 START, YEAR = 1_800_000_000, 365 * 86_400
@@ -123,7 +123,9 @@ def test_a_duration_has_the_largest_unit_that_fits_twice():
 
 def controllers_that_reply(code):
     """A stand-in for both the dialer and the controllers' client."""
-    return SimpleNamespace(addresses=("ctl:1",), changes=AsyncMock(), call=AsyncMock(return_value=reject(code)))
+    return controller_double(
+        addresses=("ctl:1",), changes=AsyncMock(), call=AsyncMock(return_value=reject(code))
+    )
 
 
 @in_virtual_time

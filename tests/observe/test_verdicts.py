@@ -27,6 +27,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
+from tests.doubles import replica_double
 from tests.observe.test_web_health import cluster
 from tests.sim.network import SimDialer
 from tests.sim.node_world import with_nodes
@@ -219,7 +220,7 @@ def test_a_departed_group_is_needed_while_another_one_names_it_as_a_partner():
 async def test_the_metrics_have_a_diagnosis_of_this_term_which_is_rare_in_a_large_cluster(world):
     groups = {gid: {f"a:{gid}": ReplicaStatus(role="leader")} for gid in range(1, 1001)}
     fetch, stats = mock.AsyncMock(return_value=Overview(Config(), groups=groups)), SimpleNamespace(term=1)
-    exporter = ProblemExporter(SimpleNamespace(is_leader=True), fetch)
+    exporter = ProblemExporter(replica_double(), fetch)
     with mock.patch("shardkv.process.problem_metrics.raft_stats", return_value=stats):
         task = asyncio.create_task(exporter.diagnose_on_demand())
         assert not list(exporter.gather())

@@ -33,6 +33,7 @@ from shardkv.wire.kv.transactions import (
     unpack_as_expected,
     unpack_comparison,
 )
+from tests.doubles import replica_double
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT, Group, prepare, settle
 from tests.state.one_machine import entry
 
@@ -126,7 +127,7 @@ def test_a_comparison_needs_the_whole_log_since_the_entry(kept: range, is_known:
     """
     entries = [entry(n, b"") for n in kept]
     server: Any = SimpleNamespace(
-        _replica=SimpleNamespace(log_after=lambda index, limit: (0, entries)),
+        _replica=replica_double(log_after=lambda index, limit: (0, entries)),
         _machine=SimpleNamespace(applied=SnapshotMeta(10, 1)),
     )
     assert ReadPath._log_after(server, 7) == (entries if is_known else None)

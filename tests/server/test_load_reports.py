@@ -32,6 +32,7 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import TableExtent, middle_between
 from shardkv.wire.kv.frames import NO_SESSION, PUT, Section
 from shardkv.wire.status import ReplicaStatus
+from tests.doubles import controller_double, replica_double
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
@@ -85,7 +86,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
         gid=1,
         now_ms=lambda: 0,
     )
-    replica: Any = SimpleNamespace(term=1, node=SimpleNamespace(space=Space.ENOUGH), is_leader=True)
+    replica = replica_double(node=SimpleNamespace(space=Space.ENOUGH))
     controller: Any = None
     replica.space_status = ReplicaStatus()
     return (
@@ -162,7 +163,7 @@ def test_a_group_without_calls_reports_rarely_and_soon_again_after_a_call() -> N
         return 1.0
 
     async def scenario() -> None:
-        reporter._controller = SimpleNamespace(report=receive)
+        reporter._controller = controller_double(report=receive)
         reporter.start()
         await asyncio.sleep(STEADY_SECONDS + 5 * REPORT_OPTIONS.idle_seconds)
         pauses = [after - at for (at, _), (after, _) in pairwise(reports)]
@@ -190,7 +191,7 @@ def test_a_group_without_calls_reports_at_once_after_a_change(change: str) -> No
         return 1.0
 
     async def scenario() -> None:
-        reporter._controller = SimpleNamespace(report=receive)
+        reporter._controller = controller_double(report=receive)
         reporter.start()
         await asyncio.sleep(STEADY_SECONDS + 5 * REPORT_OPTIONS.idle_seconds)
         before = len(reports)
@@ -221,7 +222,7 @@ def test_a_group_without_calls_is_never_late_with_its_report(monkeypatch: pytest
 
     async def scenario() -> None:
         monkeypatch.setattr(asyncio, "sleep", late_sleep)
-        reporter._controller = SimpleNamespace(report=receive)
+        reporter._controller = controller_double(report=receive)
         reporter.start()
         await asyncio.sleep(STEADY_SECONDS + 10 * REPORT_OPTIONS.idle_seconds)
         pauses = [after - at for at, after in pairwise(reports)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
@@ -22,6 +21,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.util.time_slice import LONG_SLICE_MS
+from tests.doubles import replica_double
 from tests.server.test_apply_prefetch import SLOW, attach_cache
 from tests.sim import loop
 from tests.sim.virtual_time import in_virtual_time
@@ -140,7 +140,7 @@ def test_the_deadlines_of_the_journals_items_are_prefetched_too():
 
 async def serve_pull(machine, request, leases):
     """The reply of a replica that has these leases on its log."""
-    replica = SimpleNamespace(guard_read=nullcontext, wall_ms=lambda: 0, backlog=SimpleNamespace(leases=leases))
+    replica = replica_double(wall_ms=lambda: 0, backlog=SimpleNamespace(leases=leases))
     service = MigrationService(replica, machine, None, replace(DEFAULT_OPTIONS, freeze_items=0))
     return pb.PullReply.FromString(parse_reply(await service.pull(request.SerializeToString()))[1])
 

@@ -15,6 +15,7 @@ from shardkv.state import commands
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Members, ReplicaStatus, VolumeStatus
+from tests.doubles import replica_double
 from tests.sim.loop import world_time
 from tests.sim.virtual_time import in_virtual_time
 
@@ -157,6 +158,6 @@ class Engine:
 @in_virtual_time
 async def test_deleted_keys_are_compacted_at_once_only_while_the_disk_is_low(space, is_compacted):
     node = SimpleNamespace(space=space, free_bytes=1000, stopped=False, spawn=asyncio.ensure_future)
-    SpaceReclaimer(SimpleNamespace(node=node), engine := Engine()).start()
+    SpaceReclaimer(replica_double(node=node), engine := Engine()).start()
     await asyncio.sleep(1)
     assert bool(engine.deleted) != is_compacted

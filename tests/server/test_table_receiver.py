@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -18,6 +16,7 @@ from shardkv.state import commands
 from shardkv.state.codec import cursor_to_pb, table_to_pb
 from shardkv.state.ownership import DATA, JOURNAL, SESSIONS, Cursor, ShardDescriptor, State
 from shardkv.wire.kv.features import Feature
+from tests.doubles import replica_double
 from tests.server.scripted_migration import LARGE, chunk, target_machine
 from tests.sim.engine import pack_table
 from tests.sim.virtual_time import in_virtual_time
@@ -28,7 +27,7 @@ FROM_C, FROM_K = Cursor(DATA, b"dc"), Cursor(DATA, b"dk")
 
 
 def new_receiver(machine=None, max_rate=0):
-    replica = SimpleNamespace(guard_read=nullcontext)
+    replica = replica_double()
     return TableReceiver(replica, machine or target_machine(), Pacer(OPTIONS, lambda: max_rate), OPTIONS)
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 from hypothesis import given, settings
@@ -24,9 +22,10 @@ from shardkv.shardctrler.planner import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Dialer, Unreachable, ok_reply
+from shardkv.wire.calls import Unreachable, ok_reply
 from tests.cases import examples
 from tests.dialling import Scripted, gone
+from tests.doubles import dialer_double
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.network import SimDialer
@@ -386,7 +385,7 @@ def test_an_error_names_the_whole_timeout_of_an_admin_request_that_was_sent_twic
         return ok_reply(pb.AdminReply(refusal="SessionExpired", clock_ms=1 << 40).SerializeToString())
 
     async def main() -> None:
-        client = ControllerClient(["10.0.0.1:1"], cast(Dialer, SimpleNamespace(call=call)), Random(1))
+        client = ControllerClient(["10.0.0.1:1"], dialer_double(call), Random(1))
         with pytest.raises(ControllerUnavailable, match="no controller replied within 10 s"):
             await client.change(pb.AdminRequest(rebalance=pb.Rebalance()), 10)
         assert asyncio.get_running_loop().time() == pytest.approx(10)
@@ -406,7 +405,7 @@ def test_an_error_reports_the_rejection_even_if_the_last_attempt_timed_out() -> 
         raise Unreachable(f"{address}: it may use TLS")
 
     async def main() -> None:
-        client = ControllerClient(["10.0.0.1:1"], cast(Dialer, SimpleNamespace(call=call)), Random(1))
+        client = ControllerClient(["10.0.0.1:1"], dialer_double(call), Random(1))
         with pytest.raises(ControllerUnavailable, match="it may use TLS"):
             await client.query(None, 0.1)
 

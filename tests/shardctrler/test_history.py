@@ -33,6 +33,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, key_id
 from tests.dialling import Scripted
+from tests.doubles import replica_double
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.processes import CONTROLLER
@@ -149,8 +150,7 @@ def test_a_controller_that_joins_during_an_upgrade_is_queried_too() -> None:
         return b""
 
     async def scenario() -> None:
-        replica: Any = SimpleNamespace(
-            is_leader=True,
+        replica = replica_double(
             core=SimpleNamespace(membership=members),
             propose=propose,
             node=SimpleNamespace(stopped=False),

@@ -5,7 +5,6 @@ changes.
 from __future__ import annotations
 
 import asyncio
-from unittest import mock
 
 import pytest
 
@@ -17,6 +16,7 @@ from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
+from tests.doubles import dialer_double
 from tests.server.migrations import freeze, state_at
 from tests.sim.lost_groups import give_up
 from tests.sim.world import World, in_world
@@ -188,5 +188,5 @@ def test_a_group_that_rejects_the_login_is_not_reported_as_dead(rejection: bytes
             raise reply
         return reply
 
-    reason = asyncio.run(fetch_holdings(mock.Mock(call=call), ["a:1", "b:1", "c:1"]))
+    reason = asyncio.run(fetch_holdings(dialer_double(call), ["a:1", "b:1", "c:1"]))
     assert isinstance(reason, str) and reason.startswith("rejects the login") and "wrong secret" in reason

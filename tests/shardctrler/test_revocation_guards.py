@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -17,6 +16,7 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Certificates, ReplicaStatus
+from tests.doubles import dialer_double
 from tests.shardctrler.test_revocations import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
@@ -36,17 +36,17 @@ def test_a_replica_that_is_silent_or_uses_the_certificate_needs_force() -> None:
     @in_world(groups=(1,), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         server = (await world.leader(CONTROLLER)).controller
-        everyone = SimpleNamespace(call=mock.AsyncMock(return_value=status))
+        everyone = dialer_double(mock.AsyncMock(return_value=status))
         await check_revocation(server, everyone, [bytes(16)], force=False)
         for dialer, ids, cause in (
             (everyone, [ID], "would be locked out"),
-            (SimpleNamespace(call=only_controllers), [], "does not reply"),
+            (dialer_double(only_controllers), [], "does not reply"),
         ):
             with pytest.raises(AdminRejection, match=cause):
                 await check_revocation(server, dialer, ids, force=False)
             await check_revocation(server, dialer, ids, force=True)
         # A restore goes on without a silent process, but locks out no replica.
-        silent = SimpleNamespace(call=only_controllers)
+        silent = dialer_double(only_controllers)
         await check_revocation(server, silent, [], force=False, allows_silent=True)
         with pytest.raises(
             AdminRejection, match="would be locked out: give it a new certificate, or replace it"
@@ -73,7 +73,7 @@ async def test_a_late_process_prevents_no_revocation_and_a_frozen_one_hardly_del
 
     async def seconds_to_check(**options) -> float:
         began, revoke = clock(), request(1, **options).SerializeToString()
-        await PreflightChecks(server, SimpleNamespace(call=call), None).check(pb.AdminRequest(revoke=revoke))
+        await PreflightChecks(server, dialer_double(call), None).check(pb.AdminRequest(revoke=revoke))
         return clock() - began
 
     delay = 3.0

@@ -1,7 +1,6 @@
 """The rules of revocations: the stored list, the choice of certificates, and the check of the processes."""
 
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -16,6 +15,7 @@ from shardkv.shardctrler.machine import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.status import ReplicaStatus
+from tests.doubles import dialer_double
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
@@ -87,7 +87,7 @@ def test_a_backup_keeps_revocations_and_an_old_process_prevents_them() -> None:
     @in_world(groups=(1,), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         server = (await world.leader(CONTROLLER)).controller
-        old = SimpleNamespace(call=mock.AsyncMock(return_value=ok_reply(ReplicaStatus().encode())))
+        old = dialer_double(mock.AsyncMock(return_value=ok_reply(ReplicaStatus().encode())))
         with pytest.raises(AdminRejection, match="does not check revocations"):
             await check_revocation(server, old, [], force=True)
         backup = pb.ExportedState(accounts=Accounts().with_revocations(request(1), "").encode())

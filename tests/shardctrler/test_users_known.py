@@ -10,8 +10,6 @@ import os
 import signal
 from functools import partial
 from random import Random
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -24,6 +22,7 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Code, ok_reply, parse_reply
 from tests.dialling import Scripted
+from tests.doubles import replica_double
 from tests.sim.world import World, in_world
 
 
@@ -130,7 +129,7 @@ def test_a_controller_that_loads_the_users_replies_before_the_attempt_times_out(
 
 def test_a_replica_that_rejects_every_client_is_not_serving() -> None:
     """Otherwise a load balancer sends it clients, which get errors until it has the users."""
-    replica: Any = SimpleNamespace(is_stalled=False, state_lost=False, leader=1, on_ready=[])
+    replica = replica_double(leader=1, on_ready=[])
     known = [False]
     made = Health(replica, [KV], lambda: known[0])
     assert not made.is_serving()

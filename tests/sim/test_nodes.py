@@ -27,6 +27,7 @@ from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
 from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
+from tests.doubles import dialer_double
 from tests.sim import loop
 from tests.sim.disk import SimDisk
 from tests.sim.lost_groups import give_up
@@ -141,7 +142,7 @@ def test_a_group_of_another_cluster_at_a_reused_address_is_not_mistaken_for_ours
         for each in (number, 5, 6):
             address = world.table.replicas.get(each, pb.Assignment(address="n1:7404")).address
             report.members.add(replica=each, address=address, incarnation=1, is_voter=True)
-        dialer = mock.Mock(call=mock.AsyncMock(return_value=ok_reply(report.SerializeToString())))
+        dialer = dialer_double(mock.AsyncMock(return_value=ok_reply(report.SerializeToString())))
         assert await fetch_report(dialer, world.table, 1, ["n1:7404"], 1) is None
         # The table does not know a leader that an operator has added, but it knows the other members.
         addresses = [each.address for each in world.running(1)]

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -23,18 +21,13 @@ from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchCursor, WatchSegment, pack_poll, unpack_updates
+from tests.doubles import replica_double
 from tests.state.one_machine import CREATED, LOST, ONE, TWO, learn
 from tests.state.test_change_log import BEGINNING, RULE, entries, new_machine, rows, writes
 
 RETAINED = b"a/", b"a0"
 PUT_ONE = writes((PUT, b"a/1", b"1"))
-REPLICA = SimpleNamespace(
-    is_stalled=False,
-    check_serving=lambda: None,
-    read_barrier=lambda: asyncio.sleep(0),
-    guard_read=nullcontext,
-    wall_ms=lambda: 99_000,
-)
+REPLICA = replica_double(wall_ms=lambda: 99_000)
 
 
 def restarted_after(*steps):

@@ -14,6 +14,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.server.space import SpaceReclaimer
 from shardkv.storage.rocks import RocksEngine
+from tests.doubles import replica_double
 from tests.live_files import sizes
 from tests.storage.rocks_files import check_all, flip
 
@@ -146,7 +147,7 @@ def test_a_full_disk_gives_up_the_kept_tables(tmp_path: Path) -> None:
 
     async def reclaim(pair: Pair, space: Space) -> None:
         node = SimpleNamespace(space=space, spawn=lambda work: work.close())
-        SpaceReclaimer(SimpleNamespace(node=node), pair.receiver).start()
+        SpaceReclaimer(replica_double(node=node), pair.receiver).start()
         while pair.arrived() and not pair.receiver._reusable.index:  # A thread deletes them.
             await asyncio.sleep(0.005)
 

@@ -1,0 +1,58 @@
+"""Builders of the common test doubles. Each double rejects calls that the real class would reject."""
+
+import inspect
+import re
+from contextlib import nullcontext
+from types import MethodType, SimpleNamespace
+from unittest.mock import create_autospec
+
+from shardkv.admin.session import Session
+from shardkv.raft.replica import Replica
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.calls import Dialer
+
+
+def double_of(real_class, **members):
+    """An object with only these members of `real_class`. Its methods are mocks that call the given functions.
+
+    An autospec of the whole class would lack the attributes that `__init__` sets, and each property that the
+    test has not set would silently be true.
+    """
+    for name, value in members.items():
+        real = getattr(real_class, name, None)
+        if inspect.isfunction(real):
+            bound = MethodType(real, object())  # Its signature has no `self`.
+            members[name] = create_autospec(bound, side_effect=value)
+        elif not hasattr(real_class, name):
+            attributes = re.findall(r"self\.(\w+)", inspect.getsource(real_class.__init__))
+            assert name in attributes, f"{real_class.__name__} has no attribute {name}"
+    return SimpleNamespace(**members)
+
+
+def replica_double(**members):
+    """A `Replica` that is a healthy leader, except where `members` says otherwise."""
+    healthy_leader = {
+        "is_leader": True,
+        "term": 1,
+        "is_stalled": False,
+        "state_lost": False,
+        "check_serving": lambda: None,
+        "read_barrier": lambda: None,
+        "guard_read": nullcontext,
+    }
+    return double_of(Replica, **healthy_leader | members)
+
+
+def dialer_double(call):
+    return double_of(Dialer, call=call)
+
+
+def controller_double(**members):
+    return double_of(ControllerClient, **members)
+
+
+def admin_session(**controller_members):
+    """A real `Session` that can reach only a double of the controllers' client."""
+    session = Session(("controller:1",), double_of(Dialer))
+    session.controller = controller_double(**controller_members)
+    return session
