@@ -40,6 +40,7 @@ from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.cli.commands import CLOSED_ADDRESS, COMMANDS, forget
 from tests.observe.statuses import parsed
+from tests.refusals import assert_refused
 
 STATUSES = {0, 1, 2, 3}
 # These would run until they are stopped.
@@ -175,7 +176,7 @@ def test_the_kind_of_error_without_controllers(path: tuple[str, ...], kind: str,
 @pytest.mark.parametrize("path", names)
 def test_an_unknown_option_is_rejected_in_json(path: tuple[str, ...]) -> None:
     result = run(*path, "--no-such-option", "-o", "json")
-    assert result.exit_code == 2
+    assert_refused(result, 2, "No such option '--no-such-option'")
     assert json_error(result)["error"]["kind"] == "Usage"
     assert f"shardkv {' '.join(path)} --help" in result.stderr
 
@@ -273,13 +274,17 @@ def test_a_corrupt_manifest_is_reported(text: str, tmp_path: Path) -> None:
 def test_reading_a_backup_never_writes(tmp_path: Path) -> None:
     url = f"file://{tmp_path}/mistyped"
     for command in (["list", url], ["verify", url], ["delete", url, "x"]):
-        assert run("backup", *command).exit_code == 1
+        assert_refused(run("backup", *command), 1, "the directory does not exist")
     assert not (tmp_path / "mistyped").exists()
 
 
 def test_a_backup_without_a_cluster_makes_no_directory(tmp_path: Path) -> None:
     for command in ("create", "archive"):
-        assert run("backup", command, f"file://{tmp_path}/new", "--controllers", CLOSED_ADDRESS).exit_code == 3
+        assert_refused(
+            run("backup", command, f"file://{tmp_path}/new", "--controllers", CLOSED_ADDRESS),
+            3,
+            "no controller replied",
+        )
     assert not (tmp_path / "new").exists()
 
 

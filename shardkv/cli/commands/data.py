@@ -474,7 +474,21 @@ class Increment(click.IntRange):
         return super().convert(value, param, ctx)
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+class SignedArgumentsCommand(click.Command):
+    """A command whose arguments may begin with one dash, as negative numbers do."""
+
+    ignore_unknown_options = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # With that setting, click would also take an unknown long option for an argument. So a strict parser
+        # checks the line first, with a placeholder for each word that does not begin with two dashes.
+        strict_parser = self.make_parser(ctx)
+        strict_parser.ignore_unknown_options = False
+        strict_parser.parse_args([word if word.startswith("--") else "placeholder" for word in args])
+        return super().parse_args(ctx, args)
+
+
+@click.command(cls=SignedArgumentsCommand)
 @click.argument("key")
 @click.argument("by", default=1, type=Increment(-MAX_NUMBER - 1, MAX_NUMBER))
 @ttl_option
