@@ -21,6 +21,7 @@ from packaging.requirements import Requirement
 from bench.live import SHARDKV, LiveCluster, free_port_base
 from shardkv.cli import options as cli_options
 from shardkv.cli.main import main
+from tests.refusals import assert_refused
 
 ROOT = Path(__file__).parent.parent
 DEPLOY = ROOT / "deploy"
@@ -338,10 +339,10 @@ def test_health_reports_to_probes_whether_a_process_serves() -> None:
             pass
         assert "NOT_SERVING" in health(left).stderr
         assert health(left, "--alive").returncode == 0
-        assert health(replicas[1].address).returncode == 3
+        assert_refused(health(replicas[1].address), 3, "does not answer")
         joined = live.run("admin", "join", "1", left, "--if-new")
         assert "configuration 2" in joined, "the group has already joined"
-    assert health(f"127.0.0.1:{free_port_base(1)}").returncode == 3
+    assert_refused(health(f"127.0.0.1:{free_port_base(1)}"), 3, "does not answer")
 
 
 def health(address: str, *options: str) -> subprocess.CompletedProcess[str]:

@@ -182,8 +182,9 @@ def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(firs
     if is_repeated:
         assert run(send_twice()) == [1, 2]
     else:
-        with pytest.raises(AdminRefused):
+        with pytest.raises(AdminRefused) as refused:
             run(send_twice())
+        assert refused.value.kind == "SessionExpired"
 
 
 @pytest.mark.costly

@@ -24,7 +24,7 @@ def test_a_duration_that_is_too_short_without_a_unit_gets_a_hint():
     assert status == 2 and "24 has no unit, so it counts as seconds, and the minimum is 60s" in text
     for given in "24s", "-1", "nan":
         status, text = error_of(f"admin retain a/ --for {given}")
-        assert status == 2 and "has no unit" not in text
+        assert status == 2 and "Invalid value for '--for'" in text and "has no unit" not in text
 
 
 @pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, ControllerUnavailable])

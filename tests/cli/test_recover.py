@@ -27,6 +27,7 @@ from shardkv.shardctrler.shardctrler_pb2 import AdminRequest
 from shardkv.state import commands
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.features import Feature
+from tests.refusals import assert_refused
 
 
 @pytest.fixture
@@ -113,7 +114,7 @@ def test_force_ignores_a_member_that_accepts_connections(replica, peer):
 
 
 def test_an_address_belongs_to_one_directory(replica):
-    assert recover(replica(0), replica(1), "--address", "127.0.0.1:1").exit_code == 2
+    assert_refused(recover(replica(0), replica(1), "--address", "127.0.0.1:1"), 2, "--address")
 
 
 def test_a_node_that_knows_no_pauses_must_be_stopped(replica, tmp_path, stack):

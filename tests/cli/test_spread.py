@@ -12,6 +12,7 @@ import pytest
 from shardkv.admin import spread
 from shardkv.admin.spread import midpoint
 from shardkv.client import Unavailable
+from tests.refusals import assert_refused
 from tests.sim.console import Console
 from tests.sim.world import World, in_world
 
@@ -52,7 +53,7 @@ async def test_several_groups_join_an_empty_cluster(world: World) -> None:
 async def test_rebalance_splits_once_and_a_rejected_join_changes_nothing(world: World) -> None:
     console, before = Console(world), await world.config()
     await world.clerk().put(b"\xff\xfe", "the only key")
-    assert (await console.type("admin", "join", "3", "elsewhere:1")).exit_code == 1
+    assert_refused(await console.type("admin", "join", "3", "elsewhere:1"), 1, "group 3 has already joined")
     assert await world.config() == before
     first = await console.type("admin", "rebalance", "--wait")
     assert "(keys from '\\xff') moves from group 1 to group 2" in first.stdout
@@ -92,7 +93,7 @@ async def test_a_failed_split_fails_the_command_only_with_wait(world: World) -> 
         joined = await Console(world).type(*await join(world, 2), "-o", "json")
         waited = await Console(world).type("admin", "rebalance", "--wait")
     assert joined.exit_code == 0 and json.loads(joined.stdout)["ok"] and "admin rebalance" in joined.stderr
-    assert waited.exit_code == 3
+    assert_refused(waited, 3, "some groups may have no shard")
 
 
 def test_the_midpoint_is_inside_every_range_that_can_be_split() -> None:

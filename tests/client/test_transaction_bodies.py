@@ -39,6 +39,7 @@ from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT, Limits, Status
 from tests.client.one_group import DONE, LATE, OneGroup
+from tests.refusals import assert_refused
 from tests.server.four_shards import A, B, C, D, against_one_group
 
 
@@ -490,4 +491,5 @@ def test_a_transaction_script_commits_or_reports_why_not(
     ):
         result = run(f"put a 1\n{wrong}")
         assert result.exit_code == 2 and "line 2" in result.stderr and why in result.stderr
-    assert clerk.get("a") is None and run("").exit_code == 2
+    assert clerk.get("a") is None
+    assert_refused(run(""), 2, "it expects and writes nothing")

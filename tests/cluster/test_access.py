@@ -25,6 +25,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.wire.security.secrets import key_id
 from tests.live_files import contents
+from tests.refusals import assert_refused
 from tests.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -99,7 +100,7 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
     for command in ("status", "auto", "query", "heat", "history"):
         refused = shardkv(live, "admin", command)
         assert refused.returncode == 1 and "PermissionDenied" in refused.stderr, (command, refused.stderr)
-    assert shardkv(live, "admin", "user", "list", login=app).returncode == 1, "the user is not an admin"
+    assert_refused(shardkv(live, "admin", "user", "list", login=app), 1, "PermissionDenied")
     listed = shardkv(live, "admin", "user", "list", login=root).stdout
     assert "access control is on" in listed and "app/" in listed and app.token not in listed
 
@@ -141,8 +142,8 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
             "a backup contains the keys of all users"
         )
         mine = shardkv(live, "bench", "--ops", "1", login=app)
-        assert mine.returncode == 1 and mine.stderr.count("\n") == 1, mine.stderr
-        assert "may not use that key" in mine.stderr
+        assert_refused(mine, 1, "may not use that key")
+        assert mine.stderr.count("\n") == 1, mine.stderr
         assert shardkv(live, *backup, login=root).returncode == 0
 
         # A revoked role takes effect shortly, also on open connections.
@@ -175,9 +176,7 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
     listed = shardkv(live, "admin", "user", "list", "--user", "root", "--token-file", str(token_file)).stdout
     assert "root" in listed
     fresh = shardkv(live, "admin", "user", "token", "root", login=root).stdout.strip()
-    assert shardkv(live, "admin", "user", "list", login=root).returncode == 1, (
-        "the old token is no longer valid"
-    )
+    assert_refused(shardkv(live, "admin", "user", "list", login=root), 1, "PermissionDenied")
     assert shardkv(live, "admin", "access", "disable", login=Login("root", fresh)).returncode == 0
     with live.clerk() as clerk:
         until(lambda: not denied(lambda: clerk.get("other")), seconds=20)
@@ -219,7 +218,7 @@ def check_renewed(live: LiveCluster, before: list[str]) -> None:
     assert fresh not in before
     (live.directory / "old").write_text(before[0])
     by_old = attempt(live, "admin", "status", SHARDKV_SECRET_FILE=str(live.directory / "old"))
-    assert by_old.returncode != 0
+    assert_refused(by_old, 1, "PermissionDenied")
     status = attempt(live, "admin", "status", "-o", "json", SHARDKV_SECRET_FILE=str(live.directory / "secret"))
     document = json.loads(status.stdout)
     processes = [

@@ -18,6 +18,7 @@ import pytest
 
 from bench.live import SHARDKV
 from tests.cluster.hosts import Hosts, ip, pytestmark  # noqa: F401 (pytest reads the marks)
+from tests.refusals import assert_refused
 
 HOSTS = 3
 CONTROLLER, WEB = 7400, 7500
@@ -157,7 +158,7 @@ def test_a_cluster_on_three_hosts_serves_while_each_of_them_is_unplugged_in_turn
         for host in (0, 1):
             hosts.unplug(host)
         cut_off = cluster.run("get", "!first", "--timeout", "3")
-        assert cut_off.returncode == 3, cut_off.stdout
+        assert_refused(cut_off, 3, "no controller replied")
         for host in (0, 1):
             hosts.plug_in(host)
         assert cluster.done("get", "!first", "--timeout", "60").strip() == "1"

@@ -37,6 +37,7 @@ from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 from tests.cluster.real_processes import serve
+from tests.refusals import assert_refused
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -100,8 +101,9 @@ def test_the_command_line_keeps_its_contract(live: LiveCluster) -> None:
     assert json.loads(attempt(live, "get", "greeting", "-o", "json").stdout)["value"] == "hello, you"
     assert attempt(live, "cas", "greeting", "hello, you", "bye").returncode == 0
     refused = attempt(live, "cas", "greeting", "wrong", "x")
-    assert refused.returncode == 1 and len(refused.stderr.splitlines()) == 1
-    assert attempt(live, "get", "no such key").returncode == 1
+    assert_refused(refused, 1, "the current value differs")
+    assert len(refused.stderr.splitlines()) == 1
+    assert_refused(attempt(live, "get", "no such key"), 1, ": no such key")
     attempt(live, "put", "zz1", "a")
     attempt(live, "put", "zz2", "b")
     scanned = json.loads(attempt(live, "scan", "--prefix", "zz", "-o", "json").stdout)
@@ -109,7 +111,7 @@ def test_the_command_line_keeps_its_contract(live: LiveCluster) -> None:
     assert scanned == [{"key": "zz1", "value": "a"}, {"key": "zz2", "value": "b"}]
     assert attempt(live, "scan", "zz", "zzz", "--limit", "1").stdout == "zz1\ta\n"
     assert attempt(live, "delete", "zz1").returncode == 0
-    assert attempt(live, "delete", "zz1").returncode == 1
+    assert_refused(attempt(live, "delete", "zz1"), 1, ": no such key")
     config = json.loads(attempt(live, "admin", "query", "-o", "json").stdout)
     assert {"num", "shards", "groups"} <= config.keys() and {"id", "start", "end", "gid"} <= config["shards"][
         0
@@ -117,10 +119,14 @@ def test_the_command_line_keeps_its_contract(live: LiveCluster) -> None:
     assert json.loads(attempt(live, "admin", "query", "0", "-o", "json").stdout)["num"] == 0
     refused = attempt(live, "admin", "move", "1", "77")
     assert refused.returncode == 1 and "UnknownGroup" in refused.stderr
-    assert attempt(live, "admin", "move", "one", "two").returncode == 2
+    assert_refused(attempt(live, "admin", "move", "one", "two"), 2, "'one' is not")
     status = json.loads(attempt(live, "admin", "status", "-o", "json").stdout)
     assert status["serving"] == status["shards"] == 8
-    assert attempt(live, "get", "k", "--controllers", "127.0.0.1:1", "--timeout", "0.5").returncode == 3
+    assert_refused(
+        attempt(live, "get", "k", "--controllers", "127.0.0.1:1", "--timeout", "0.5"),
+        3,
+        "no controller replied",
+    )
 
 
 @pytest.mark.processes

@@ -18,6 +18,7 @@ from tests.compat.stored_clusters import (
     unpack,
     up,
 )
+from tests.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
@@ -43,7 +44,7 @@ def test_the_data_of_an_earlier_version_opens(commit: str, tmp_path: Path) -> No
 
         login = {"SHARDKV_USER": "app", "SHARDKV_TOKEN": wanted["tokens"]["app"]}
         run(tmp_path, "put", "user/new", "x", **login)
-        assert attempt(tmp_path, "put", "other", "x", **login).returncode == 1
+        assert_refused(attempt(tmp_path, "put", "other", "x", **login), 1, "PermissionDenied")
         assert run_json(tmp_path, "incr", "counter", "10")["value"] == 200
         run(tmp_path, "expire", "counter", "1000")  # On data of 0.2, this upgrades the feature level.
         assert 900 < run_json(tmp_path, "ttl", "counter")["ttl"] <= 1000
@@ -105,5 +106,5 @@ def test_a_stopped_cluster_of_0_1_is_brought_into_a_new_one(tmp_path: Path) -> N
         run(new, "admin", "access", "enable")
         login = {"SHARDKV_USER": "app", "SHARDKV_TOKEN": done["tokens"]["app"]}
         run(new, "put", "app/new", "x", **login)
-        assert attempt(new, "put", "other", "x", **login).returncode == 1
+        assert_refused(attempt(new, "put", "other", "x", **login), 1, "PermissionDenied")
     assert {path: path.read_bytes() for path in old.rglob("*") if path.is_file()} == before

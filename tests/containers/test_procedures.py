@@ -11,6 +11,7 @@ from tests.containers.kubernetes.cluster import start_cluster
 from tests.containers.kubernetes.image import built_image
 from tests.containers.kubernetes.reader import DOMAIN, FIRST_LOCATION, MANIFESTS, Application, Reader, blocks
 from tests.containers.kubernetes.sandbox import S3_BUCKET, S3_ENDPOINT
+from tests.refusals import assert_refused
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(1200)]
 
@@ -168,7 +169,7 @@ def test_no_pod_is_evicted_until_a_lost_volume_is_rebuilt(reader, application):
         reader.wait_for(lambda: len(reader.status()["nodes"]) == 4)
         probe = reader.get("pods")["shardkv-2"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
         assert reader.attempt(f"kubectl exec shardkv-2 -- {' '.join(probe)}").returncode == 1
-        assert reader.attempt(can_stop).returncode == 1
+        assert_refused(reader.attempt(can_stop), 1, "cannot stop now")
         assert not reader.may_evict("shardkv-0")
 
         # The eviction is allowed no earlier than it is safe.

@@ -17,6 +17,7 @@ from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.node.test_loopback import PORTS, run
+from tests.refusals import assert_refused
 from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -122,7 +123,7 @@ def test_an_emptied_node_is_ready_only_after_the_command_that_status_names(nodes
     nodes.start(2)
     until(lambda: "another disk" in nodes.health(2).stderr)
     (command,) = re.findall(r"`shardkv (admin node decommission \w+)`", nodes.health(2).stderr)
-    assert nodes.health(2, "--ready -o json").exit_code == 1
+    assert_refused(nodes.health(2, "--ready -o json"), 1, "another disk")
     assert nodes.health(2, "").stdout == "NO_REPLICAS\n"
     assert command in run(f"status {nodes.login}").output
 

@@ -40,6 +40,7 @@ from shardkv.load.workload import (
     bench_key,
     parse_mix,
 )
+from tests.refusals import assert_refused
 from tests.waiting import until
 
 PRECISION = 2.0**-FRACTION_BITS
@@ -281,15 +282,16 @@ def test_threads_of_the_blocking_clerk_are_callers_too(live: LiveCluster) -> Non
 
 @pytest.mark.processes
 def test_bench_rejects_impossible_options_in_one_line(live: LiveCluster) -> None:
-    for wrong in (
-        ["--mix", "fly=1"],
-        ["--processes", "3", "--clients", "2"],
-        ["--plot", "run.gif"],
-        ["--rate", "0"],
+    for wrong, reason in (
+        (["--mix", "fly=1"], "fly"),
+        (["--processes", "3", "--clients", "2"], "--processes"),
+        (["--plot", "run.gif"], "--plot"),
+        (["--rate", "0"], "is not a rate above 0"),
     ):
-        assert bench(live, *wrong).returncode == 2
+        assert_refused(bench(live, *wrong), 2, reason)
     nobody = bench(live, "--controllers", "127.0.0.1:1", "--timeout", "0.3", "--ops", "1")
-    assert nobody.returncode == 3 and nobody.stderr.count("\n") == 1, nobody.stderr
+    assert_refused(nobody, 3, "no controller replied")
+    assert nobody.stderr.count("\n") == 1, nobody.stderr
 
 
 def bench(live: LiveCluster, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -82,7 +82,8 @@ def use_offline() -> None:
                 pass
             else:
                 raise AssertionError("a silent port has replied")
-        command("get", "key", "--controllers", address, "--timeout", "1", status=3)
+        error = command("get", "key", "--controllers", address, "--timeout", "1", status=3)
+        assert "no controller replied" in error, error
     assert "put-if-absent" in command("--help")
 
 

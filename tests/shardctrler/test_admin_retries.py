@@ -54,8 +54,9 @@ def test_a_request_that_keeps_expiring_backs_off_and_reports_the_rejection():
         await ControllerClient(["c:1"], dialer, Random(1)).admin(pb.AdminRequest(rebalance=pb.Rebalance()), 2)
 
     dialer = Scripted(expired)
-    with pytest.raises(AdminRefused):
+    with pytest.raises(AdminRefused) as refused:
         run(send())
+    assert refused.value.kind == "SessionExpired"
     assert 2 < len(dialer.asked) < 20
 
 

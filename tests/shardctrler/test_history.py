@@ -195,8 +195,9 @@ async def test_controllers_of_two_versions_have_the_same_digest(world: World) ->
     """Rejections are stored with their texts, so a reworded text must not make `admin check` report
     corruption.
     """
-    with pytest.raises(AdminRefused):
+    with pytest.raises(AdminRefused) as refused:
         await world.split(99, b"x")
+    assert refused.value.kind == "UnknownShard"
     while len({process.controller.machine.applied for process in world.of(CONTROLLER)}) > 1:
         await asyncio.sleep(0.1)
     first, *others = [process.controller for process in world.of(CONTROLLER)]

@@ -80,8 +80,9 @@ def test_a_level_starts_when_all_controllers_support_it() -> None:
         await asyncio.sleep(3 * feature_levels.MAX_BACKOFF_SECONDS)
         assert levels_now() == {AUTOMATIC_LEVEL}
         assert (await split(b"c"))[-1][0] > 0
-        with pytest.raises(AdminRefused):
+        with pytest.raises(AdminRefused) as refused:
             await world.controller.admin(pb.AdminRequest(level=LEVEL + 1), 60.0)
+        assert refused.value.kind == "BadRequest"
         while len({process.controller.machine.applied for process in world.of(CONTROLLER)}) > 1:
             await asyncio.sleep(0.1)
         dumps = {process.controller.machine.dump() for process in world.of(CONTROLLER)}

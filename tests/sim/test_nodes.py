@@ -111,8 +111,9 @@ async def test_a_cluster_that_was_started_by_hand_rejects_nodes(world):
     with pytest.raises(CannotStart, match=r"started by hand.*backup restore"):
         await opened.run()
     assert not (await list_nodes(world.controller, 10)).nodes
-    with pytest.raises(AdminRefused):
+    with pytest.raises(AdminRefused) as refused:
         await world.controller.admin(ctl.AdminRequest(nodes=b""), 10)
+    assert refused.value.kind == "BadRequest"
     assert (await world.leader(CONTROLLER)).controller.machine.level == LEVEL
 
 

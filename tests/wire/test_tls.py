@@ -18,6 +18,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.client import BadCertificate, ShardClerk, Tls, Unavailable
 from shardkv.wire.rpc.handshake import anonymous_hello
+from tests.refusals import assert_refused
 from tests.wire.certificates import certify, flags
 
 pytestmark = [pytest.mark.processes, pytest.mark.versions]
@@ -104,7 +105,7 @@ def test_a_caller_without_a_certificate_or_with_one_of_another_ca_is_rejected(
     for outsider in (None, certify(tmp_path, "outsider")):
         with ShardClerk(live.controllers, timeout=1.0, tls=outsider) as clerk, pytest.raises(Unavailable):
             clerk.get("007")
-    assert shardkv(live, "get", "007", "--timeout", "1").returncode == 3
+    assert_refused(shardkv(live, "get", "007", "--timeout", "1"), 3, "it may use TLS")
     anonymous = ssl.create_default_context(cafile=str(node.ca))
     for process in live.cluster().processes:
         assert reply_to_hello(process.address, anonymous) == b""
