@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from shardkv.backup.chunk_writer import MAX_CONCURRENT_UPLOADS
 from shardkv.backup.confirmation import Confirmation, Digests, confirm_copy
 from shardkv.backup.log_tail import LogTail, StoreChunk
-from shardkv.backup.manifest import Chunker, GroupBackup, ShardDigest, pairs_of
+from shardkv.backup.manifest import Chunker, GroupBackup, ShardDigest
 from shardkv.backup.source import GroupView, SourceLost
 from shardkv.observe.consistency_check import DigestPolls, GroupCheck
 from shardkv.state import layout
 from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # This many groups are read at a time, which bounds the memory, and the work that restarts can undo.
@@ -107,21 +108,21 @@ class GroupCopy:
         waiting: list[asyncio.Future[str]] = []
 
         async def store(content: bytes) -> None:
-            digester.add(pairs_of(content))
+            digester.add_packed(PackedPairs(content))
             if len(waiting) >= MAX_CONCURRENT_UPLOADS:
                 part.chunks.append(await waiting.pop(0))
             waiting.append(asyncio.ensure_future(self._context.store_chunk(content)))
 
         try:
             async for pairs in self._pages():
-                size = sum(len(key) + len(value) for key, value in pairs)
+                size = pairs.size_bytes
                 # The TTL records sort after all other keys, so it is enough to look at the last one.
-                if pairs and pairs[-1][0] >= layout.expiry_key(b""):
+                if pairs and pairs.last_key >= layout.expiry_key(b""):
                     self.has_ttls = True
                 part.pairs += len(pairs)
                 part.bytes += size
                 await self._context.on_read(size)
-                for content in chunker.add(pairs):
+                for content in chunker.add_packed(pairs):
                     await store(content)
             for content in chunker.flush():
                 await store(content)
@@ -131,7 +132,7 @@ class GroupCopy:
             await cancel_and_wait(*waiting)
         return self._record_digests(digester)
 
-    async def _pages(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+    async def _pages(self) -> AsyncIterator[PackedPairs]:
         """The view's pages, from any replicas that have it. Raises SourceLost."""
         while True:  # Each failover brings a page, so this ends.
             try:

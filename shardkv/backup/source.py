@@ -17,6 +17,7 @@ from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout
 from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.rpc.attempts import attempt, is_connected
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.util.limits import TokenBucket
@@ -140,13 +141,14 @@ class GroupView:
         self._dialer, self._first, self._candidates = dialer, first, candidates
         self._cursor = b""  # `pages` has yielded the pairs below this key.
 
-    async def pages(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+    async def pages(self) -> AsyncIterator[PackedPairs]:
         """All pairs in key order, page by page, or after `fail_over` the remaining ones. Raises SourceLost."""
         reply = self._first
         while True:
-            finished, self._cursor, pairs = frames.unpack_page(reply.page)
+            pairs = PackedPairs(reply.page)
+            self._cursor = pairs.cursor
             yield pairs
-            if finished:
+            if pairs.is_finished:
                 return
             reply = await self._page(self._cursor)
 

@@ -14,9 +14,11 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import pairwise
 
 from shardkv.state import layout
 from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.wire.kv.packed_pairs import PackedPairs
 
 LENGTHS = struct.Struct("<II")
 DIGEST_BYTES = 16
@@ -82,6 +84,19 @@ class Digester:
                 self._select(key)
             pending += (pack(len(key), len(value)), key, value)
         self._hash(pending)
+
+    def add_packed(self, pairs: PackedPairs) -> None:  # Hot path: runs per pair.
+        """Like `add`, but faster if all pairs belong to the same digest as the previous one."""
+        if not pairs or pairs.last_key >= self._high:
+            self.add(pairs)
+            return
+        # A page already has each pair's lengths in the form of `LENGTHS`, and each key next to its value.
+        page = pairs.page
+        pieces = [b""] * (2 * len(pairs))
+        pieces[::2] = struct.Struct(f"{LENGTHS.size}s" * len(pairs)).unpack(pairs.packed_lengths)
+        pieces[1::2] = [page[start:end] for start, end in pairwise(pairs.offsets)]
+        self._hashes[self._at].update(b"".join(pieces))
+        self._pairs[self._at] += len(pairs)
 
     def _hash(self, pending: list[bytes]) -> None:
         self._hashes[self._at].update(b"".join(pending))

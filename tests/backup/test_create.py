@@ -12,6 +12,7 @@ from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIO
 from shardkv.backup.source import GroupView
 from shardkv.server.migration import tasks
 from shardkv.state import commands
+from shardkv.wire.kv.packed_pairs import PackedPairs
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
 from tests.sim.world import in_world
@@ -63,10 +64,10 @@ async def test_a_backup_keeps_its_view_if_its_log_has_a_change_of_the_map(world)
 @with_one_group
 async def test_the_format_does_not_depend_on_where_the_pages_end(world):
     async def smallest_pages(view, pages=GroupView.pages):
-        yield []
+        yield PackedPairs.of([])
         async for page in pages(view):
             for pair in page:
-                yield [pair]
+                yield PackedPairs.of([pair])
 
     await world.wait_for_levels()
     with mock.patch.object(GroupView, "pages", smallest_pages):
