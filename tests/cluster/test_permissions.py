@@ -480,6 +480,9 @@ async def by_clerk(clerk, name, *arguments):
         return next((each for each in error.outcomes if isinstance(each, PermissionDenied)), None)
 
 
+LEADER = replica_double(leader_address="")  # Building one for each call would be slow.
+
+
 async def by_grpc(site, user, name, fields):
     certified = user if user == "certified" else ""
     metadata = [] if user in ("certified", "stranger") else [("authorization", f"Bearer {user}:{user}")]
@@ -488,8 +491,7 @@ async def by_grpc(site, user, name, fields):
     async def handle(method, frame):
         return await group.call("g:1", method, frame, 5)
 
-    replica = replica_double(leader_address="")
-    server = SimpleNamespace(machine=group.machine, replica=replica, handle=handle, now_ms=lambda: NOW_MS)
+    server = SimpleNamespace(machine=group.machine, replica=LEADER, handle=handle, now_ms=lambda: NOW_MS)
     request = getattr(pb, f"{name}Request")(**fields)
 
     try:
