@@ -25,6 +25,7 @@ COMMITS = {
     "0.7": "cb076a02",
     "0.7.1": "5e1dc1a2",
     "0.8": "cf24db20",
+    "0.9": "f1bc35a4",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

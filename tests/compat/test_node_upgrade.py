@@ -14,6 +14,7 @@ from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of
 from tests.node.workload import KEYS
+from tests.refusals import assert_refused
 from tests.waiting import until
 
 PORTS = 23  # A node with one slot has this many.
@@ -105,14 +106,15 @@ def placement(status):
 
 @pytest.mark.processes
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("release", ["0.7.1", "0.8"])
+@pytest.mark.parametrize("release", ["0.7.1", "0.8", "0.9"])
 def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_path_factory):
     new = dict(os.environ)
     old = new | {"PYTHONPATH": str(code_of(release, tmp_path_factory))}
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
-        helps = [nodes.run(version, "restore", "--help").stdout for version in (old, new)]
-        assert helps[0] != helps[1], "the old code is not in use"
+        # Only the releases up to 0.9 accept an unknown option here.
+        assert "Usage" in nodes.run(old, "incr", "--by", "--help").stdout, "the old code is not in use"
+        assert_refused(nodes.run(new, "incr", "--by", "--help", check=False), 2, "No such option")
         nodes.run(old, "certs", "pki", "--node", "127.0.0.1")
         nodes.run(old, "certs", "pki", "--client", "--name", "root")
         for n in range(3):
@@ -122,10 +124,13 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
         nodes.start_workload("new", new)
         before = placement(nodes.settled_status(new, 3))
 
-        refused = nodes.readiness(new, 0)
-        # A node of 0.7 serves no health check at its own port, so it cannot be told from one that is down.
-        status, reason = (3, "does not answer") if release == "0.7.1" else (1, "needs release 0.9")
-        assert refused.returncode == status and reason in refused.stderr
+        if release == "0.7.1":
+            # Such a node serves no health check at its own port, so it cannot be told from one that is down.
+            assert_refused(nodes.readiness(new, 0), 3, "does not answer")
+        elif release == "0.8":
+            assert_refused(nodes.readiness(new, 0), 1, "needs release 0.9")
+        else:
+            until(lambda: not nodes.readiness(new, 0).returncode, seconds=90)
         for n in range(3):
             nodes.restart(n, new, commands=new if n % 2 else old)
             # At first, the leaders of the group and of the controllers still run the old release.
