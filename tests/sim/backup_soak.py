@@ -43,7 +43,6 @@ STEPS = 5
 GIDS = (1, 2, 3)
 CLOCK_ERRORS_SECONDS = (0, 0, -5, 5, -30, 30, -3600, 3600)
 ROUND_SECONDS = 4.0
-RESTORED_TIMES = 6
 
 
 class Machines(World):
@@ -96,6 +95,7 @@ class Scenario:
         self.backups: list[Manifest] = []
         self.is_active = asyncio.Event()  # In a quiet period, nobody writes or changes the map.
         self.map_changes_ms: list[int] = []
+        self.first_writes_ms: list[int] = []  # A write follows each fault.
         self.story: list[str] = []
         self.counts = Counter[str]()
 
@@ -123,6 +123,7 @@ class Scenario:
         await world.settle()
         await world.wait_for_levels()
         self.is_active.set()
+        clerk = world.clerk()
         mean_pause = rng.choice([2.0, 4.0, 8.0])
         async with asyncio.TaskGroup() as tasks:
             endless = [tasks.create_task(self.model.keep_writing(mean_pause, self.is_active)) for _ in range(2)]
@@ -132,6 +133,8 @@ class Scenario:
             for _ in range(STEPS):
                 await asyncio.sleep(rng.uniform(1, 6))
                 await self.inject(rng.choice(self.faults))
+                await self.model.write(clerk)
+                self.first_writes_ms.append(true_ms())
                 if rng.random() < 0.2:
                     self.copy_store()
                 world.check_failures()
@@ -161,7 +164,7 @@ class Scenario:
             case "quiet period":
                 # A replica that restarts now does not know how long the period was, and then leads.
                 self.is_active.clear()
-                await asyncio.sleep(rng.uniform(5, 15))
+                await asyncio.sleep(rng.choice([8, 15, 40]))
                 await world.take_down(world.on(machine), 0.5)
                 await asyncio.sleep(2)
                 world.transfer_leaders(machine)
@@ -256,13 +259,16 @@ class Scenario:
             await self.check_restore("restore of a given time", self.store, base, at_ms)
 
     def times_to_restore(self, end_ms: int) -> list[int]:
-        """Choose times within transactions and migrations, and just before and after writes."""
+        """Choose times within migrations and transactions, and next to the writes that are hard to date."""
         rng = self.rng
-        times = [changed_ms + rng.randrange(300) for changed_ms in self.map_changes_ms]
-        for write in self.model.writes:
-            times.append(write.began_ms + rng.choice([-3000, rng.randrange(50), 3000]))
-        times = [at_ms for at_ms in times if self.backups[0].time_ms < at_ms < end_ms]
-        return rng.sample(times, min(RESTORED_TIMES, len(times)))
+        in_migrations = [changed_ms + rng.randrange(100) for changed_ms in self.map_changes_ms]
+        in_transactions = [write.began_ms + rng.randrange(30) for write in self.model.writes if write.counter]
+        near_faults = [write_ms + shift_ms for write_ms in self.first_writes_ms for shift_ms in (-3000, 3000)]
+        chosen = []
+        for times, count in ((in_migrations, 2), (in_transactions, 2), (near_faults, 5)):
+            archived = [at_ms for at_ms in times if self.backups[0].time_ms < at_ms < end_ms]
+            chosen += rng.sample(archived, min(count, len(archived)))
+        return chosen
 
     async def check_restore(self, kind: str, store: InMemory, backup_id: str, at: TargetTime) -> None:
         point = await choose_restore_point(store, backup_id, at)
