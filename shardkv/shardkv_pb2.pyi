@@ -562,7 +562,7 @@ class LoggedEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class LogReply(_message.Message):
-    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms")
+    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms", "term", "is_leader")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     BASE_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -570,6 +570,8 @@ class LogReply(_message.Message):
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CLAIMED_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    IS_LEADER_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[LoggedEntry]
     base_index: int
     applied_index: int
@@ -577,7 +579,9 @@ class LogReply(_message.Message):
     incarnation: int
     claimed: bool
     clock_ms: int
-    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ...) -> None: ...
+    term: int
+    is_leader: bool
+    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ..., term: _Optional[int] = ..., is_leader: bool = ...) -> None: ...
 
 class CheckRequest(_message.Message):
     __slots__ = ("id", "close")
@@ -626,10 +630,24 @@ class CheckReply(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., state: _Optional[_Union[CheckState, str]] = ..., index: _Optional[int] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[RangeDigest, _Mapping]]] = ..., rest: _Optional[_Union[RangeDigest, _Mapping]] = ..., pairs: _Optional[int] = ..., why: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
-    __slots__ = ("entries",)
+    __slots__ = ("entries", "readings")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    READINGS_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[LoggedEntry]
-    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ...) -> None: ...
+    readings: _containers.RepeatedCompositeFieldContainer[ClockReading]
+    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., readings: _Optional[_Iterable[_Union[ClockReading, _Mapping]]] = ...) -> None: ...
+
+class ClockReading(_message.Message):
+    __slots__ = ("term", "clock_ms", "wall_ms", "majority_ms")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    WALL_MS_FIELD_NUMBER: _ClassVar[int]
+    MAJORITY_MS_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    clock_ms: int
+    wall_ms: int
+    majority_ms: int
+    def __init__(self, term: _Optional[int] = ..., clock_ms: _Optional[int] = ..., wall_ms: _Optional[int] = ..., majority_ms: _Optional[int] = ...) -> None: ...
 
 class ChangeRow(_message.Message):
     __slots__ = ("wall_ms", "keys", "values", "deletions", "versions", "previous", "start", "end", "shard", "epoch", "target", "previous_ttls")

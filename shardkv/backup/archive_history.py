@@ -158,7 +158,8 @@ class History:
         async with aclosing(reads):
             async for segment, result in reads:
                 if not isinstance(result, BackupError):
-                    for sample in samples_in(result, last):
+                    samples.add_readings(result.readings)
+                    for sample in samples_in(result.entries, last):
                         samples.add(sample)
                     intact.append(segment)
                     last = segment.last
@@ -174,23 +175,21 @@ class History:
                     raise result
         return intact
 
-    async def _try_reading(
-        self, store: Store, segment: Segment
-    ) -> tuple[Segment, Sequence[pb.LoggedEntry] | BackupError]:
-        """Return a segment with its entries, or with the reason why they are unusable."""
+    async def _try_reading(self, store: Store, segment: Segment) -> tuple[Segment, pb.LogChunk | BackupError]:
+        """Return a segment with its content, or with the reason why it is unusable."""
         try:
-            entries = await segment.entries(store)
+            chunk = await segment.read(store)
         except BackupError as error:
             return segment, error
         watermark = self._watermark
         if watermark is not None and segment.first <= watermark.last_index <= segment.last:
-            term = entries[watermark.last_index - segment.first].term
+            term = chunk.entries[watermark.last_index - segment.first].term
             if watermark.term not in (0, term):  # In format 1, the term is unknown, and given as 0.
                 return segment, Damaged(
                     f"{store.url}: {segment.name} does not belong to the log of its watermark: entry "
                     f"{watermark.last_index} has term {term}, not {watermark.term}"
                 )
-        return segment, entries
+        return segment, chunk
 
     def _segments_with(self, after: Index, until: Index) -> list[Segment]:
         """The segments that have any entry in (after, until]."""

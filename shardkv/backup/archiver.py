@@ -20,6 +20,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from statistics import median_low
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
@@ -33,6 +34,7 @@ from shardkv.backup.archive import (
     read_watermark,
     watermark_name,
 )
+from shardkv.backup.clock_readings import reading_of
 from shardkv.backup.encryption import check_store_key
 from shardkv.backup.leases import ArchiverLeases
 from shardkv.backup.manifest import (
@@ -41,7 +43,7 @@ from shardkv.backup.manifest import (
     Missing,
 )
 from shardkv.backup.read_ahead import read_ahead
-from shardkv.backup.source import MAX_INDEX, Compacted, SourceLost, read_log, wall_clocks
+from shardkv.backup.source import MAX_INDEX, Compacted, SourceLost, read_clocks, read_log
 from shardkv.backup.store import Store
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
@@ -114,6 +116,8 @@ class Archiver:
         # The index and term of the last archived entry, for the newest series of each group.
         self._last_index: dict[ArchivedGroup, int] = {}
         self._last_term: dict[ArchivedGroup, int] = {}
+        # These readings of each group's clocks go into its next segment.
+        self._readings: dict[ArchivedGroup, list[pb.ClockReading]] = {}
         # The addresses of each group, including groups that have left but still hold shards.
         self._addresses: dict[int, tuple[str, ...]] = {}
         # The watermarks of these groups are already flagged as departed.
@@ -363,7 +367,7 @@ class Archiver:
         last = self._last_index.get(group, 0)
         count = gap_after = 0
         # The next call has a read barrier, so this round gets everything that is acknowledged by now.
-        time_ms = await self._median_wall_ms(addresses)
+        time_ms = await self._read_clocks(group, addresses)
         clock_ms = reply.clock_ms
         # The task ends where the log ends at that call, or else a migration into this group would keep its
         # watermark from advancing for as long as it runs.
@@ -474,13 +478,22 @@ class Archiver:
         self._last_index[group] = after
         self._newest[group.first_series] = group
 
-    async def _median_wall_ms(self, addresses: tuple[str, ...]) -> int:
-        """The median of the group's clocks and this machine's, so that one wrong clock does not matter."""
-        clocks = sorted([self._wall_ms(), *await wall_clocks(self._dialer, addresses)])
-        return clocks[(len(clocks) - 1) // 2]
+    async def _read_clocks(self, group: ArchivedGroup, addresses: tuple[str, ...]) -> int:
+        """Take a reading of the group's clocks.
+
+        Returns the median of them and this machine's, so that one wrong clock does not matter.
+        """
+        own_ms = self._wall_ms()
+        replies = await read_clocks(self._dialer, addresses)
+        reading = reading_of(replies, len(addresses), own_ms)
+        if reading is not None:
+            # A quiet group gets no segments. Its next entries need only the readings on both sides of them.
+            previous = self._readings.get(group, [])[-1:]
+            self._readings[group] = [*previous, reading]
+        return median_low([own_ms, *(reply.now_ms for reply, _ in replies)])
 
     async def _put_segment(self, group: ArchivedGroup, entries: Sequence[pb.LoggedEntry]) -> None:
-        content = pb.LogChunk(entries=entries).SerializeToString()
+        content = pb.LogChunk(entries=entries, readings=self._readings.pop(group, [])).SerializeToString()
         digest, stored = await asyncio.to_thread(self._store.pack, content)
         segment = Segment(self._cluster, group, entries[0].index, entries[-1].index, digest)
         await self._store.put(segment.name, stored)

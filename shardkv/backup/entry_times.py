@@ -14,14 +14,18 @@ unless there is a contradiction, so a log that correct clocks have written is da
 
 An *anchor* is a sample without an entry, whose wall time several machines agree on. `archive_history.py` adds
 one for the backup, and one for the *watermark*: the record of the time up to which the archive is complete.
+A *reading* is a sample of the leader that the archiver has compared with the other machines' clocks
+(`clock_readings.py`), so its error is known. Archives of releases up to 0.9 have none.
 
-The estimate has three steps:
+The estimate has four steps:
 
 1. The samples are divided into *runs*, within which one leader's offset only slews. So the wall clock has the
-   same error throughout a run. The runs on both sides of a contradiction are *suspects*.
+   same error throughout a run. A run with a reading is *measured*, and is corrected by it. Then the runs on
+   both sides of each remaining contradiction are *suspects*.
 2. Dynamic programming finds the *chain* (subsequence) of runs with the best score. Each run adds to the score,
    and each change of the offset at a suspect subtracts from it.
 3. A run outside that chain is an *outlier*. Its error is the difference from the offset of a neighbour.
+4. Each entry is kept between the readings around it.
 
 For example, in seconds, with one entry per run:
 
@@ -34,7 +38,7 @@ For example, in seconds, with one entry per run:
 
 Limitation: a wrong clock need not cause a contradiction. A leader that is ahead by less than the pause after
 its last entry looks like one that has restarted. A clock that is set back while the group's time lags can look
-like a jump.
+like a jump. Readings confine such an error to the round in which a clock was set, or the leader changed.
 
 This module does no I/O.
 """
@@ -57,12 +61,28 @@ JITTER_MS = TOLERANCE_MS // 4
 # A run scores 1. If its leader contradicts itself, it needs this many samples for that, and else scores less.
 FULL_SCORE_SAMPLES = 16
 ANCHOR_SCORE = 1.5  # An anchor outvotes one leader, but not two.
+MEASURED_SCORE = 2 * ANCHOR_SCORE
 # A chain gains by a suspect that needs one change of the offset, and loses by one that needs two.
 CHANGE_COST = 0.6
 # Each run is compared with this many earlier ones, so the run time is linear in the log's length.
 MAX_LOOKBACK = 64
 NO_INDEX = 0  # This is the index of a sample without an entry.
 NO_TERM = -1  # This is the term of an anchor, which any replica may have supplied.
+
+
+class Reading(NamedTuple):
+    """A leader's sample, and the wall time that most machines showed at that moment."""
+
+    term: Term
+    clock_ms: int
+    wall_ms: int
+    majority_ms: int
+
+    @property
+    def error_ms(self) -> int:
+        """How far the leader's wall clock was ahead, or 0 if it counts as correct."""
+        difference_ms = self.wall_ms - self.majority_ms
+        return difference_ms if abs(difference_ms) > TOLERANCE_MS else 0
 
 
 class _Sample(NamedTuple):
@@ -85,11 +105,23 @@ class _Run:
     last: _Sample
     samples: int = 1
     score: float = 1.0
+    reading: Reading | None = None  # The first reading of a measured run.
     is_suspect: bool = False
     error_ms: int = 0  # The wall clock was this far ahead. It is already subtracted from `first` and `last`.
 
     def has_leader_of(self, other: _Run) -> bool:
         return self.term == other.term != NO_TERM
+
+    def is_continued_by(self, term: Term, sample: _Sample, reading: Reading | None) -> bool:
+        """Whether the next sample, which may be a reading, has the same leader and the same error."""
+        if term != self.term or not _has_only_slewed(self.last, sample, JITTER_MS):
+            return False
+        if reading is None:
+            return True
+        if self.reading is not None:
+            return abs(reading.error_ms - self.reading.error_ms) <= JITTER_MS
+        # Over a longer time, slewing can hide that the clock has drifted or was set.
+        return _max_slew_ms(self.first, sample) <= TOLERANCE_MS
 
     def correct(self, error_ms: int) -> None:
         """Subtract an error from the wall times, unless it is within the tolerance."""
@@ -119,6 +151,7 @@ class EntryTimes:
         self._term = array("q")
         self._clock = array("q")  # The group's time in ms.
         self._wall = array("q")  # The leader's wall clock in ms.
+        self._readings: dict[int, Reading] = {}  # The keys are positions, in ascending order.
         self._cached_times: array[int] | None = None
 
     def add(self, index: Index, term: Term, clock_ms: int, wall_ms: int) -> None:
@@ -135,6 +168,11 @@ class EntryTimes:
         It comes from other clocks than the leader's, and counts somewhat more than one leader.
         """
         self.add(NO_INDEX, NO_TERM, clock_ms, wall_ms)
+
+    def add_reading(self, reading: Reading) -> None:
+        """Add a reading that was taken after the last entry so far, and before the next one."""
+        self._readings[len(self._index)] = reading
+        self.add(NO_INDEX, reading.term, reading.clock_ms, reading.wall_ms)
 
     def last_entry_at(self, until_ms: int) -> Index:
         """The last entry that was written at or before `until_ms`, or 0 if there is none."""
@@ -168,19 +206,37 @@ class EntryTimes:
             for run in runs:
                 start = len(times)
                 times.extend(wall_ms - run.error_ms for wall_ms in self._wall[start : start + run.samples])
+            self._clamp_between_readings(times)
         return self._cached_times
 
     def _runs(self) -> list[_Run]:
+        """Divide the samples into runs, and correct the measured ones."""
         runs: list[_Run] = []
-        for term, sample in zip(self._term, map(_Sample, self._clock, self._wall), strict=True):
+        for position, term in enumerate(self._term):
+            sample = _Sample(self._clock[position], self._wall[position])
+            reading = self._readings.get(position)
             if term == NO_TERM:
                 runs.append(_Run(term, sample, sample, score=ANCHOR_SCORE))
-            elif runs and runs[-1].term == term and _has_only_slewed(runs[-1].last, sample, JITTER_MS):
-                runs[-1].last = sample
-                runs[-1].samples += 1
+            elif runs and runs[-1].is_continued_by(term, sample, reading):
+                run = runs[-1]
+                run.last = sample
+                run.samples += 1
+                run.reading = run.reading or reading
             else:
-                runs.append(_Run(term, sample, sample))
+                runs.append(_Run(term, sample, sample, reading=reading))
+        for run in runs:
+            if run.reading is not None:
+                run.score = MEASURED_SCORE
+                run.correct(run.reading.error_ms)
         return runs
+
+    def _clamp_between_readings(self, times: array[int]) -> None:
+        for before, after in pairwise(self._readings):
+            earliest_ms, latest_ms = times[before], times[after]
+            if latest_ms < earliest_ms:
+                continue  # All clocks were set back in between.
+            for position in range(before + 1, after):
+                times[position] = max(earliest_ms, min(times[position], latest_ms))
 
 
 # ---- What correct clocks can do
@@ -223,23 +279,27 @@ def _mark_suspects(runs: list[_Run]) -> None:
             continue
         for run in (earlier, later):
             run.is_suspect = True
-            if later.has_leader_of(earlier):
+            if later.has_leader_of(earlier) and run.reading is None:
                 run.score = min(1.0, run.samples / FULL_SCORE_SAMPLES)
 
 
-def _cost(earlier: _Run, later: _Run, has_suspect: bool) -> float:
+def _cost(earlier: _Run, later: _Run, pulled_ms: int) -> float:
     """The cost of assuming that both runs are correct, and that all between them are outliers.
 
-    `has_suspect` says whether any of these runs is a suspect.
+    A wrong clock pulls the group's time along. The offset has slewed by `pulled_ms` within those outliers.
     """
     before, after = earlier.last, later.first
-    if not has_suspect or _has_only_slewed(before, after, TOLERANCE_MS):
+    unexplained_ms = after.offset_ms - before.offset_ms - pulled_ms
+    if abs(unexplained_ms) <= TOLERANCE_MS or _has_only_slewed(before, after, TOLERANCE_MS):
         return 0.0
     # Two contradictions are possible with correct clocks in both runs. The offset rises within a term if the
-    # machine was suspended. It slews below 0 if an outlier that was ahead has pulled the group's time along.
+    # machine was suspended. It slews below 0 if a clock was ahead during a pause between the entries.
     min_offset_ms = before.offset_ms - _max_slew_ms(before, after) - TOLERANCE_MS
     if _can_follow(earlier, later) or after.offset_ms >= min_offset_ms:
         return CHANGE_COST
+    if earlier.reading is not None and later.reading is not None:
+        # All clocks were set back. At this cost, a chain follows them unless another change undoes this one.
+        return MEASURED_SCORE - CHANGE_COST / 2
     return math.inf
 
 
@@ -252,11 +312,14 @@ def _best_chain(runs: list[_Run]) -> list[int]:
         if run.is_suspect:
             last_suspect = number
         best = _Chain(run.score, run.samples, previous=-1)
-        for earlier in range(max(0, number - MAX_LOOKBACK), number):
+        pulled_ms = 0
+        for earlier in reversed(range(max(0, number - MAX_LOOKBACK), number)):
             chain = chains[earlier]
-            cost = _cost(runs[earlier], run, has_suspect=earlier <= last_suspect)
+            has_suspect = earlier <= last_suspect
+            cost = _cost(runs[earlier], run, pulled_ms) if has_suspect else 0.0
             score = round(chain.score + run.score - cost, 6)  # A rounding error must not break a tie.
             best = max(best, _Chain(score, chain.samples + run.samples, previous=earlier))
+            pulled_ms += runs[earlier].last.offset_ms - runs[earlier].first.offset_ms
         chains.append(best)
 
     # Of equally good chains, the one that ends last wins. Follow it back to its start.

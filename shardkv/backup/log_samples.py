@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes
+from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes, Reading
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
@@ -57,6 +57,7 @@ class LogSamples:
         newest_anchor = watermark or backup
         self._anchor_offset_ms = newest_anchor.offset_ms if newest_anchor else 0
         self._kept: set[Sample] = set()
+        self._readings: list[Reading] = []
         self._recent: deque[Sample] = deque(maxlen=CONTEXT_SAMPLES)
         self._since_change = 0  # The number of samples since the leader or the offset has changed.
         self._later = 0  # The number of consecutive samples at the end that are certainly after `until_ms`.
@@ -75,6 +76,13 @@ class LogSamples:
         self._since_change += 1
         self._later = self._later + 1 if self._is_certainly_later(sample) else 0
 
+    def add_readings(self, readings: Iterable[pb.ClockReading]) -> None:
+        """Add the readings of a segment, before its samples."""
+        for each in readings:
+            # The backup's anchor is the first sample, so an earlier reading would be out of order.
+            if self._backup is None or each.majority_ms >= self._backup.wall_ms:
+                self._readings.append(Reading(each.term, each.clock_ms, each.wall_ms, each.majority_ms))
+
     def keep(self, samples: Iterable[Sample]) -> None:
         """Add samples in any order, and drop none of them."""
         self._kept.update(samples)
@@ -84,7 +92,9 @@ class LogSamples:
 
         Otherwise the clock may be ahead, or the group may lag after an outage. Only later entries tell which.
         """
-        if sample.wall_ms <= self._until_ms:
+        # The group's time slews towards a clock that stays ahead, so then only a reading shows the error.
+        ahead_ms = max(0, self._readings[-1].error_ms) if self._readings else 0
+        if sample.wall_ms - ahead_ms <= self._until_ms:
             return False
         if abs(sample.offset_ms - self._anchor_offset_ms) <= TOLERANCE_MS:
             return True
@@ -109,11 +119,16 @@ class LogSamples:
             times.anchor(self._backup.clock_ms, self._backup.wall_ms)
         # The watermark's anchor must be added in log order, right after the watermark's entry.
         pending = self._watermark
+        readings = deque(sorted(self._readings))
         for sample in sorted(self._kept.union(self._recent)):
             if pending is not None and sample.entry > pending.entry:
                 times.anchor(pending.clock_ms, pending.wall_ms)
                 pending = None
+            while readings and (readings[0].term, readings[0].clock_ms) < (sample.term, sample.clock_ms):
+                times.add_reading(readings.popleft())
             times.add(*sample)
+        for reading in readings:
+            times.add_reading(reading)
         if pending is not None:
             times.anchor(pending.clock_ms, pending.wall_ms)
         return times

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 from math import inf
 from random import Random
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -50,19 +51,33 @@ class Compacted(BackupError):
         self.base_index = base_index
 
 
-async def wall_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[int]:
-    """Read the wall clocks of a group's reachable replicas, in ms. Raises AccessDenied."""
-    request = pb.LogRequest(after=MAX_INDEX).SerializeToString()
-    deadline = asyncio.get_running_loop().time() + CLOCK_TIMEOUT_SECONDS
+class ClockReply(NamedTuple):
+    """A reply with a replica's clocks, and how long after the request it arrived."""
 
-    async def read(address: str) -> int:
+    reply: pb.LogReply
+    delay_ms: float
+
+
+async def read_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[ClockReply]:
+    """Read the clocks of all reachable replicas of a group at once. Raises AccessDenied."""
+    request = pb.LogRequest(after=MAX_INDEX).SerializeToString()
+    loop = asyncio.get_running_loop()
+    began_at = loop.time()
+    deadline = began_at + CLOCK_TIMEOUT_SECONDS
+
+    async def read(address: str) -> ClockReply | None:
         try:
             body = await call_replica(dialer, address, "kv.log", request, deadline=deadline, replicas=addresses)
-            return pb.LogReply.FromString(body).now_ms
+            return ClockReply(pb.LogReply.FromString(body), (loop.time() - began_at) * 1000)
         except (SourceLost, DecodeError):
-            return 0
+            return None
 
-    return [now_ms for now_ms in await asyncio.gather(*map(read, addresses)) if now_ms]
+    return [each for each in await asyncio.gather(*map(read, addresses)) if each and each.reply.now_ms]
+
+
+async def wall_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[int]:
+    """Read the wall clocks of a group's reachable replicas, in ms. Raises AccessDenied."""
+    return [reply.now_ms for reply, _ in await read_clocks(dialer, addresses)]
 
 
 class Throttle:

@@ -184,15 +184,20 @@ def chunk_name(digest: str) -> str:
     return f"chunks/{digest[:2]}/{digest}"
 
 
-def log_entries(where: str, content: bytes) -> Sequence[pb.LoggedEntry]:
-    """Decode the entries in a chunk of a log. Raises Damaged, with `where` in the message."""
+def log_chunk(where: str, content: bytes) -> pb.LogChunk:
+    """Decode a chunk of a log. Raises Damaged, with `where` in the message."""
     try:
-        entries = pb.LogChunk.FromString(content).entries
-        for entry in entries:
+        chunk = pb.LogChunk.FromString(content)
+        for entry in chunk.entries:
             EntryKind(entry.kind)
     except (DecodeError, ValueError) as error:
         raise Damaged(f"{where} is corrupt: {error}") from None
-    return entries
+    return chunk
+
+
+def log_entries(where: str, content: bytes) -> Sequence[pb.LoggedEntry]:
+    """Decode the entries in a chunk of a log. Raises Damaged, with `where` in the message."""
+    return log_chunk(where, content).entries
 
 
 # ---- A store in a directory

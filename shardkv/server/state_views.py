@@ -307,6 +307,7 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
     # Read the time of the call before the barrier.
     now_ms = replica.wall_ms()
     clock_ms = replica.now_ms()
+    term, is_leader = replica.core.term, replica.is_leader
     if request.barrier:
         await replica.read_barrier()
     loop = asyncio.get_running_loop()
@@ -323,6 +324,8 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
         incarnation=replica.machine.incarnation,
         claimed=replica.machine.ownership.joins[0] > 0,
         clock_ms=clock_ms,
+        term=term,
+        is_leader=is_leader,
     )
     for entry in entries:
         reply.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)

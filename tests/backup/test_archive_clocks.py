@@ -16,9 +16,10 @@ from shardkv.backup.create import Backup
 from shardkv.backup.manifest import Damaged
 from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply
-from tests.backup.archived_logs import HOUR, START
+from tests.backup.archived_logs import HOUR, START, restored
 from tests.backup.in_memory import InMemory
 from tests.dialling import Scripted
+from tests.sim.backup_model import true_ms
 from tests.sim.world import World, in_world
 
 
@@ -122,3 +123,31 @@ def test_a_watermark_of_another_group_or_format_is_rejected() -> None:
     for group, damaged in ((two, data), (one, data[:-3]), (one, b"{}"), (one, b"[]")):
         with pytest.raises(Damaged, match="x "):
             Watermark.decode("x", group, damaged)
+
+
+@pytest.mark.costly
+def test_a_restore_corrects_a_leader_that_only_the_archiver_has_seen_to_be_ahead(tmp_path) -> None:
+    @in_world(groups=(1,), controllers=1)
+    async def scenario(world: World) -> None:
+        for process in world.processes.values():
+            process.skew_ms = 0
+        store = InMemory()
+        await Backup(world.controller, world._dialer, store, Random(1)).create()
+        work = archiver(world, store)
+        await work.start()
+        world.kill(await world.leader(1))
+        (await world.leader(1)).skew_ms = 5000
+        await world.start_all()
+        for _ in range(4):
+            await work.run_round()
+        before_ms = true_ms()
+        await world.clerk().put("k", "1")
+        after_ms = true_ms()
+        await asyncio.sleep(10)
+        await work.run_round()
+        assert await restored(store, tmp_path / "before", before_ms - 10) == {}
+        assert await restored(store, tmp_path / "after", after_ms + 10) == {"k": "1"}
+        (segments,) = (await list_segments(store, world.controller.cluster)).values()
+        assert len((await segments[-1].read(store)).readings) == 2, "quiet rounds do not accumulate"
+
+    scenario()

@@ -189,7 +189,7 @@ def test_a_wrong_entry_between_rare_writes_is_no_jump(lag: int, wrong: int, at: 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", range(20))
-def test_with_correct_clocks_the_latest_time_has_every_entry(seed: int) -> None:
+def test_with_correct_clocks_every_entry_keeps_its_time(seed: int) -> None:
     """The real clocks of successive leaders stamp rare and frequent writes, through outages and jumps."""
     rng = Random(seed)
     for _ in range(25):
@@ -209,6 +209,7 @@ def test_with_correct_clocks_the_latest_time_has_every_entry(seed: int) -> None:
         now[0] += 10_000
         times.anchor(clock.now_ms(applied_ms), now[0])
         assert times.last_entry_at(now[0]) == len(truth)
+        assert_close(times, truth, tolerance=0)
 
 
 @pytest.mark.parametrize("entries", [1, 4, 40])

@@ -17,16 +17,17 @@ from collections import Counter
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
-from unittest import mock
 
 from shardkv.backup.archiver import Archiver
 from shardkv.backup.create import Backup
+from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, TargetTime, choose_restore_point
 from shardkv.raft.errors import RaftError
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.wire.util.tasks import cancel_and_wait
+from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
 from tests.sim.backup_model import Model, seconds, true_ms
@@ -283,20 +284,18 @@ class Scenario:
 
     def allowed_times(self, at_ms: int) -> tuple[float, float]:
         """The earliest and the latest true time that a restore of `at_ms` may show."""
-        slack_ms = 2500 if "clock step" in self.faults else 2 * self.max_skew_ms
+        # A stepped clock counts as correct if it is within the tolerance of one that is.
+        slack_ms = self.max_skew_ms + (TOLERANCE_MS if "clock step" in self.faults else self.max_skew_ms)
         return at_ms - slack_ms, at_ms + slack_ms
 
 
 def run_seed(seed: int) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
 
-    async def without_thread(work, *arguments):
-        return work(*arguments)
-
     async def run() -> Counter[str]:
         return await Scenario(seed).run()
 
-    with loop.logging_disabled(), mock.patch.object(asyncio, "to_thread", without_thread):
+    with loop.logging_disabled(), simulated_backups():
         return loop.run(run())
 
 
