@@ -83,7 +83,7 @@ class CopySet:
         async def prepare(name: ArchivedGroup) -> None:
             try:
                 await self._prepare(name, groups[name])
-            except SourceLost as error:
+            except (SourceLost, TailBroken) as error:
                 self.unreachable[name] = str(error)
 
         try:
@@ -95,7 +95,7 @@ class CopySet:
         return {name: self.copies[name].tail for name in groups if name not in self.unreachable}
 
     async def _prepare(self, name: ArchivedGroup, group: Group) -> None:
-        """Read the new entries of a group, or open a view if it has no usable one. Raises SourceLost."""
+        """Read the new entries of a group, or open a view if it has no usable one."""
         copy = self.copies.get(name)
         if copy is not None:
             copy.tail.addresses = group.addresses
@@ -116,6 +116,7 @@ class CopySet:
             if group_name(group.gid, view.incarnation) != name:
                 raise SourceLost(f"{view.address} does not have the data with which the group has joined")
             tail = LogTail(context.dialer, self._store, context.store_chunk, group, view, await view.metadata())
+            await tail.read()  # This makes the replica keep its log while other groups open their views.
         except BaseException:
             await view.release()
             raise

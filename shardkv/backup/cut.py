@@ -8,6 +8,9 @@
 4. The groups' shards at the cutoffs must give every key a last holder, by the rule of a restore (`holders.py`).
    And no shard may have passed to or from a group outside the backup meanwhile, because step 3 has not seen the
    transactions in that group's log.
+
+Migrations may fill a log faster than the backup can store it. So the ends of the logs are noted first, with one
+request each, and only then are the logs read up to them. Otherwise each step would take longer than the last.
 """
 
 from __future__ import annotations
@@ -85,41 +88,48 @@ class _Cutter:
     ) -> None:
         self._dialer, self._tails, self._windows = dialer, tails, windows
         self._clock = _ClusterClock()
-        self._cutoffs: dict[ArchivedGroup, Index] = {}  # These only grow.
         self._clock_ms: dict[ArchivedGroup, int] = {}
 
     async def choose(self) -> Cut:
-        await self._catch_up()
-        self._cutoffs = self._ends()
+        lowest = await self._for_each_group(self._current_end)
         time_ms = await self._choose_time()
-        await self._for_each_group(lambda name: self._cut_off_at(name, time_ms))
-        await self._extend_cutoffs()
+        highest = await self._for_each_group(lambda name: self._end_after(name, time_ms))
+        # An extension may pass `highest` at a group whose clock is ahead, but normally stays within these ends.
+        ends = await self._for_each_group(self._current_end)
+        events = {name: window.events for name, window in self._windows.items()}
+        while True:
+            # Whatever the entries up to `ends` depend on is committed by now, so these reads find it.
+            read_ends = await self._for_each_group(lambda name: self._tails[name].catch_up())
+            at_time = {name: self._last_at(name, time_ms, lowest[name], highest[name]) for name in self._tails}
+            cutoffs = consistent_cut(at_time, events)
+            if all(cutoffs[name] <= end for name, end in ends.items()):
+                break
+            ends = read_ends  # The extension has reached the repetition of a step.
         for name, tail in self._tails.items():
-            tail.replay_until(self._cutoffs[name])
+            tail.replay_until(cutoffs[name])
         level = max(tail.replay.level for tail in self._tails.values())
-        self._prove_holders()
-        self._prove_no_outside_handover()
-        return Cut(time_ms, self._cutoffs, self._clock_ms, level)
+        self._prove_complete()
+        return Cut(time_ms, cutoffs, self._clock_ms, level)
 
-    def _ends(self) -> dict[ArchivedGroup, Index]:
-        return {name: tail.last for name, tail in self._tails.items()}
-
-    async def _catch_up(self) -> None:
-        await self._for_each_group(lambda name: self._tails[name].catch_up())
-
-    async def _for_each_group(self, work: Callable[[ArchivedGroup], Awaitable[None]]) -> None:
-        async def run(name: ArchivedGroup) -> None:
+    async def _for_each_group(
+        self, work: Callable[[ArchivedGroup], Awaitable[Index]]
+    ) -> dict[ArchivedGroup, Index]:
+        async def run(name: ArchivedGroup) -> Index:
             try:
-                await work(name)
+                return await work(name)
             except (SourceLost, TailBroken) as error:
                 raise NoCut(str(error), name.gid) from None
 
         try:
-            async with asyncio.TaskGroup() as tasks:
-                for name in self._tails:
-                    tasks.create_task(run(name))
+            async with asyncio.TaskGroup() as running:
+                tasks = {name: running.create_task(run(name)) for name in self._tails}
         except ExceptionGroup as failed:
             raise first_error(failed) from None
+        return {name: task.result() for name, task in tasks.items()}
+
+    async def _current_end(self, name: ArchivedGroup) -> Index:
+        reply = await self._tails[name].read()
+        return reply.applied_index
 
     async def _choose_time(self) -> int:
         """Choose the backup's time: the latest that a correct clock of the groups shows."""
@@ -131,56 +141,43 @@ class _Cutter:
         self._clock.set(median_ms)
         return max(now_ms for now_ms in clocks if now_ms <= median_ms + TOLERANCE_MS)
 
-    async def _cut_off_at(self, name: ArchivedGroup, time_ms: int) -> None:
-        """Read a group's log at least up to a time, and advance its cutoff to the last entry at that time."""
-        tail, wall_times_ms, clock = self._tails[name], self._windows[name].wall_times_ms, self._clock
-        seen = 0
-        is_past = False
+    async def _end_after(self, name: ArchivedGroup, time_ms: int) -> Index:
+        """Wait until a group's clock has passed a time, and return the end of its log then."""
         while True:
-            reply = await tail.read()
-            for index, wall_ms in wall_times_ms[seen:]:
-                if index <= self._cutoffs[name]:
-                    continue
-                # An entry without a timestamp, or with that of a wrong clock, is treated like the previous one.
-                if clock.is_plausible(wall_ms):
-                    is_past = wall_ms > time_ms
-                if not is_past:
-                    self._cutoffs[name] = index
-            seen = len(wall_times_ms)
-            now_ms = reply.now_ms if clock.is_plausible(reply.now_ms) else clock.now_ms()
-            is_at_end = tail.last >= reply.applied_index
-            if is_past or (is_at_end and now_ms > time_ms):
-                break  # All further entries are later.
-            if is_at_end:
-                # This group's clock is behind another group's. Wait for it, unless it was just set back.
-                behind_ms = min(time_ms + 1 - now_ms, TOLERANCE_MS)
-                await asyncio.sleep(behind_ms / 1000)
+            asked_ms = self._clock.now_ms()
+            reply = await self._tails[name].read()
+            now_ms = reply.now_ms if self._clock.is_plausible(reply.now_ms) else asked_ms
+            if now_ms > time_ms:
+                break
+            await asyncio.sleep((time_ms + 1 - now_ms) / 1000)
         # The reply has the group's time at `now_ms`. Going back by the time since gives it at `time_ms`.
         self._clock_ms[name] = max(0, reply.clock_ms - (now_ms - time_ms))
+        return reply.applied_index
 
-    async def _extend_cutoffs(self) -> None:
-        events = {name: window.events for name, window in self._windows.items()}
-        while True:
-            # Whatever the entries up to these ends depend on is committed by now, so the next reads find it.
-            ends = self._ends()
-            await self._catch_up()
-            self._cutoffs = consistent_cut(self._cutoffs, events)
-            if all(self._cutoffs[name] <= end for name, end in ends.items()):
-                return
+    def _last_at(self, name: ArchivedGroup, time_ms: int, lowest: Index, highest: Index) -> Index:
+        """The last entry of a group at a time, which is known to lie within these bounds."""
+        last = lowest
+        is_past = False
+        for index, wall_ms in self._windows[name].wall_times_ms:
+            if not lowest < index <= highest:
+                continue
+            # An entry without a timestamp, or with that of a wrong clock, is treated like the previous one.
+            if self._clock.is_plausible(wall_ms):
+                is_past = wall_ms > time_ms
+            if not is_past:
+                last = index
+        return last
 
-    def _prove_holders(self) -> None:
+    def _prove_complete(self) -> None:
+        """Raise NoCut unless the cut is complete. The tails must be replayed up to their cutoffs."""
+        gap = unproven_range([GroupShards(name, tail.replay.ownership) for name, tail in self._tails.items()])
+        # A handover after one group's cutoff matters too, because it may precede the cutoff of another.
         for name, tail in self._tails.items():
+            tail.replay_until(tail.last)
             if tail.replay.has_seen_restore:
                 raise NoCut("a restore is writing its shards", name.gid)
-        groups = [GroupShards(name, tail.replay.ownership) for name, tail in self._tails.items()]
-        reason = unproven_range(groups)
-        if reason:
-            raise NoCut(reason)
-
-    def _prove_no_outside_handover(self) -> None:
-        """Check that the backup has the other group of each handover in the windows, even after the cutoffs."""
-        for tail in self._tails.values():
-            tail.replay_until(tail.last)
+        if gap:
+            raise NoCut(gap)
         ownerships = [tail.replay.ownership for tail in self._tails.values()]
         for window in self._windows.values():
             for peer in window.handover_peers:

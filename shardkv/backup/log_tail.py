@@ -82,12 +82,13 @@ class LogTail:
         self._unstored_bytes = 0
         self._reading = asyncio.Lock()
 
-    async def catch_up(self) -> None:
-        """Read all entries that were committed before this call. Raises SourceLost, TailBroken, BackupError."""
+    async def catch_up(self) -> Index:
+        """Read all entries that were committed before this call, and return the last. Raises like `read`."""
         # The first reply sets the end, because a busy log would never be read to its latest one.
         end = (await self.read()).applied_index
         while self.last < end:
             await self.read()
+        return self.last
 
     async def read(self) -> pb.LogReply:
         """Read the next entries, if there are any. Raises SourceLost, TailBroken, BackupError."""
@@ -151,10 +152,11 @@ class LogTail:
 
     def replay_until(self, last: Index) -> None:
         while self._steps and self._steps[0].index <= last:
-            step = self._steps.popleft()
+            step = self._steps[0]
             if self._window is not None and (peer := self.replay.handover_peer(step)):
                 self._window.handover_peers.append(peer)
             self.replay.apply(step)
+            self._steps.popleft()  # A step that fails stays, so that no cut can pass it.
 
     async def chunks_until(self, last: Index) -> list[str]:
         """Store the tail up to an entry that was read, and return its chunks' digests. Raises BackupError."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
@@ -16,6 +17,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, release_check, start_check
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout
+from shardkv.state.digests import ABOVE_ALL
 from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs
@@ -178,6 +180,8 @@ class GroupView:
         while True:
             await asyncio.sleep(KEEP_OPEN_SECONDS)
             await _poll_check(self._dialer, self.check, self.check.members)
+            with suppress(SourceLost):  # The copy finds that out by itself.
+                await self._page(ABOVE_ALL)  # This page is empty.
 
     async def metadata(self) -> dict[bytes, bytes]:
         """Read the group's metadata, which includes its shard descriptors. Raises SourceLost."""

@@ -153,7 +153,8 @@ def test_users_quotas_and_tokens_are_restored(tmp_path: Path) -> None:
         run_json(new, "admin", "access", "enable")
         login = {"SHARDKV_USER": "app", "SHARDKV_TOKEN": token, "SHARDKV_SECRET_FILE": ""}
         assert attempt(new, "put", "app/1", "x", **login).returncode == 0
-        assert attempt(new, "put", "other", "x", **login).returncode == 1
+        refused = attempt(new, "put", "other", "x", **login)
+        assert refused.returncode == 1 and "PermissionDenied" in refused.stderr
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as other:
         run_json(other, "admin", "user", "add", "someone", "--role", "admin")
         (left_out,) = run_json(other, "restore", url)["warnings"]
