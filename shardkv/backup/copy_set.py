@@ -115,7 +115,8 @@ class CopySet:
         try:
             if group_name(group.gid, view.incarnation) != name:
                 raise SourceLost(f"{view.address} does not have the data with which the group has joined")
-            tail = LogTail(context.dialer, self._store, context.store_chunk, group, view, await view.metadata())
+            metadata = await view.later_metadata()
+            tail = LogTail(context.dialer, self._store, context.store_chunk, group, view, metadata)
             await tail.read()  # This makes the replica keep its log while other groups open their views.
         except BaseException:
             await view.release()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
@@ -22,11 +22,12 @@ from shardkv.backup.source import (
     RETRY_SECONDS,
     Compacted,
     GroupView,
+    Metadata,
     SourceLost,
     read_log,
 )
 from shardkv.backup.store import Store, log_entries
-from shardkv.raft.protocol.messages import Entry, Index, SnapshotMeta
+from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.calls import Dialer
 
@@ -66,15 +67,16 @@ class LogTail:
         store_chunk: StoreChunk,
         group: Group,
         view: GroupView,
-        metadata: Mapping[bytes, bytes],
+        metadata: Metadata,
     ) -> None:
         self._dialer, self._store, self._store_chunk, self._view = dialer, store, store_chunk, view
         self.gid = group.gid
         self.addresses = group.addresses  # The owner updates these.
         self.last: Index = view.index  # The last entry that was read.
         self.failure: TailBroken | None = None
-        # Without a window, this is at entry `last`. In one, it waits for `replay_until`.
-        self.replay = OwnershipReplay(group.gid, metadata, SnapshotMeta(view.index, view.term))
+        # Without a window, this has all entries that were read. In one, it waits for `replay_until`.
+        self.replay = OwnershipReplay(group.gid, metadata.pairs, metadata.applied)
+        self._metadata_index = metadata.applied.index
         self._steps = deque[Entry]()  # These are read, but not replayed.
         self._window: Window | None = None
         self._stored: list[_StoredChunk] = []
@@ -135,7 +137,8 @@ class LogTail:
         self.last = entries[-1].index
         self._unstored += entries
         self._unstored_bytes += sum(len(entry.data) for entry in entries)
-        self._steps += filter(None, map(step_without_data, entries))
+        after_metadata = (entry for entry in entries if entry.index > self._metadata_index)
+        self._steps += filter(None, map(step_without_data, after_metadata))
         if self._window is None:
             self.replay_until(self.last)
         else:

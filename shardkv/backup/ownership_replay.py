@@ -1,7 +1,7 @@
-"""Computes a group's shard descriptors at any entry after a view, without the group's data. Pure.
+"""Computes a group's shard descriptors at the entries of its log, without the group's data. Pure.
 
-A backup needs them to prove that every key has a holder. The group's own state machine computes them, from the
-view's metadata and the steps in the log. Clients' writes and the contents of migrations are left out, because
+A backup needs them to prove that every key has a holder. The group's own state machine computes them, from its
+metadata and the later steps in the log. Clients' writes and the contents of migrations are left out, because
 they never decide which shards a group holds.
 
 Two kinds of step do depend on the data. The copy of sessions after a split or merge ends at once here, so later

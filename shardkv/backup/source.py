@@ -15,9 +15,9 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
 from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, release_check, start_check
+from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout
-from shardkv.state.digests import ABOVE_ALL
 from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs
@@ -138,6 +138,13 @@ def sort_by_rtt(dialer: Dialer, addresses: Sequence[str]) -> list[str]:
     )
 
 
+class Metadata(NamedTuple):
+    """The records of a group at one entry that include its shard descriptors (`layout.ALL_METADATA`)."""
+
+    pairs: dict[bytes, bytes]
+    applied: SnapshotMeta
+
+
 class GroupView:
     """A snapshot of one replica's data at one entry, at which the other members run a consistency check."""
 
@@ -178,38 +185,51 @@ class GroupView:
     async def keep_open(self) -> None:
         """Keep the view at all members, until this task is cancelled. Raises AccessDenied."""
         while True:
+            cursor = self._cursor
             await asyncio.sleep(KEEP_OPEN_SECONDS)
             await _poll_check(self._dialer, self.check, self.check.members)
-            with suppress(SourceLost):  # The copy finds that out by itself.
-                await self._page(ABOVE_ALL)  # This page is empty.
+            if cursor == self._cursor:  # The copy is waiting, so the source would close the view as idle.
+                with suppress(SourceLost):  # The copy finds that out by itself.
+                    await self._page(cursor)
 
-    async def metadata(self) -> dict[bytes, bytes]:
-        """Read the group's metadata, which includes its shard descriptors. Raises SourceLost."""
-        cursor, end = layout.ALL_METADATA
+    async def later_metadata(self) -> Metadata:
+        """Read the group's current metadata from the same replica. Raises SourceLost.
+
+        It takes a view of its own, because a jump in this one would end its read-ahead (`storage/tables.py`).
+        """
+        start, end = layout.ALL_METADATA
+        reply = await self._request(pb.ViewRequest(cursor=start))
+        later = GroupView(self._dialer, self.address, reply, self.check)
         found: dict[bytes, bytes] = {}
-        while True:
-            reply = await self._page(cursor)
-            finished, cursor, pairs = frames.unpack_page(reply.page)
-            found |= {key: value for key, value in pairs if key < end}
-            if finished or cursor >= end:
-                return found
+        try:
+            while True:
+                finished, cursor, pairs = frames.unpack_page(reply.page)
+                found |= {key: value for key, value in pairs if key < end}
+                if finished or cursor >= end:
+                    return Metadata(found, SnapshotMeta(later.index, later.term))
+                reply = await later._page(cursor)
+        finally:
+            await later.close()
 
     async def _page(self, cursor: bytes) -> pb.ViewReply:
-        """Read one page, with retries, because the view survives a lost connection. Raises SourceLost."""
-        request = pb.ViewRequest(id=self.id, cursor=cursor)
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + CALL_TIMEOUT_SECONDS  # A call that has stalled is not repeated.
-        for retries in range(PAGE_RETRIES + 1):
-            try:
-                reply = await _request_view(self._dialer, self.address, request)
-                break
-            except CallLost:
-                if retries == PAGE_RETRIES or loop.time() >= deadline:
-                    raise
-                await asyncio.sleep(RETRY_SECONDS)
+        """Read one page. Raises SourceLost."""
+        reply = await self._request(pb.ViewRequest(id=self.id, cursor=cursor))
         if (reply.applied_index, reply.applied_term) != (self.index, self.term):
             raise SourceLost(f"{self.address} has restarted, so its view is gone")
         return reply
+
+    async def _request(self, request: pb.ViewRequest) -> pb.ViewReply:
+        """Call the source, with retries, because a view survives a lost connection. Raises SourceLost."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CALL_TIMEOUT_SECONDS  # A call that has stalled is not repeated.
+        for _ in range(PAGE_RETRIES):
+            try:
+                return await _request_view(self._dialer, self.address, request)
+            except CallLost:
+                if loop.time() >= deadline:
+                    raise
+            await asyncio.sleep(RETRY_SECONDS)
+        return await _request_view(self._dialer, self.address, request)
 
     async def close(self) -> None:
         """Close the view. A replica that does not get the call closes it later by itself."""
