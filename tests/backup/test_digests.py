@@ -18,7 +18,7 @@ import pytest
 from bench.live import LiveCluster, attempt
 from shardkv.backup import catalog
 from shardkv.backup.catalog import CompletenessCheck
-from shardkv.backup.confirmation import SourceDiffers, confirm
+from shardkv.backup.confirmation import SourceDiffers, confirm, confirm_copy
 from shardkv.backup.create import Backup
 from shardkv.backup.manifest import (
     BackupError,
@@ -100,6 +100,17 @@ def test_a_replica_that_did_not_reply_confirms_nothing() -> None:
     )
     with pytest.raises(SourceLost):
         confirm(1, "a", WHOLE, group_check(a=SILENT, b=ReplicaDigests(WHOLE)))
+
+
+def test_other_replicas_confirm_the_data_of_a_source_that_is_gone() -> None:
+    check = group_check(a=SILENT, b=ReplicaDigests(WHOLE), c=ReplicaDigests(WHOLE))
+    assert confirm_copy({"a"}, WHOLE, check).replicas == ["b", "c"]
+    with pytest.raises(SourceLost, match="no digest to compare"):
+        confirm_copy({"a"}, HALF, check)
+    with pytest.raises(SourceLost, match="the data from a, b differs"):
+        confirm_copy({"a", "b"}, HALF, check)
+    with pytest.raises(SourceDiffers):
+        confirm_copy({"b"}, HALF, check)
 
 
 # ---- Whether a list of chunks is complete

@@ -16,6 +16,7 @@ from shardkv.backup.source import GroupView, SourceLost
 from shardkv.server import state_views
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import Run, check_writes, fill, keep_writing, simulated_backups
+from tests.backup.in_memory import InMemory
 from tests.cases import cases
 from tests.sim.world import in_world
 from tests.waiting import eventually
@@ -49,6 +50,7 @@ async def source_of(world, gid):
     return world.processes[address]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["killed", "frozen", "restarted twice"])
 def test_another_replica_continues_where_the_source_was_lost(fault, monkeypatch):
     monkeypatch.setattr(state_views, "OPTIONS", replace(state_views.OPTIONS, idle_seconds=20))
@@ -110,6 +112,7 @@ async def test_the_other_groups_only_add_their_logs_when_one_loses_its_view(worl
         assert not any(status.backup_views for status in statuses.values())
 
 
+@pytest.mark.costly
 @in_world(controllers=1, replicas=1, shards=2)
 async def test_after_one_loss_the_logs_are_followed_but_the_backup_keeps_its_time(world):
     pairs = await fill(world, size=1000)
@@ -122,6 +125,7 @@ async def test_after_one_loss_the_logs_are_followed_but_the_backup_keeps_its_tim
     assert run.work.progress.written > len(manifest.digests()) and await run.restore() == pairs
 
 
+@pytest.mark.costly
 @mock.patch.object(group_copy, "MAX_CONCURRENT_GROUPS", 1)
 @in_world(controllers=1, replicas=1, shards=2)
 async def test_a_finished_group_is_read_again_for_a_later_cut_if_it_was_recovered(world):
@@ -144,3 +148,36 @@ async def test_a_group_that_always_loses_its_view_ends_the_backup(world):
         with pytest.raises(BackupError, match=f"failed after {MAX_ATTEMPTS} attempts: gone"):
             await run
     assert len(run.repeated) == MAX_ATTEMPTS - 1
+
+
+@pytest.mark.costly
+@mock.patch.object(group_copy, "MAX_CONCURRENT_GROUPS", 1)
+@mock.patch.object(source, "KEEP_OPEN_SECONDS", 1)
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_a_group_that_waits_for_its_turn_keeps_its_view(world):
+    await fill(world, size=1000)
+    with mock.patch.object(state_views, "OPTIONS", replace(state_views.OPTIONS, idle_seconds=2)):
+        run = Run(world, rate=5000)
+        await run
+    assert not run.notes
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_cut_is_chosen_while_the_log_grows_faster_than_the_store_accepts_it(world):
+    class Slow(InMemory):
+        async def put(self, name, data):
+            await asyncio.sleep(0.2)
+            await super().put(name, data)
+
+    async def write():
+        clerk = world.clerk()
+        while True:
+            await clerk.put("k", "x" * 1000)
+            await asyncio.sleep(0.05)
+
+    writing = asyncio.create_task(write())
+    run = Run(world, store=Slow())
+    await run
+    await cancel_and_wait(writing)
+    assert run.work.progress.written < 25 and await run.restore() == {"k": "x" * 1000}

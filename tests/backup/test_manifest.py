@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from shardkv.backup.manifest import Damaged, GroupBackup, Manifest
+from shardkv.backup.manifest import Damaged, GroupBackup, Manifest, ShardDigest
 
 MANIFEST = Manifest("id", "c", 3, 1000, 2, {gid: GroupBackup(7, 2, f"{gid:016x}") for gid in (2, 10)})
 
@@ -27,3 +27,10 @@ def test_the_checksum_of_release_0_9_with_the_groups_in_numeric_order_is_checked
     assert Manifest.decode("x", data) == MANIFEST
     with pytest.raises(Damaged, match="does not match its checksum"):
         Manifest.decode("x", data.replace(b'"index": 7', b'"index": 8'))
+
+
+def test_a_key_counts_once_although_the_target_of_its_move_has_split_the_shard():
+    source = [ShardDigest(1, "", "70", 10), ShardDigest(2, "70", "", 100)]
+    target = [ShardDigest(1, "", "6f00", 4), ShardDigest(3, "6f00", "70", 7), ShardDigest(2, "70", "", 30)]
+    groups = {1: GroupBackup(7, 2, "", ranges=source), 2: GroupBackup(7, 2, "", ranges=target)}
+    assert Manifest("id", "c", 3, 1000, 3, groups).key_count == 111

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from unittest import mock
 
 import pytest
@@ -23,6 +24,7 @@ from tests.backup.busy_cluster import (
     keep_writing,
     simulated_backups,
 )
+from tests.backup.restoring import NEW, restore
 from tests.cases import cases
 from tests.server.migrations import partition
 from tests.sim.loop import world_time
@@ -228,3 +230,36 @@ async def test_two_groups_with_one_number_need_a_format_that_older_releases_reje
     assert int(manifest.groups[2].incarnation, 16) == successor.group.machine.incarnation
     await catalog.collect_garbage(run.store)
     assert manifest.key_count == len(pairs) and await run.restore() == pairs
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_backup_waits_for_the_end_of_a_restore(world):
+    interrupted = asyncio.create_task(restore(world))
+    (descriptor,) = world.of(1)[0].group.machine.ownership.descriptors.values()
+    await eventually(lambda: descriptor.restore_lock, poll_seconds=0.0001)
+    await cancel_and_wait(interrupted)
+    run = Run(world)
+    await eventually(lambda: run.notes)
+    assert "group 1: a restore is writing its shards" in run.notes[0]
+    await restore(world, pairs=NEW[:3])
+    await run
+    assert len(await run.restore()) == 3 and not run.repeated
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("groups", [2, 20])
+def test_the_requests_to_a_group_do_not_depend_on_the_number_of_groups(groups):
+    @in_world(groups=range(1, groups + 1), controllers=1, replicas=1, shards=groups)
+    async def scenario(world):
+        requests = Counter()
+
+        def call(source, address, *arguments, call=world.network.call):
+            requests[address] += source == "backup:1"
+            return call(source, address, *arguments)
+
+        world.network.call = call
+        await Run(world)
+        assert 0 < max(requests.values()) <= 20
+
+    scenario()
