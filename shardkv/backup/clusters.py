@@ -53,7 +53,7 @@ class BackedUpCluster:
 
 
 def groups_of(manifest: Manifest) -> set[GroupIdentity]:
-    return {(gid, int(group.incarnation, 16)) for gid, group in manifest.groups.items()}
+    return {(gid, int(group.incarnation, 16)) for gid, group in manifest.all_groups()}
 
 
 def claimed_groups(config: pb.Config) -> set[GroupIdentity]:

@@ -129,8 +129,8 @@ class Timeline:
         if after_ms is None:
             return DatedIncident(incident, usable_ms)
         # The archive has not forked. But the backup may have been ahead of it, or a gap may hide the fork.
-        part = backup.groups.get(group.gid)
-        if part is not None and part.incarnation == group.incarnation and first_index <= part.last:
+        part = backup.find_group(group.gid, group.incarnation)
+        if part is not None and first_index <= part.last:
             return DatedIncident(incident, backup.time_ms, after_ms)
         before_ms = max(backup.time_ms, min(usable_ms, after_ms - 1))
         return DatedIncident(incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms)

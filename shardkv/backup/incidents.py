@@ -60,7 +60,7 @@ async def find_incidents(
     """Find the incidents that any of one cluster's `backups`, oldest first, precedes. Raises BackupError."""
     backed_up: dict[ArchivedGroup, list[Manifest]] = {}
     for backup in backups:
-        for gid, part in backup.groups.items():
+        for gid, part in backup.all_groups():
             backed_up.setdefault(ArchivedGroup(gid, part.incarnation), []).append(backup)
     joins_of: dict[ArchivedGroup, list[Claim]] = {}
     for join in joins:
@@ -94,16 +94,22 @@ def _recoveries(
 ) -> list[Incident]:
     """One incident for each recovery that the group's highest known term shows."""
     gid = group.gid
-    backed_up_terms = [backup.groups[gid].term for backup in with_group]
+    backed_up_terms = [_term_in(backup, group) for backup in with_group]
     highest_term = max([*backed_up_terms, *archived_terms], default=0)
     incidents = []
     for number in range(1, count_recoveries(highest_term) + 1):
-        earlier = [backup for backup in with_group if count_recoveries(backup.groups[gid].term) < number]
+        earlier = [backup for backup in with_group if count_recoveries(_term_in(backup, group)) < number]
         reason = f"group {gid} was recovered"
         incidents.append(
             Incident(f"{group}-recovery-{number}", reason, [*before_join, *earlier], group, number)
         )
     return incidents
+
+
+def _term_in(backup: Manifest, group: ArchivedGroup) -> Term:
+    part = backup.find_group(group.gid, group.incarnation)
+    assert part is not None, "the backup must contain the group"
+    return part.term
 
 
 def _loss(

@@ -6,10 +6,11 @@ recover`. So it is cheap enough for `backup list`, but only a restore proves tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from shardkv.backup.archive import ArchivedGroup, ArchivedLog, Segment, Series, logs_at, read_series, wall_ms_of
 from shardkv.backup.archive_history import History
+from shardkv.backup.clusters import read_config
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
 from shardkv.backup.store import Store
 
@@ -28,9 +29,10 @@ class RecoveryWindows:
         archived = await self.series_by_group(manifest.cluster)
         group_backups = {
             ArchivedGroup(gid, group_backup.incarnation): group_backup
-            for gid, group_backup in manifest.groups.items()
+            for gid, group_backup in manifest.all_groups()
         }
-        if not group_backups.keys() <= archived.keys():
+        unarchived = group_backups.keys() - archived.keys()
+        if not archived or (unarchived and not await self._had_left(unarchived, manifest)):
             return None
         ends: list[int] = []
         ends_of_departed: list[int] = []
@@ -49,6 +51,13 @@ class RecoveryWindows:
         while manifest.time_ms < until_ms and (rejecting := await self._rejecting(manifest.cluster, until_ms)):
             until_ms = min(rejecting.values())
         return until_ms if manifest.time_ms < until_ms <= MAX_TIME_MS else None
+
+    async def _had_left(self, groups: Collection[ArchivedGroup], manifest: Manifest) -> bool:
+        """Whether these groups of a backup had left its shard map, and were only giving away their shards."""
+        config = await read_config(self._store, manifest)
+        members = {ArchivedGroup(each.gid, f"{each.incarnation:016x}") for each in config.groups}
+        is_known = bool(members) and all(each.incarnation for each in config.groups)
+        return is_known and members.isdisjoint(groups)
 
     async def _rejecting(self, cluster: str, at_ms: int) -> dict[ArchivedGroup, int]:
         """The remaining groups that are between two series at this time, each with the end of the first."""
@@ -73,16 +82,14 @@ class RecoveryWindows:
         ends = [0]
         for group, all_series in (await self.series_by_group(manifest.cluster)).items():
             if is_wanted(all_series[-1]):
-                group_backup = manifest.groups.get(group.gid)
-                if group_backup is not None and group_backup.incarnation != group.incarnation:
-                    group_backup = None
+                group_backup = manifest.find_group(group.gid, group.incarnation)
                 ends.append(await self._checked_end_ms(all_series, group_backup))
         return max(ends) if manifest.time_ms < max(ends) <= MAX_TIME_MS else None
 
     async def watermark_times_ms(self, manifest: Manifest) -> list[int]:
         """The times at which the archives of the backup's remaining groups end, regardless of gaps."""
         archived = await self.series_by_group(manifest.cluster)
-        groups = [ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.groups.items()]
+        groups = [ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.all_groups()]
         watermarks = [archived[group][-1].watermark for group in groups if group in archived]
         return [watermark.time_ms for watermark in watermarks if watermark and not watermark.has_left]
 

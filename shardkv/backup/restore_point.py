@@ -23,7 +23,7 @@ from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
 from shardkv.wire.util.text import plural
 
-# The archiver reads one group after the other, so their archives may normally end this far apart.
+# A slow group may lag in the archiver's rounds, so the groups' archives may normally end this far apart.
 MAX_ROUND_MS = 60_000
 LATEST: Final = "latest"
 # This is a Unix time in ms, the latest time that can be restored, or None for the time of the backup.

@@ -22,7 +22,7 @@ These rules keep a restorable backup:
 - The *current* backup is the latest one that is not dated in the future, by the groups' clocks, which also date
   the backups. This machine's wall clock is never used.
 - No backup is deleted before the current one has been read and verified, and then only those that precede it
-  in the groups' logs (`_position`). That order is total and needs no clock, so of the backups that several
+  in the groups' logs (`_in_log_order`). That order needs no clock, so of the backups that several
   copies have verified, the last one survives. If a wrong clock makes an earlier backup the current one, those
   that follow it in the logs are neither deleted nor counted.
 - The last intact backup before a recovery or the loss of a group is held (`holds.py`), and does not count.
@@ -41,7 +41,7 @@ from statistics import median_high
 
 from shardkv.backup import catalog
 from shardkv.backup.archiver import QUERY_TIMEOUT_SECONDS, Archiver
-from shardkv.backup.clusters import groups_of
+from shardkv.backup.clusters import GroupIdentity, groups_of
 from shardkv.backup.corrupt_backups import CorruptBackups
 from shardkv.backup.create import Backup
 from shardkv.backup.entry_times import TOLERANCE_MS
@@ -253,7 +253,7 @@ class Schedule:
         For example, with backups A to E, of which E is current and B is held, `keep` = 2 gives A and C. If D
         lacks a chunk, it stays without counting, so C stays too.
         """
-        backups = sorted(self._own, key=_position)
+        backups = _in_log_order(self._own)
         # A *join* is the controllers' record that a group has entered the cluster. A lost group's join is
         # flagged or missing (`incidents.py`). The joins are read after `current` was made, so they show every
         # loss that precedes it.
@@ -261,7 +261,7 @@ class Schedule:
         incidents = await find_incidents(self.store, backups, joins, self.archiver.last_terms)
         held = await self._holds.update(incidents, backups)
         exempt = {*held, *self.spared}
-        earlier = [each for each in backups if _position(each) < _position(current) and each.id not in exempt]
+        earlier = [each for each in backups[: backups.index(current)] if each.id not in exempt]
         if self.keep is None or len(earlier) < self.keep:
             return []
         stored_chunks = {item.name async for item in self.store.list("chunks/")}
@@ -275,15 +275,26 @@ class Schedule:
         return earlier
 
 
-def _position(manifest: Manifest) -> tuple[int, int, int, str]:
-    """A sort key that puts the backups of one cluster in the order of the groups' logs.
+def _in_log_order(backups: Collection[Manifest]) -> list[Manifest]:
+    """Sort the backups of one cluster in the order of the groups' logs.
 
-    Backups of one configuration (version of the shard map) have the same groups. If one began after another
-    had ended, none of its terms is lower, so neither is their sum. If the sums are equal, so is each term.
-    Then no `shardkv recover` came between, which may lower an index but raises the term, so the indexes have
-    only grown. Backups that ran at the same time may each be ahead in some group. Their order is arbitrary,
-    but the same for every copy of the schedule.
+    Backups of one configuration (version of the shard map) are compared by the groups that all of them have,
+    because a departed group is in a backup only while it has shards. If one backup began after another had
+    ended, none of its terms is lower, so neither is their sum. If the sums are equal, so is each term. Then no
+    `shardkv recover` came between, which may lower an index but raises the term, so the indexes have only
+    grown. Backups that ran at the same time may each be ahead in some group. Their order is arbitrary, but the
+    same for every copy of the schedule that sees the same backups.
     """
-    terms = sum(part.term for part in manifest.groups.values())
-    indexes = sum(part.index for part in manifest.groups.values())
-    return manifest.config_num, terms, indexes, manifest.id
+    common: dict[int, set[GroupIdentity]] = {}
+    for manifest in backups:
+        groups = groups_of(manifest)
+        common[manifest.config_num] = common.get(manifest.config_num, groups) & groups
+
+    def position(manifest: Manifest) -> tuple[int, int, int, str]:
+        compared = common[manifest.config_num]
+        parts = [part for gid, part in manifest.all_groups() if (gid, int(part.incarnation, 16)) in compared]
+        terms = sum(part.term for part in parts)
+        indexes = sum(part.index for part in parts)
+        return manifest.config_num, terms, indexes, manifest.id
+
+    return sorted(backups, key=position)

@@ -150,3 +150,14 @@ def test_the_latest_time_comes_from_the_newest_backup_that_reaches_it():
         assert (await latest(store, newer.id))[0].time_ms == failure_ms
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("members", [{1: 1}, {1: 1, 2: 2}, {1: 1, 2: 0}, {}])
+def test_a_group_without_an_archive_limits_the_latest_time_unless_it_had_left(members):
+    store, log = InMemory(), Log(1)
+    groups = [{"gid": gid, "incarnation": incarnation} for gid, incarnation in members.items()]
+    manifest = add_backup(store, log.now_ms, {1: 1, 2: 2}, state=pb.ExportedState(config={"groups": groups}))
+    end_ms = puts(log, "a", 3)
+    asyncio.run(log.archive(store))
+    point, _ = asyncio.run(latest(store))
+    assert point.time_ms == (end_ms if members == {1: 1} else manifest.time_ms)

@@ -383,3 +383,12 @@ async def test_a_directory_keeps_the_record_of_a_corrupt_backup(world, tmp_path,
     restarted = CorruptBackups(store)
     await restarted.sync()
     assert "b1" in restarted and not store.foreign
+
+
+@scenario
+async def test_a_backup_with_a_departing_group_is_pruned_in_its_turn(world, *_):
+    first = await world.create()
+    departing = replace(first.groups[1], incarnation=f"{2:016x}")
+    await world.save(replace(first, groups=first.groups | {2: departing}))
+    world.other_joins = [Claim(gid=2, joined=1, incarnation=2)]
+    assert await world.run(keep=1, after_ms=DAY) == ["b2"]
