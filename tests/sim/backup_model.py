@@ -64,7 +64,7 @@ class Model:
                 clerk = self.world.clerk(WRITE_TIMEOUT_SECONDS)
             await self.write(clerk)
 
-    async def write(self, clerk: AsyncShardClerk) -> None:
+    async def write(self, clerk: AsyncShardClerk) -> Write:
         """Append to one new key, or write two in a transaction."""
         rng = self.rng
         is_transaction = rng.random() < 0.5
@@ -77,9 +77,10 @@ class Model:
             else:
                 await clerk.append(keys[0], VALUE)
             write.acknowledged_ms = true_ms()
+        return write
 
-    def check(self, pairs: list[tuple[bytes, bytes]], earliest_ms: float, latest_ms: float) -> None:
-        """Check a restored state, in which each key may show any time between the two."""
+    def check(self, pairs: list[tuple[bytes, bytes]], at_ms: int, slack_ms: int) -> None:
+        """Check a restored state, in which each key may show any time within `slack_ms` of `at_ms`."""
         state = dict(pairs)
         assert pairs == sorted(state.items()), "keys are repeated or out of order"
         expected = Counter[bytes]()
@@ -87,10 +88,10 @@ class Model:
             values = {state.pop(key, None) for key in write.keys}
             assert len(values) == 1, f"half of a transaction is restored: {write}"
             if values == {None}:
-                assert write.acknowledged_ms >= earliest_ms, f"an earlier write is missing: {write}"
+                assert write.acknowledged_ms >= at_ms - slack_ms, f"an earlier write is missing: {write}"
                 continue
             assert values == {VALUE}, f"{write} has left {values}"
-            assert write.began_ms <= latest_ms, f"a later write is restored: {write}"
+            assert write.began_ms <= at_ms + slack_ms, f"a later write is restored: {write}"
             if write.counter:
                 expected[write.counter] += 1
         counted = Counter({key: int(state.pop(key, 0)) for key in COUNTERS})

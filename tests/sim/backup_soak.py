@@ -30,7 +30,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
-from tests.sim.backup_model import Model, seconds, true_ms
+from tests.sim.backup_model import Model, Write, seconds, true_ms
 from tests.sim.processes import Process, Settings
 from tests.sim.world import World
 
@@ -44,6 +44,14 @@ STEPS = 5
 GIDS = (1, 2, 3)
 CLOCK_ERRORS_SECONDS = (0, 0, -5, 5, -30, 30, -3600, 3600)
 ROUND_SECONDS = 4.0
+
+
+class SlowStore(InMemory):
+    """Uploads take time, so that the cluster changes during a backup."""
+
+    async def put(self, name: str, data: bytes) -> None:
+        await asyncio.sleep(0.05)
+        await super().put(name, data)
 
 
 class Machines(World):
@@ -87,16 +95,18 @@ class Scenario:
         # One machine costs a third of the CPU, but cannot outvote a wrong clock.
         self.machines = [1, 2, 3] if "clock step" in self.faults or rng.random() < 0.35 else [1]
         self.max_skew_ms = rng.choice([5, 50, 400])  # A correct clock is wrong by at most this much.
+        # A restore may be off by this much. A stepped clock counts as correct if it is near one that is.
+        self.slack_ms = self.max_skew_ms + (TOLERANCE_MS if "clock step" in self.faults else self.max_skew_ms)
         skews_ms = {machine: rng.randint(-self.max_skew_ms, self.max_skew_ms) for machine in self.machines}
         self.world = Machines(seed, skews_ms)
         self.unreliable_machine = rng.choice(self.machines)  # Only the clock of this machine is stepped.
         self.model = Model(self.world, rng)
-        self.store = InMemory()
+        self.store = SlowStore()
         self.earlier_stores: list[InMemory] = []
         self.backups: list[Manifest] = []
         self.is_active = asyncio.Event()  # In a quiet period, nobody writes or changes the map.
         self.map_changes_ms: list[int] = []
-        self.first_writes_ms: list[int] = []  # A write follows each fault.
+        self.first_writes: list[Write] = []  # A write follows each fault.
         self.story: list[str] = []
         self.counts = Counter[str]()
 
@@ -134,9 +144,8 @@ class Scenario:
             for _ in range(STEPS):
                 await asyncio.sleep(rng.uniform(1, 6))
                 await self.inject(rng.choice(self.faults))
-                await self.model.write(clerk)
-                self.first_writes_ms.append(true_ms())
-                if rng.random() < 0.2:
+                self.first_writes.append(await self.model.write(clerk))
+                if rng.random() < 0.3:
                     self.copy_store()
                 world.check_failures()
             await asyncio.sleep(ROUND_SECONDS)
@@ -223,13 +232,14 @@ class Scenario:
 
         async def write() -> None:
             clerk = world.clerk()
-            for _ in range(5):
+            for _ in range(6):
+                await asyncio.sleep(rng.uniform(0, 0.1))
                 await self.model.write(clerk)
             await clerk.close()
 
         async def change_map() -> None:
             for _ in range(3):
-                await asyncio.sleep(rng.uniform(0, 0.1))
+                await asyncio.sleep(rng.uniform(0, 0.2))
                 await self.change_map()
 
         async def create() -> None:
@@ -262,11 +272,15 @@ class Scenario:
     def times_to_restore(self, end_ms: int) -> list[int]:
         """Choose times within migrations and transactions, and next to the writes that are hard to date."""
         rng = self.rng
-        in_migrations = [changed_ms + rng.randrange(100) for changed_ms in self.map_changes_ms]
-        in_transactions = [write.began_ms + rng.randrange(30) for write in self.model.writes if write.counter]
-        near_faults = [write_ms + shift_ms for write_ms in self.first_writes_ms for shift_ms in (-3000, 3000)]
+        skew_ms = min(self.world.skews_ms.values(), key=abs)
+        in_migrations = [changed_ms + skew_ms + rng.randrange(60) for changed_ms in self.map_changes_ms]
+        in_transactions = [
+            write.acknowledged_ms + skew_ms + rng.randint(-4, 2) for write in self.model.writes if write.counter
+        ]
+        near_faults = [write.began_ms - self.slack_ms - 1 for write in self.first_writes]
+        near_faults += [write.acknowledged_ms + self.slack_ms + 1 for write in self.first_writes]
         chosen = []
-        for times, count in ((in_migrations, 2), (in_transactions, 2), (near_faults, 5)):
+        for times, count in ((in_migrations, 2), (in_transactions, 2), (near_faults, 4)):
             archived = [at_ms for at_ms in times if self.backups[0].time_ms < at_ms < end_ms]
             chosen += rng.sample(archived, min(count, len(archived)))
         return chosen
@@ -276,17 +290,11 @@ class Scenario:
         with tempfile.TemporaryDirectory() as directory, closing(Restore(store, Path(directory))) as restore:
             try:
                 ranges = await restore.rebuild(point.manifest, point.time_ms)
-                self.model.check(list(restore.pairs(ranges)), *self.allowed_times(point.time_ms))
+                self.model.check(list(restore.pairs(ranges)), point.time_ms, self.slack_ms)
             except (AssertionError, BackupError) as error:
                 subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
                 raise AssertionError(f"{subject}: {error}") from error
         self.counts[kind] += 1
-
-    def allowed_times(self, at_ms: int) -> tuple[float, float]:
-        """The earliest and the latest true time that a restore of `at_ms` may show."""
-        # A stepped clock counts as correct if it is within the tolerance of one that is.
-        slack_ms = self.max_skew_ms + (TOLERANCE_MS if "clock step" in self.faults else self.max_skew_ms)
-        return at_ms - slack_ms, at_ms + slack_ms
 
 
 def run_seed(seed: int) -> Counter[str]:
