@@ -1,0 +1,31 @@
+"""`tests/sim/backup_soak.py` finds each bug in `backups.py`."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.mutants import backups
+from tests.sim import backup_soak
+
+pytestmark = pytest.mark.costly
+
+# Each mutant has the first seed to try. The next ones have the same set of faults.
+MUTANTS = [
+    (backups.entries_are_dated_by_wall_clocks, 7),
+    (backups.entries_are_dated_by_the_groups_time, 1),
+    (backups.the_archiver_takes_no_readings, 15),
+    (backups.the_watermark_claims_a_later_time, 0),
+    (backups.a_restore_cuts_each_log_by_its_own_clock, 7),
+    (backups.a_restore_aborts_prepared_transactions, 0),
+    (backups.a_restore_ignores_the_log_in_the_backup, 0),
+]
+MAX_SEEDS = 40
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("mutant", "first"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
+def test_the_bug_is_found(mutant, first, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutant(monkeypatch)
+    seeds = [first + number * len(backup_soak.PROFILES) for number in range(MAX_SEEDS)]
+    with pytest.raises(AssertionError, match=r"^restore of"):
+        list(map(backup_soak.run_seed, seeds))

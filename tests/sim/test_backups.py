@@ -1,0 +1,14 @@
+"""One seed of `backup_soak.py` for each of its sets of faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim import backup_soak
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", [0, 5, 2, 15])
+def test_restores_match_the_model(seed: int) -> None:
+    counts = backup_soak.run_seed(seed)
+    assert counts["restore of a backup"] and counts["restore of a given time"]
