@@ -53,6 +53,7 @@ from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS, Action, Outcome, loc
 from shardkv.wire.kv.ttl import MAX_HOLD_MS, MIN_HOLD_MS, NUMBERED, pack_hold, pack_release, pack_renew
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.platform import boot_time
+from shardkv.wire.util.shield import shielded
 
 # The default length of a lease, in seconds.
 DEFAULT_TTL = 15.0
@@ -560,7 +561,7 @@ class LeaseKeepAlive:
         request = lease.request
         try:
             async with asyncio.timeout(request.timeout):
-                return await asyncio.shield(reply)
+                return await shielded(reply)
         except (TimeoutError, asyncio.CancelledError) as error:
             if isinstance(error, ShardKVError):
                 raise  # This error is the operation's own result.

@@ -27,6 +27,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util import backoff
+from shardkv.wire.util.shield import shielded
 
 T = TypeVar("T")
 
@@ -115,7 +116,7 @@ class ControllerService(pb_grpc.ControllerServicer):
                 raise NotLeader from error
             raise CallFailed(ErrorCode.UNKNOWN, f"the leader did not reply: {error}") from error
         finally:
-            await asyncio.shield(dialer.close())
+            await shielded(asyncio.create_task(dialer.close()))
         if code is Code.OK:
             return body
         text = body.decode(errors="replace")

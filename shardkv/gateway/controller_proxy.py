@@ -19,6 +19,7 @@ from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.auth import Login
+from shardkv.wire.util.shield import shielded
 
 TIME_SHARE = 0.9  # A call gets this share of the caller's time, so that its error arrives before the deadline.
 
@@ -62,5 +63,5 @@ class ControllerProxy(pb_grpc.ControllerServicer):
             codes = {AccessDenied: ErrorCode.DENIED, BadQuery: ErrorCode.INVALID}
             raise CallFailed(codes.get(type(error), ErrorCode.UNKNOWN), str(error)) from error
         finally:
-            await asyncio.shield(dialer.close())
+            await shielded(asyncio.create_task(dialer.close()))
         return pb.AdminReply.FromString(reply)

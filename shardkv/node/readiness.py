@@ -32,6 +32,7 @@ from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.shortages import find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
 from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
 
@@ -55,7 +56,7 @@ class NodeReadiness:
         # A probe needs no login. So concurrent probes share one check, which bounds the calls that they cause.
         if self._check is None or self._check.done():
             self._check = asyncio.get_running_loop().create_task(self._reason())
-        reason = await asyncio.shield(self._check)
+        reason = await shielded(self._check)
         return reject(Code.RETRY, reason) if reason else ok_reply(b"")
 
     async def stop(self) -> None:

@@ -30,6 +30,7 @@ from shardkv.wire.security.auth import Login
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.pool import ClerkPool
+from shardkv.wire.util.shield import shielded
 
 log = logger_with_aliases(__name__, "shardkv.resp.door")
 
@@ -133,7 +134,7 @@ class RedisProxy:
         if check is None or (check.done() and now - self._anonymous_checked_at > CACHE_SECONDS):
             self._anonymous_checked_at = now
             self._anonymous_check = check = self._loop.create_task(self._is_login_valid(None))
-        return await asyncio.shield(check)
+        return await shielded(check)
 
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None:
         """The clerk of this user, which the caller must release, or None if the name or token is wrong."""
