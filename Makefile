@@ -15,6 +15,8 @@ CHAOS_SECONDS ?= 60
 export PYTHONDONTWRITEBYTECODE :=
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# An isolated build would ignore the pins, and take the newest setuptools.
+PIP_PINNED := $(PIP) --constraint requirements/dev.txt --no-build-isolation
 # In this environment, `from client import ShardClerk` and `python -m bench.quick` work from any directory.
 ADD_CHECKOUT_TO_PATH := import os, site; print(os.getcwd(), file=open(site.getsitepackages()[0] + "/checkout.pth", "w"))
 
@@ -30,7 +32,8 @@ venv: $(VENV)/.done
 $(VENV)/.run: pyproject.toml requirements/dev.txt
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), "shardkv needs Python 3.11 or later"'
 	$(PYTHON) -m venv $(VENV)
-	$(PIP) --constraint requirements/dev.txt -e '.[web]'
+	$(PIP_PINNED) --no-compile setuptools
+	$(PIP_PINNED) -e '.[web]'
 	$(BIN)/python -c '$(ADD_CHECKOUT_TO_PATH)'
 	touch $@
 
@@ -95,7 +98,7 @@ docs: $(VENV)/.docs
 	@echo "open build/site/index.html"
 
 $(VENV)/.docs: $(VENV)/.run
-	$(PIP) --constraint requirements/dev.txt -e '.[docs]'
+	$(PIP_PINNED) -e '.[docs]'
 	touch $@
 
 # Generated code is committed, so that installing needs no compiler.

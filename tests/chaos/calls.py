@@ -34,7 +34,7 @@ TRANSACTING = 2  # Each clerk has this many callers that run transactions.
 LONE_CLERKS = 12  # This many blocking clerks have one caller each, and so use the direct path.
 GRPC_CALLERS = 8  # This many callers share a gRPC channel with a retry policy.
 CHECK_SECONDS = 300.0
-KEPT = Path("chaos-history.pickle")
+KEPT = Path("chaos-history.pickle").absolute()  # The run then changes its working directory.
 
 
 @dataclass

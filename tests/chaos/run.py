@@ -19,6 +19,7 @@ import sys
 import time
 from random import Random
 
+from bench.isolation import enter_empty_directory, ignore_callers_variables
 from shardkv.client import AsyncShardClerk
 from tests.chaos.bank import Bank
 from tests.chaos.calls import CHECK_SECONDS, Calls
@@ -107,6 +108,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument("--bank", action="store_true", help="transfers between accounts, whose sum has to stay")
     options = parser.parse_args()
+    ignore_callers_variables()
+    enter_empty_directory()
     # Otherwise clerks would log each stream that a partition breaks.
     logging.getLogger("shardkv").setLevel(logging.ERROR)
     print(f"seed {options.seed}", flush=True)

@@ -139,6 +139,7 @@ documents = st.recursive(
 )
 
 
+@pytest.mark.costly
 @given(numbers, documents)
 @example("1.10", '{"amount":12345678901234567.89}')
 def test_json_numbers_keep_their_digits(key: str, value: str) -> None:

@@ -32,6 +32,7 @@ from shardkv.testing import SHARDKV
 from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.listener import is_grpc
+from shardkv.wire.util.platform import raise_open_file_limit
 from tests.cluster.test_grpc_node import EXAMPLE
 from tests.node.test_loopback import PORTS, run
 from tests.waiting import until
@@ -68,7 +69,10 @@ def test_other_first_bytes_are_recognized_within_a_bound():
     assert is_grpc(client_hello(*map(str, range(2000)), "h2")[:4096])
 
 
+@pytest.mark.costly  # It needs 600 open files, which is more than `make test` may assume.
 def test_a_burst_of_hellos_in_pieces_is_spread_over_the_usable_replicas():
+    raise_open_file_limit()
+
     async def main(stack):
         port, hello, adopted = GrpcPort(), client_hello("h2", record_bytes=100), [[], [], []]
         stack.enter_context(port.add_replica())  # This replica never starts.
