@@ -134,7 +134,7 @@ class RedisProxy:
         if check is None or (check.done() and now - self._anonymous_checked_at > CACHE_SECONDS):
             self._anonymous_checked_at = now
             self._anonymous_check = check = self._loop.create_task(self._is_login_valid(None))
-        return await shielded(check)
+        return check.result() if check.done() else await shielded(check)
 
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None:
         """The clerk of this user, which the caller must release, or None if the name or token is wrong."""
