@@ -1,7 +1,8 @@
 """The rates and the CPU of a full backup, an unchanged one and a restore: `python -m bench.backups`.
 
 The cluster has one group of three replicas, and the store is a local directory. The values are text that
-compresses to about half. Sizes count keys and values, and the figures include the start of the command.
+compresses to 40 %. Sizes count keys and values. The start of a command does not grow with the data, so it is
+measured with `backup list`, and subtracted.
 
 With `--before REVISION`, each round also runs that revision's commands, in alternating order, and ratios are
 taken within a round. The servers always run the working tree's code.
@@ -26,7 +27,7 @@ from bench.cpu import cpu_seconds
 from bench.live import LiveCluster
 from bench.pairs import SHARDKV, code_of, environment
 
-MEGABYTES = {"50": 100, "1000": 400}  # The default amount of data for each size of values.
+MEGABYTES = {"50": 40, "1000": 300}  # The default amount of data for each size of values.
 KEY_FORMAT = b"user/%011d"
 BATCH_KEYS = 2000
 
@@ -38,6 +39,10 @@ class Cost:
     seconds: float
     command_cpu_seconds: float
     replicas_cpu_seconds: float
+
+    def without(self, start: Cost) -> Cost:
+        command_cpu_seconds = self.command_cpu_seconds - start.command_cpu_seconds
+        return Cost(self.seconds - start.seconds, command_cpu_seconds, self.replicas_cpu_seconds)
 
 
 Round = dict[str, Cost]  # The cost of each operation.
@@ -94,11 +99,13 @@ def measure(code: Path, cluster: LiveCluster, *arguments: str) -> Cost:
 def run_round(code: Path, source: LiveCluster) -> Round:
     with tempfile.TemporaryDirectory(prefix="shardkv-backups-") as store:
         measure(code, source, "backup", "list", store)  # This compiles the code.
-        full = measure(code, source, "backup", "create", store)
-        unchanged = measure(code, source, "backup", "create", store)
+        start = measure(code, source, "backup", "list", store)
+        costs: Round = {}
+        for operation in "full backup", "unchanged backup":
+            costs[operation] = measure(code, source, "backup", "create", store)
         with new_cluster() as target:
-            restore = measure(code, target, "restore", store)
-    return {"full backup": full, "unchanged backup": unchanged, "restore": restore}
+            costs["restore"] = measure(code, target, "restore", store)
+    return {operation: cost.without(start) for operation, cost in costs.items()}
 
 
 def show(rounds: list[Round], rounds_before: list[Round], megabytes: int) -> None:
