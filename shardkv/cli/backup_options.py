@@ -22,6 +22,7 @@ from shardkv.backup.open import open_store
 from shardkv.backup.store import Store
 from shardkv.cli.common import FiniteRange, NonEmptyPath
 from shardkv.cli.output import console, print_line
+from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.text import plural
 
 T = TypeVar("T")
@@ -82,6 +83,8 @@ def open_given_store(
     url: str, endpoint: str, region: str, key_file: Path | None, create: bool = False
 ) -> Store:
     """Open the store at `url`, with encryption if there is a key. Writers pass `create`. Raises BackupError."""
+    # A command may connect to every replica, but the usual soft limit is only 1,024, or 256 on macOS.
+    raise_open_file_limit()
     store = open_store(url, endpoint, region, create)
     store.on_wait = print_note
     _opened_stores.append(store)

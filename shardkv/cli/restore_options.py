@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import resource
 import shlex
 import tempfile
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,8 +14,6 @@ from shardkv.backup.manifest import Manifest, format_time
 from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
-
-OPEN_MAX = 10_240  # macOS may reject a higher soft limit on open files.
 
 scratch_option = click.option(
     "--scratch",
@@ -36,18 +32,7 @@ cluster_option = click.option(
 
 
 def scratch_directory(parent: Path | None) -> tempfile.TemporaryDirectory[str]:
-    """Make room for a restore: a temporary directory, and enough file descriptors."""
-    _raise_open_files_limit()
     return tempfile.TemporaryDirectory(prefix="shardkv-restore-", dir=parent, ignore_cleanup_errors=True)
-
-
-def _raise_open_files_limit() -> None:
-    """A restore may connect to every replica, but the usual soft limit is only 1,024, or 256 on macOS."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):  # The present limit may well be enough.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def parse_target_time(context: click.Context, parameter: click.Parameter, value: str | None) -> TargetTime:

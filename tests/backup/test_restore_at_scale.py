@@ -29,7 +29,7 @@ from shardkv.backup.restore_run import (
     locked_cluster,
 )
 from shardkv.backup.source import Throttle
-from shardkv.cli.restore_options import OPEN_MAX, scratch_directory
+from shardkv.cli.backup_options import open_given_store
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
@@ -182,23 +182,12 @@ def test_reading_a_few_keys_looks_at_a_few_ranges(shards):
     assert len(looked_at) <= 13
 
 
-@pytest.mark.parametrize(
-    ("soft", "hard", "raised"),
-    [
-        (256, 4096, [4096]),
-        (256, resource.RLIM_INFINITY, [OPEN_MAX]),
-        (1024, 1 << 20, [OPEN_MAX]),
-        (1024, 1024, []),
-        (OPEN_MAX + 1, 1 << 20, []),
-        (resource.RLIM_INFINITY, resource.RLIM_INFINITY, []),
-    ],
-)
-def test_the_soft_limit_on_open_files_is_raised_and_never_lowered(tmp_path, monkeypatch, soft, hard, raised):
+def test_a_command_with_a_store_raises_its_soft_limit_on_open_files(tmp_path, monkeypatch):
     calls = []
-    monkeypatch.setattr(resource, "getrlimit", lambda kind: (soft, hard))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (256, 4096))
     monkeypatch.setattr(resource, "setrlimit", lambda kind, limits: calls.append(limits))
-    with scratch_directory(tmp_path):
-        assert calls == [(limit, hard) for limit in raised]
+    open_given_store(str(tmp_path), "", "", None)
+    assert calls == [(4096, 4096)]
 
 
 # ---- Locking and filling the shards
