@@ -27,15 +27,16 @@ from shardkv.backup import gc_lock
 from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.chunk_writer import ChunkWriter
 from shardkv.backup.confirmation import Confirmation, SourceDiffers
+from shardkv.backup.confirmation import confirm as confirm  # Release 0.9 had it here.
 from shardkv.backup.copy_set import CopySet, group_name
 from shardkv.backup.cut import Cut, NoCut, choose_cut
 from shardkv.backup.encryption import check_store_key
 from shardkv.backup.group_copy import CopyContext, GroupCopy
-from shardkv.backup.log_tail import LogTail
 from shardkv.backup.manifest import (
     FORMAT_WITH_PREDECESSORS,
     FORMAT_WITH_TTLS,
     FORMAT_WITH_VERSIONS,
+    MAX_CHUNK_BYTES,
     BackupError,
     Manifest,
     manifest_name,
@@ -170,21 +171,41 @@ class Backup:
 
     async def _copy_groups(self, copy_set: CopySet) -> tuple[Config, Cut]:
         """Copy the groups until all views of a cut are stored. Returns that cut, and the map before it."""
-        has_lost_view = False
         while True:  # The copy set limits the attempts of each group.
             config, cut = await self._wait_for_cut(copy_set)
             await copy_set.keep_only(cut.last)
             copies = copy_set.copies.values()
-            # One loss makes more likely, as in a rolling restart. Each needs all logs up to a later cut, so
-            # from then on they are read before the groups compact them.
-            following = [asyncio.create_task(_follow(copy.tail)) for copy in copies if has_lost_view]
+            following = [asyncio.create_task(self._follow(copy, len(copies))) for copy in copies]
             try:
                 await asyncio.gather(*(copy.start() for copy in copies))
                 return config, cut
             except (SourceLost, SourceDiffers):
-                has_lost_view = True  # The other copies continue.
+                continue  # The other copies keep running.
             finally:
                 await cancel_and_wait(*following)
+
+    async def _follow(self, copy: GroupCopy, groups: int) -> None:
+        """Store a group's log before it is compacted, in case a lost view calls for a later cut.
+
+        This ends once the log has outgrown the group's data, which is then cheaper to read again. An error is
+        left for that cut to report.
+        """
+        tail = copy.tail
+        is_at_end = True
+        while True:
+            if is_at_end:
+                await asyncio.sleep(POLL_SECONDS)
+            # The average stands in for the size of a group that is still waiting for its turn.
+            data_bytes = max(copy.part.bytes, self.progress.read // groups)
+            log_bytes = tail.size_bytes
+            if log_bytes > data_bytes + MAX_CHUNK_BYTES:
+                return
+            try:
+                reply = await tail.read()
+                is_at_end = tail.last >= reply.applied_index
+            except SourceLost:
+                is_at_end = True
+            await self._throttle.take(tail.size_bytes - log_bytes)
 
     async def _wait_for_cut(self, copy_set: CopySet) -> tuple[Config, Cut]:
         """Try to choose a cut until that succeeds. Raises BackupError, ControllerUnavailable, AccessDenied."""
@@ -198,7 +219,8 @@ class Backup:
             except (NoCut, ControllerUnavailable) as error:
                 gid = error.gid if isinstance(error, NoCut) else NO_GROUP
                 is_new = gid not in waited_seconds
-                waited_seconds[gid] += loop.time() - began
+                # A long attempt was mostly storing logs. The limit leaves each cause several attempts.
+                waited_seconds[gid] += min(loop.time() - began, READY_TIMEOUT_SECONDS / 3)
                 began = loop.time()
                 if waited_seconds[gid] > READY_TIMEOUT_SECONDS:
                     if isinstance(error, ControllerUnavailable):
@@ -276,11 +298,3 @@ class Backup:
         else:
             self.progress.reused += 1
         return digest
-
-
-async def _follow(tail: LogTail) -> None:
-    """Keep reading a log until this task is cancelled. If that fails, the next cut reports it."""
-    while True:
-        await asyncio.sleep(POLL_SECONDS)
-        with suppress(SourceLost):
-            await tail.catch_up()

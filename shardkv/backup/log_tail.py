@@ -31,7 +31,7 @@ from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.calls import Dialer
 
-LOG_CHUNK_BYTES = 4 << 20  # A chunk of log entries ends once their data reaches this size.
+LOG_CHUNK_BYTES = 1 << 20  # A chunk of log entries ends once their data reaches this size.
 
 # This stores a chunk, and returns its digest.
 StoreChunk = Callable[[bytes], Awaitable[str]]
@@ -73,6 +73,7 @@ class LogTail:
         self.gid = group.gid
         self.addresses = group.addresses  # The owner updates these.
         self.last: Index = view.index  # The last entry that was read.
+        self.size_bytes = 0  # The size of all entries that were read.
         self.failure: TailBroken | None = None
         # Without a window, this has all entries that were read. In one, it waits for `replay_until`.
         self.replay = OwnershipReplay(group.gid, metadata.pairs, metadata.applied)
@@ -136,7 +137,9 @@ class LogTail:
             return
         self.last = entries[-1].index
         self._unstored += entries
-        self._unstored_bytes += sum(len(entry.data) for entry in entries)
+        size = sum(len(entry.data) for entry in entries)
+        self._unstored_bytes += size
+        self.size_bytes += size
         after_metadata = (entry for entry in entries if entry.index > self._metadata_index)
         self._steps += filter(None, map(step_without_data, after_metadata))
         if self._window is None:

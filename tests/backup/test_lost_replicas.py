@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import group_copy, log_tail, source
+from shardkv.backup import create, group_copy, log_tail, source
 from shardkv.backup.copy_set import MAX_ATTEMPTS
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.source import GroupView, SourceLost
@@ -114,11 +114,9 @@ async def test_the_other_groups_only_add_their_logs_when_one_loses_its_view(worl
 
 @pytest.mark.costly
 @in_world(controllers=1, replicas=1, shards=2)
-async def test_after_one_loss_the_logs_are_followed_but_the_backup_keeps_its_time(world):
+async def test_the_logs_are_followed_but_the_backup_keeps_its_time(world):
     pairs = await fill(world, size=1000)
     run = await begin(world, rate=1000)
-    await restart(world, world.of(2)[0])
-    await eventually(lambda: run.repeated)
     await asyncio.sleep(6)
     await fill(world, keys=7, size=600)
     manifest = await run
@@ -178,6 +176,43 @@ async def test_a_cut_is_chosen_while_the_log_grows_faster_than_the_store_accepts
 
     writing = asyncio.create_task(write())
     run = Run(world, store=Slow())
-    await run
+    manifest = await run
     await cancel_and_wait(writing)
-    assert run.work.progress.written < 25 and await run.restore() == {"k": "x" * 1000}
+    assert len(manifest.groups[1].log) < 25 and await run.restore() == {"k": "x" * 1000}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("size", "repeated"), [(200, ["group 2"]), (3000, ["group 1", "group 2"])])
+def test_a_group_with_a_compacted_log_is_read_again_only_if_that_is_cheaper(size, repeated, monkeypatch):
+    monkeypatch.setattr("shardkv.raft.retention.LEASE_SECONDS", 3)
+    monkeypatch.setattr(create, "MAX_CHUNK_BYTES", 2000)
+
+    @in_world(controllers=1, replicas=1, shards=2, compact_bytes=1000, segment_bytes=1000)
+    async def scenario(world):
+        pairs, clerk = await fill(world, size=1000), world.clerk()
+        key = min(pairs)
+        assert (await world.config()).lookup(key.encode()).gid == 1
+        run = await begin(world, rate=2500)
+        for n in range(24):
+            pairs[key] = f"{n}".ljust(size)
+            await clerk.put(key, pairs[key])
+            await asyncio.sleep(0.5)
+        await restart(world, world.of(2)[0])
+        await run
+        assert sorted(run.repeated) == repeated and await run.restore() == pairs
+
+    scenario()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_cut_is_tried_again_however_long_its_first_attempt_took(world):
+    async def fail_slowly_once(*arguments, choose=create.choose_cut):
+        if run.notes:
+            return await choose(*arguments)
+        await asyncio.sleep(4)
+        raise create.NoCut("not now")
+
+    with mock.patch.multiple(create, choose_cut=fail_slowly_once, READY_TIMEOUT_SECONDS=3):
+        run = Run(world)
+        await run
+    assert "not now" in run.notes[0]
