@@ -307,7 +307,7 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
     # Read the time of the call before the barrier.
     now_ms = replica.wall_ms()
     clock_ms = replica.now_ms()
-    term, is_leader = replica.core.term, replica.is_leader
+    term, is_leader = replica.term, replica.is_leader
     if request.barrier:
         await replica.read_barrier()
     loop = asyncio.get_running_loop()
