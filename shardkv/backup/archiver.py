@@ -227,8 +227,8 @@ class Archiver:
     def continues(self, manifest: Manifest) -> bool:
         """Whether the archive has no gap and no fork after this backup."""
         for group, (min_index, min_term) in self.breaks.items():
-            part = manifest.groups.get(group.gid)
-            if part is not None and part.incarnation == group.incarnation:
+            part = manifest.find_group(group.gid, group.incarnation)
+            if part is not None:
                 if part.last < min_index or part.term < min_term:
                     return False
             elif self._config.num > manifest.config_num and group.gid in self._config.groups:
