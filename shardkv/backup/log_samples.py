@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes, Reading
+from shardkv.backup.entry_times import JITTER_MS, TOLERANCE_MS, EntryTimes, Reading
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
@@ -91,11 +91,18 @@ class LogSamples:
         """Whether the sample's wall clock is after `until_ms`, and a second source confirms that clock.
 
         Otherwise the clock may be ahead, or the group may lag after an outage. Only later entries tell which.
+        It is not enough that the group's time has passed `until_ms`: the estimate would trust a wrong clock
+        whose contradiction was left unread.
         """
         # The group's time slews towards a clock that stays ahead, so then only a reading shows the error.
-        ahead_ms = max(0, self._readings[-1].error_ms) if self._readings else 0
+        reading = self._readings[-1] if self._readings else None
+        ahead_ms = max(0, reading.error_ms) if reading else 0
         if sample.wall_ms - ahead_ms <= self._until_ms:
             return False
+        if reading is not None and reading.term == sample.term:
+            measured_offset_ms = reading.wall_ms - reading.clock_ms
+            if abs(sample.offset_ms - measured_offset_ms) <= JITTER_MS:
+                return True
         if abs(sample.offset_ms - self._anchor_offset_ms) <= TOLERANCE_MS:
             return True
         # The group's time confirms nothing if it is ahead itself, as after a first leader with a wrong clock.

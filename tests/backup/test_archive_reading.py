@@ -8,9 +8,10 @@ from itertools import count
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.backup.archive import READ_AHEAD_OBJECTS, Segment, list_segments, logs_at, watermark_name
 from shardkv.backup.archive_history import read_history
-from shardkv.backup.entry_times import TOLERANCE_MS
+from shardkv.backup.entry_times import JITTER_MS, TOLERANCE_MS
 from shardkv.backup.log_samples import CONTEXT_SAMPLES, LogSamples, Sample
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.recovery_window import RecoveryWindows
@@ -180,6 +181,20 @@ def test_only_a_confirmed_clock_shows_that_the_time_has_passed(wall_ms, offset_m
     assert samples.is_sufficient == is_later
     samples.add(Sample(50, 2, START, START))
     assert not samples.has_passed_target
+
+
+@pytest.mark.parametrize(
+    ("term", "step_ms", "ahead_ms", "is_later"),
+    [(2, JITTER_MS, 0, True), (2, -JITTER_MS - 1, 0, False), (3, 0, 0, False), (2, 0, 5000, False)],
+)
+def test_a_reading_confirms_the_clock_of_a_group_that_lags_after_an_outage(term, step_ms, ahead_ms, is_later):
+    samples = LogSamples(START, None, None)
+    wall_ms = START + 5000
+    clock_ms = wall_ms - HOUR
+    reading = pb.ClockReading(term=2, clock_ms=clock_ms, wall_ms=wall_ms, majority_ms=wall_ms - ahead_ms)
+    samples.add_readings([reading])
+    samples.add(Sample(1, term, clock_ms, wall_ms + step_ms))
+    assert samples.has_passed_target == is_later
 
 
 @pytest.mark.parametrize(("term", "step_ms", "is_kept"), [(2, 0, True), (1, -101, True), (1, 100, False)])
