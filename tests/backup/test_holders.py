@@ -127,3 +127,12 @@ def test_the_replay_knows_that_a_write_barrier_prevents_a_freeze():
 def test_a_group_at_an_unknown_level_is_not_backed_up():
     with pytest.raises(BackupError, match=r"group 1 cannot be backed up: .*level"):
         OwnershipReplay(1, {layout.LEVEL: bytes([LEVEL + 1])}, Log(1).machine.applied)
+
+
+def test_the_replay_ends_at_a_step_of_a_restore():
+    log = Log(1)
+    replay = replay_of(log)
+    assert not replay.has_seen_restore
+    log.write(commands.restore(b""))
+    replay.apply(step_without_data(log.entries[-1]))
+    assert replay.has_seen_restore

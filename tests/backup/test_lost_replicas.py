@@ -216,3 +216,19 @@ async def test_a_cut_is_tried_again_however_long_its_first_attempt_took(world):
         run = Run(world)
         await run
     assert "not now" in run.notes[0]
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_log_that_has_become_shorter_does_not_continue_the_view(world):
+    replies = []
+
+    async def shorten_the_second(*arguments, **options):
+        replies.append(await source.read_log(*arguments, **options))
+        if len(replies) == 2:
+            replies[-1].applied_index = 1
+        return replies[-1]
+
+    with mock.patch.object(log_tail, "read_log", shorten_the_second):
+        run = Run(world)
+        await run
+    assert run.repeated == ["group 1"]

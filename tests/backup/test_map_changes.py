@@ -263,3 +263,30 @@ def test_the_requests_to_a_group_do_not_depend_on_the_number_of_groups(groups):
         assert 0 < max(requests.values()) <= 20
 
     scenario()
+
+
+@two_groups
+async def test_a_write_during_the_cut_belongs_to_the_backup_by_the_clock_of_its_group(world):
+    for process in world.processes.values():
+        process.skew_ms = 1000 * (process.gid == 2)
+    config, pairs = await world.config(), {}
+
+    async def write():
+        pairs.update(await fill(world))
+
+    with once_the_time_is_chosen(write):
+        run = Run(world)
+        await run
+    assert (await run.restore()).keys() == {key for key in pairs if config.lookup(key.encode()).gid == 1}
+
+
+@in_world(groups=(), controllers=1, replicas=1, shards=1)
+async def test_a_backup_waits_for_the_first_group_to_claim_its_join(world):
+    (address,) = await world.start_group(1)
+    world.network.isolate(address, world.controllers)
+    await world.join(1)
+    run = Run(world)
+    await eventually(lambda: run.notes)
+    assert "no group has finished its join" in run.notes[0]
+    world.network.heal()
+    assert (await run).groups.keys() == {1}
