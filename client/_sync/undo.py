@@ -17,11 +17,17 @@ from shardkv.client.errors import ChangesLost
 from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
-from shardkv.client.undo.checks import check_complete, check_no_conflict, gap_error, transaction_warnings
+from shardkv.client.undo.checks import (
+    added_ttl_warning,
+    check_complete,
+    check_no_conflict,
+    gap_error,
+    transaction_warnings,
+)
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
 from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key
-from shardkv.client.undo.rules import UndoRules
+from shardkv.client.undo.rules import Decision, UndoRules
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import Status
 
@@ -59,6 +65,7 @@ class Undo(Transactions):
         - `dry_run`: write nothing, and only report.
         - `strict`: raise UndoConflict before the first write if any key would be skipped as written later or
           made permanent. A key that is written after this check is still skipped, so stop the writers first.
+          Continue an interrupted call without `strict`, because its own writes count as later ones.
         - `partial`: go on if the log has a gap, or lacks an earlier value or TTL. Otherwise that raises
           ChangesLost before the first write.
         - `assume_no_ttl`: below feature level 7, the log records neither TTLs nor registrations. With this,
@@ -90,11 +97,11 @@ class Undo(Transactions):
             found: UndoResult[bytes] = UndoResult(until)
             if strict or not partial:
                 checked = plan.pages(only_incomplete=not strict)
-                self._undo_pages(checked, rules, found, seconds, dry_run=True)
-            if not partial:
-                check_complete(found)
-            if strict:
-                check_no_conflict(found)
+                written_back = self._undo_pages(checked, rules, found, seconds, dry_run=True)
+                if not partial:
+                    check_complete(found)
+                if strict:
+                    check_no_conflict(found, written_back)
             if on_start is not None:
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
@@ -120,30 +127,36 @@ class Undo(Transactions):
         timeout: float,
         dry_run: bool,
         on_key: Callable[[bytes, UndoOutcome], object] | None = None,
-    ) -> None:
-        """Undo these keys, and add their outcomes and any warnings to `result`."""
-        written_back = 0
+    ) -> int:
+        """Undo these keys, and add their outcomes and any warnings to `result`.
+
+        Returns the number of keys that a later write has returned to their earlier state.
+        """
+        written_back = added_ttls = 0
         for page in pages:
-            outcomes = self._undo_page(page, rules, timeout, dry_run)
+            decisions = self._undo_page(page, rules, timeout, dry_run)
             for record in page:
-                outcome = outcomes[record.key]
+                outcome, _, adds_ttl = decisions[record.key]
+                added_ttls += adds_ttl
                 count_key(result, record.key, outcome)
-                if record.later_writes and outcome is UndoOutcome.UNCHANGED:
+                if record.is_written_later and outcome is UndoOutcome.UNCHANGED:
                     written_back += 1
                 if on_key is not None:
                     on_key(record.key, outcome)
         result.warnings.extend(transaction_warnings(result, written_back))
+        if added_ttls:
+            result.warnings.append(added_ttl_warning(added_ttls))
+        return written_back
 
     def _undo_page(
         self, page: list[KeyRecord], rules: UndoRules, timeout: float, dry_run: bool
-    ) -> dict[bytes, UndoOutcome]:
+    ) -> dict[bytes, Decision]:
         """Compare these keys with their records, write those that need it, and return all outcomes."""
         deadline = self._deadline(timeout)
         entries = self._read_entries([record.key for record in page], FOR_READ, timeout)
         decisions = {record.key: rules.decide(record, to_entry(entries[record.key])) for record in page}
-        outcomes = {key: decision.outcome for key, decision in decisions.items()}
         if dry_run:
-            return outcomes
+            return decisions
         writes = [decision.write for decision in decisions.values() if decision.write is not None]
         # With `return_errors`, all writes have ended by the time that one of them raises.
         replies = self._submit_many(writes, WRITE_TRAFFIC, self._remaining(deadline), return_errors=True)
@@ -152,5 +165,5 @@ class Undo(Transactions):
                 raise reply
             status, _ = reply
             if status != Status.OK:
-                outcomes[key] = UndoOutcome.WRITTEN_LATER
-        return outcomes
+                decisions[key] = Decision(UndoOutcome.WRITTEN_LATER)
+        return decisions

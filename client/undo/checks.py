@@ -22,19 +22,32 @@ CONFLICTS = {
 }
 
 
-def check_no_conflict(found: UndoResult[bytes]) -> None:
+def check_no_conflict(found: UndoResult[bytes], written_back: int) -> None:
     """Raise UndoConflict if any of these keys would be skipped because it has changed since the period."""
     causes = [
         f"{_name_keys(found, outcome)} would be skipped as {reason}"
         for outcome, reason in CONFLICTS.items()
         if found.counts[outcome]
     ]
-    if causes:
-        raise UndoConflict(
-            f"nothing was written, because {', and '.join(causes)}, so a transaction could be reverted only in "
-            "part. To revert later writes too, give a later --until (`until`). To skip these keys, leave out "
-            "--strict (`strict=True`)"
-        )
+    advice = "To go on anyway"
+    if written_back and (found.counts[UndoOutcome.RESTORED] or found.counts[UndoOutcome.DELETED]):
+        causes.append(f"{plural(written_back, 'key is', 'keys are')} as before only because of a later write")
+        advice += ", or to continue an interrupted undo"
+    if not causes:
+        return
+    if not found.counts[UndoOutcome.MADE_PERMANENT]:
+        advice = f"To revert later writes too, give a later --until (`until`). {advice}"
+    raise UndoConflict(
+        f"nothing was written, because {', and '.join(causes)}, so a transaction could be reverted only in "
+        f"part. {advice}, leave out --strict (`strict=True`)"
+    )
+
+
+def added_ttl_warning(count: int) -> str:
+    return (
+        f"{plural(count, 'permanent key gets its', 'permanent keys get their')} earlier TTL again. If a later "
+        "`expire` had removed that TTL, repeat that call"
+    )
 
 
 def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[str]:

@@ -5,7 +5,7 @@ first change in the period supplies that state, and its last logged change the v
 
     in the period   "a" -> "b", version 7     previous = "a"
     in the period   "b" -> "c", version 8     version = 8
-    after it        "c" -> "d", version 9     version = 9, later_writes = 1, so `rules.py` spares the key
+    after it        "c" -> "d", version 9     version = 9, and is_written_later, so `rules.py` spares the key
 
 The history is read once, before the first write. A second pass could not be relied on, because the undo's own
 writes may push the mistake out of a full log. SQLite keeps `CACHE_KB` in memory, and spills the remainder to a
@@ -51,19 +51,19 @@ class KeyRecord(NamedTuple):
     value_hash: int  # The `hash` of the value after that change.
     value_bytes: int  # The size of that value, which counts towards `PAGE_BYTES`.
     was_lock: bool  # Whether one of its changes has replaced a lock.
-    later_writes: int  # How often it has changed after the period, other than by expiring.
+    is_written_later: bool  # Whether it has changed after the period, other than by expiring.
 
 
 # The earlier states have their own table, so that a key's further changes do not rewrite a large value.
 _SCHEMA = (
     "CREATE TABLE earlier (key BLOB PRIMARY KEY, is_value_known, is_ttl_known, deadline, previous)",
-    "CREATE TABLE latest (key BLOB PRIMARY KEY, version, value_hash, value_bytes, was_lock, later_writes)",
+    "CREATE TABLE latest (key BLOB PRIMARY KEY, version, value_hash, value_bytes, was_lock, is_written_later)",
 )
 _KEEP_EARLIER = "INSERT OR IGNORE INTO earlier VALUES (?, ?, ?, ?, ?)"
 _BEGIN_LATEST = "INSERT OR IGNORE INTO latest VALUES (?, 0, 0, 0, 0, 0)"
 _UPDATE_LATEST = """
     UPDATE latest SET version = ?, value_hash = ?, value_bytes = ?,
-        was_lock = was_lock OR ?, later_writes = later_writes + ?
+        was_lock = was_lock OR ?, is_written_later = is_written_later OR ?
     WHERE key = ?"""
 _SELECT = f"""
     SELECT {", ".join(KeyRecord.__match_args__)} FROM earlier CROSS JOIN latest USING (key)

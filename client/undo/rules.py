@@ -30,6 +30,7 @@ TTL_TOLERANCE_SECONDS = 2.0
 class Decision(NamedTuple):
     outcome: UndoOutcome
     write: Request | None = None
+    adds_ttl: bool = False  # Whether the write makes a permanent key expire again.
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,15 +40,11 @@ class UndoRules:
     assumes_no_ttl: bool  # Whether an earlier value whose TTL is unknown counts as permanent.
     has_gap: bool  # Whether the change log lacks a part of the period.
     remaining: Callable[[float], float]  # It returns the seconds until a deadline.
-    is_strict: bool = False
+    is_strict: bool = False  # Whether a key that was made permanent is spared even before its earlier deadline.
 
     def decide(self, record: KeyRecord, current: Entry | None) -> Decision:
         if record.was_lock or (current is not None and current.is_lock):
             return Decision(UndoOutcome.LOCK)
-        # A key in its earlier state may be the work of an interrupted undo. But an undo writes a key at most
-        # once, so a second later write is somebody else's.
-        if self.is_strict and record.later_writes > 1:
-            return Decision(UndoOutcome.WRITTEN_LATER)
         ttl = None if record.deadline is None else min(self.remaining(record.deadline), MAX_TTL_MS / 1000)
         has_expired = ttl is not None and ttl * 1000 < MIN_TTL_MS
         if has_expired and current is None:
@@ -55,9 +52,12 @@ class UndoRules:
         if self._is_as_before(record, ttl, current):
             return Decision(UndoOutcome.UNCHANGED)
         version = ABSENT if current is None else current.version or ABSENT
-        if record.later_writes or not self._is_as_logged(record, current):
+        if record.is_written_later or not self._is_as_logged(record, current):
             return Decision(UndoOutcome.WRITTEN_LATER)
-        if has_expired and _may_be_made_permanent(record, current):
+        # `expire` keeps the version and is not logged, and the log lacks the TTL that a write has set. So
+        # either the mistake or a later `expire` has removed the TTL, and no key is deleted on that guess.
+        is_made_permanent = ttl is not None and current is not None and current.ttl is None
+        if is_made_permanent and (has_expired or self.is_strict):
             return Decision(UndoOutcome.MADE_PERMANENT)
         if not record.is_value_known and not has_expired:
             return Decision(UndoOutcome.UNKNOWN_VALUE)
@@ -66,7 +66,7 @@ class UndoRules:
         if not self._knows_ttl(record):
             return Decision(UndoOutcome.UNKNOWN_TTL)
         put = pack_if_version(version, *with_ttl(PUT, record.previous, ttl))
-        return Decision(UndoOutcome.RESTORED, (IF_VERSION, record.key, put))
+        return Decision(UndoOutcome.RESTORED, (IF_VERSION, record.key, put), is_made_permanent)
 
     def _knows_ttl(self, record: KeyRecord) -> bool:
         return record.is_ttl_known or self.assumes_no_ttl
@@ -90,13 +90,3 @@ class UndoRules:
             return True
         # A recovery leaves a gap, and gives all keys new versions. Then only the value can tell.
         return self.has_gap and hash(current.value) == record.value_hash
-
-
-def _may_be_made_permanent(record: KeyRecord, current: Entry | None) -> bool:
-    """Whether `expire` may have removed the TTL of a key that had one before the period.
-
-    `expire` keeps the version and is not logged, and the log lacks the TTL that a write has set. So the mistake
-    itself may have removed the TTL, but a key that somebody may rely on is not deleted on that guess. The
-    exception is a key that still has its earlier value, because then only its TTL can be the mistake.
-    """
-    return current is not None and current.ttl is None and current.value != record.previous

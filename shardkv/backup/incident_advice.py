@@ -7,7 +7,7 @@ the running command line without its time. The coroutines raise BackupError.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import groupby
 
 from shardkv.backup.archive import ArchivedGroup
@@ -47,7 +47,20 @@ async def past_incident_warnings(
 
     The keys at `point` come from the groups `holders`.
     """
-    incidents = await _incidents_until(timeline, point, is_drained)
+    try:
+        incidents = await _incidents_until(timeline, point, is_drained)
+        return await _warnings_of(timeline, point, incidents, holders, command)
+    except BackupError as error:  # The rebuild has succeeded, so it did not need the unreadable object.
+        return [f"the store could not be checked for lost or recovered groups: {error}"]
+
+
+async def _warnings_of(
+    timeline: Timeline,
+    point: RestorePoint,
+    incidents: Sequence[DatedIncident],
+    holders: Collection[ArchivedGroup],
+    command: str,
+) -> list[str]:
     warnings = []
     for _, after_one_backup in groupby(incidents, key=lambda each: each.backup.id):
         related = list(after_one_backup)
@@ -72,9 +85,12 @@ async def explaining_rejection(
     except BackupError as error:
         if type(error) is not BackupError or point.time_ms == point.manifest.time_ms:
             raise  # Another time would not help.
-        incidents = await _incidents_until(timeline, point, is_drained)
-        after_backup = [each for each in incidents if point.manifest in each.incident.earlier]
-        raise await _explain(timeline, point, after_backup, error) from None
+        explained = error
+        with suppress(BackupError):  # A failure of the store must not hide the first error.
+            incidents = await _incidents_until(timeline, point, is_drained)
+            after_backup = [each for each in incidents if point.manifest in each.incident.earlier]
+            explained = await _explain(timeline, point, after_backup, error)
+        raise explained from None
 
 
 async def _explain(

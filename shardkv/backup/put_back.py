@@ -22,7 +22,7 @@ from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shard_map import Gid, overlap
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 
 # These limit one batch of pairs that is compared and written.
@@ -102,13 +102,21 @@ async def before_loss(
     timeout: float,
     warn: Callable[[str], None],
     recoveries: Sequence[DatedIncident] = (),
+    key_range: tuple[bytes, bytes] = (b"", b""),
 ) -> tuple[Manifest, int]:
     """Find the last backup before the latest loss or recovery, and the end of what was archived before it.
 
     If several groups have failed after that backup, the time is the latest of their ends. Without an archive,
     it is that of the backup. Raises BackupError, ControllerUnavailable.
     """
-    for manifest in reversed(await catalog.list_backups(store)):
+    backups = await catalog.list_backups(store)
+    if recoveries and any(key_range):
+        # The command that was printed for a lost range must still work after a later recovery.
+        backups = await _until_loss_of(key_range, backups, controller, timeout)
+        later = [each for each in recoveries if each.backup not in backups]
+        if later:
+            warn(f"this range comes from before its loss. Later, {describe(later)}: for that, give no range")
+    for manifest in reversed(backups):
         lost = await lost_groups(controller, manifest, timeout)
         recovered = [each for each in recoveries if each.backup.id == manifest.id]
         if not lost and not recovered:
@@ -125,6 +133,20 @@ async def before_loss(
         f"{store.url} has no backup from before the loss of a group of this cluster, or before a recovery: run "
         "`shardkv admin leave GID --data-is-lost` or `shardkv recover` first, or leave out --before-loss"
     )
+
+
+async def _until_loss_of(
+    key_range: tuple[bytes, bytes], backups: list[Manifest], controller: ControllerClient, timeout: float
+) -> list[Manifest]:
+    """The backups up to the last one in which a lost group has keys of this range, or else all of them."""
+    for position, manifest in reversed(list(enumerate(backups))):
+        lost = await lost_groups(controller, manifest, timeout)
+        shards = [
+            shard.key_range for gid, part in manifest.all_groups() if gid in lost for shard in part.ranges
+        ]
+        if any(overlap(shard.start, shard.end, *key_range) for shard in shards):
+            return backups[: position + 1]
+    return backups
 
 
 def _warn_of_recoveries(recovered: Sequence[DatedIncident], warn: Callable[[str], None]) -> None:

@@ -103,11 +103,12 @@ class RecoveryWindows:
     async def series_by_group(self, cluster: str) -> dict[ArchivedGroup, list[Series]]:
         """The series of each group, oldest first."""
         if cluster not in self._clusters:
-            by_group = self._clusters[cluster] = {}
+            by_group: dict[ArchivedGroup, list[Series]] = {}
             for series in await read_series(self._store, cluster):
                 if series.corruption is not None:
                     self._record_error(series.corruption)
                 by_group.setdefault(series.group.first_series, []).append(series)
+            self._clusters[cluster] = by_group
         return self._clusters[cluster]
 
     async def _group_end_ms(self, all_series: Sequence[Series], group_backup: GroupBackup | None) -> int:

@@ -187,3 +187,17 @@ def test_the_time_that_a_rejection_advises_suits_all_recovered_groups(simulate):
         assert keys == 0 and advised(warning) == f"restore URL --at {moment}"
 
     simulate(scenario, replicas=3)
+
+
+def test_the_command_for_a_lost_range_still_works_after_a_later_recovery(simulate):
+    async def scenario(operator):
+        await operator.write()
+        await operator.archive()
+        await operator.lose(2)
+        await operator.back_up()
+        await operator.world.recover(operator.world.of(1)[0], operator.now_ms())
+        assert "0 are back" in (await operator.run("backup put-back URL --before-loss")).stdout
+        done = await operator.run(f"backup put-back URL {operator.keys[2].decode()} --before-loss")
+        assert "1 is back" in done.stdout and "Later, group 1 was recovered" in done.stderr
+
+    simulate(scenario)

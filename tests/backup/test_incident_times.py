@@ -6,7 +6,12 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.incident_advice import NAMED_INCIDENTS, describe, explaining_rejection
+from shardkv.backup.incident_advice import (
+    NAMED_INCIDENTS,
+    describe,
+    explaining_rejection,
+    past_incident_warnings,
+)
 from shardkv.backup.incident_times import Timeline
 from shardkv.backup.manifest import BackupError, format_time
 from shardkv.backup.restore_point import LATEST, RestorePoint, choose_restore_point, cluster_of
@@ -123,3 +128,17 @@ def test_a_message_counts_the_incidents_that_it_does_not_name():
     incidents = [mock.Mock(incident=mock.Mock(reason=str(n))) for n in range(NAMED_INCIDENTS + 2)]
     assert describe(incidents[:-2]) == "0; 1; 2; 3; 4"
     assert describe(incidents).endswith("4; 2 other groups were lost or recovered")
+
+
+def test_a_failed_search_for_incidents_neither_stops_a_restore_nor_hides_its_error():
+    async def scenario():
+        store, one, _, point, _ = await two_groups()
+        timeline, point = Timeline(store, point.cluster), replace(point, time_ms=one.now_ms)
+        store.get = mock.AsyncMock(side_effect=BackupError("access denied"))
+        (warning,) = await past_incident_warnings(timeline, point, (), lambda group: False, "")
+        assert "could not be checked" in warning
+        with pytest.raises(BackupError, match=r"^first$"):
+            async with explaining_rejection(timeline, point, lambda group: False):
+                raise BackupError("first")
+
+    asyncio.run(scenario())

@@ -69,7 +69,7 @@ async def test_keys_get_what_is_left_of_their_ttls(world):
         await clerk.put(key, "1", ttl=ttl)
     since = await now(world)
     await clerk.delete("deleted")
-    for key, ttl in {"same": None, "longer": 999, "overdue": None, "doomed": 1, "permanent": 999}.items():
+    for key, ttl in {"same": None, "longer": 999, "overdue": 999, "doomed": 1, "permanent": 999}.items():
         await clerk.put(key, "1", ttl=ttl)
     until = await now(world)
     await asyncio.sleep(10)
@@ -293,7 +293,9 @@ async def test_a_strict_undo_writes_nothing_if_a_key_on_any_page_was_written_lat
 @one_group
 async def test_a_later_write_of_the_earlier_value_causes_a_warning(world):
     clerk, period = await transfer_twice(world, 50)
-    (warning,) = (await clerk.undo("", **period, strict=True)).warnings
+    with pytest.raises(UndoConflict, match=r"later --until.*interrupted"):
+        await clerk.undo("", **period, strict=True)
+    (warning,) = (await clerk.undo("", **period)).warnings
     assert warning.startswith("1 key is as before only because of a later write")
 
 
@@ -305,16 +307,20 @@ async def test_a_key_that_expire_has_made_permanent_is_not_deleted(world):
     since = await now(world)
     await clerk.incr("a")
     for key in "bc":
-        await clerk.put(key, "2", ttl=100)
+        await clerk.put(key, "1", ttl=100)
     until = await now(world)
     for key in "ab":
         await clerk.expire(key, None)
+    (warning,) = (await clerk.undo("", since=since, dry_run=True)).warnings
+    assert warning.startswith("2 permanent keys get their earlier TTL")
+    with pytest.raises(UndoConflict, match=r"made permanent.*part. To go on"):
+        await clerk.undo("", since=since, strict=True)
     await asyncio.sleep(10)
     with pytest.raises(UndoConflict, match=r"2 keys .* made permanent"):
         await clerk.undo("", since=since, until=until, strict=True)
     result = await clerk.undo("", since=since, until=until)
     assert outcomes(result) == {"made_permanent": "a b", "deleted": "c"} and result.warnings
-    assert await stored(clerk) == {"a": "2", "b": "2"}
+    assert await stored(clerk) == {"a": "2", "b": "1"}
 
 
 @one_group

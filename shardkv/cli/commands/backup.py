@@ -483,7 +483,7 @@ def put_back_command(
     async def choose(session: Session) -> RestorePoint:
         warn = partial(warn_and_keep, warnings)
         if is_before_loss:
-            return await _point_before_loss(session, store, warn)
+            return await _point_before_loss(session, store, key_range, warn)
         own_groups = await session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
         return await choose_restore_point(store, "", at, cluster, own_groups, warn)
 
@@ -547,7 +547,9 @@ def put_back_command(
         )
 
 
-async def _point_before_loss(session: Session, store: Store, warn: Callable[[str], None]) -> RestorePoint:
+async def _point_before_loss(
+    session: Session, store: Store, key_range: tuple[bytes, bytes], warn: Callable[[str], None]
+) -> RestorePoint:
     controller = session.controller
     joins = await controller.joins(CONTROLLER_TIMEOUT_SECONDS)
     terms = await running_terms(session.dialer, await controller.query(None, CONTROLLER_TIMEOUT_SECONDS))
@@ -556,7 +558,9 @@ async def _point_before_loss(session: Session, store: Store, warn: Callable[[str
         timeline = Timeline(store, cluster, joins)
         if timeline.is_running:
             recoveries += [each for each in await timeline.incidents(terms=terms) if each.incident.recovery]
-    manifest, end_ms = await before_loss(store, controller, CONTROLLER_TIMEOUT_SECONDS, warn, recoveries)
+    manifest, end_ms = await before_loss(
+        store, controller, CONTROLLER_TIMEOUT_SECONDS, warn, recoveries, key_range
+    )
     return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
 
 

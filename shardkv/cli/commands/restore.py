@@ -242,7 +242,7 @@ def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
         print_line(f"! {report.left_out}")
     # These warnings may have scrolled away by now.
     for warning in report.incidents:
-        print_line(f"! {warning} with an empty cluster")
+        print_line(f"! {warning}")
     if report.later_writes:
         print_line(
             f"! the archive's later writes are NOT restored, and need an empty cluster. {report.later_writes}"
