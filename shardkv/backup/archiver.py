@@ -125,6 +125,7 @@ class Archiver:
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
         self._config = Config()  # The groups as of the last round that reached the controllers.
+        self._incarnations: Set[tuple[int, int]] = set()  # All groups that are known to have joined.
         self._leases = ArchiverLeases(controller, dialer, self._addresses)
         # Each group has at most one task, until a round has collected its outcome.
         self._tasks: dict[int, asyncio.Task[RoundResult]] = {}
@@ -141,7 +142,7 @@ class Archiver:
         # This call fetches the cluster's id.
         await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
         self._cluster = self._controller.cluster
-        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
+        incarnations = self._incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
         archived = await list_segments(self._store, self._cluster)
         if archived:
             self._check_same_cluster(archived.keys(), incarnations)
@@ -250,6 +251,17 @@ class Archiver:
             calls = [add(gid, addresses, address) for gid, addresses in recent.items() for address in addresses]
             await asyncio.gather(*calls)
 
+    async def _add_missed_groups(self) -> None:
+        """Also read the groups that have joined and left between two rounds. Raises ControllerUnavailable."""
+        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
+        missed = {gid for gid, _ in incarnations - self._incarnations if gid not in self._addresses}
+        if missed:
+            status = await fetch_status(self._dialer, self._controller.last_address, "ctl.status")
+            if not status or not missed <= status.departed.keys():
+                return  # A later round tries again.
+            self._addresses |= {gid: tuple(status.departed[gid]) for gid in missed}
+        self._incarnations = incarnations
+
     @asynccontextmanager
     async def retaining_logs(self) -> AsyncIterator[None]:
         """Make the groups keep the entries that are not archived yet, for as long as the block runs."""
@@ -276,9 +288,12 @@ class Archiver:
         joined = set(self._addresses)  # Without the controllers, no known group counts as departed.
         config = None
         try:
+            previous_num = self._config.num
             config = self._config = await self._controller.query_groups(QUERY_TIMEOUT_SECONDS)
             joined = set(config.groups)
             self._addresses |= {gid: group.addresses for gid, group in config.groups.items()}
+            if previous_num and config.num > previous_num + 1:
+                await self._add_missed_groups()
         except ControllerUnavailable as error:
             log.warning("%s; continuing with the known groups", error)
         # The accounts come first, so that their record is older than the watermarks, and `--at latest` has it.
