@@ -6,11 +6,12 @@ newest (`state/ownership.py`). One sweep over the shards' boundaries finds it fo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
 from shardkv.backup.archive import ArchivedGroup
+from shardkv.backup.consistent_cut import Handover, Phase
 from shardkv.backup.manifest import BackupError
 from shardkv.shardctrler.shard_map import ShardId, overlap, quote_key
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
@@ -36,6 +37,7 @@ class GroupShards:
     name: ArchivedGroup
     ownership: Ownership
     failure: str = ""  # This explains why they may not be those of the target time.
+    later_handovers: Collection[Handover] = ()  # The group has logged these just after that time.
 
 
 # A complete copy of a shard, and the group that has it.
@@ -125,5 +127,10 @@ def _target_may_have_served(descriptor: ShardDescriptor, groups: Sequence[GroupS
         if group.ownership.is_us(descriptor.peer.gid, descriptor.peer.joined):
             if group.ownership.serves_epoch(descriptor.shard, descriptor.epoch):
                 return f"{named}, has served it and no longer has it, and its writes are not in the archive"
+            return group.failure
+    # A target whose clock is ahead may not even have joined at its cutoff. Its later install identifies it.
+    install = Handover(descriptor.shard, descriptor.epoch, Phase.INSTALL)
+    for group in groups:
+        if install in group.later_handovers:
             return group.failure
     return f"the archive has no log of {named}"

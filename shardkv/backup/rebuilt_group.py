@@ -16,7 +16,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.backup import catalog, release_0_1
 from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.archive_history import History
-from shardkv.backup.consistent_cut import ParticipantId
+from shardkv.backup.consistent_cut import Handover, ParticipantId
 from shardkv.backup.holders import HeldRange
 from shardkv.backup.manifest import Damaged, GroupBackup
 from shardkv.backup.restore_run import chunks_of
@@ -42,6 +42,7 @@ class RebuiltGroup:
         self._engine = cast(Engine, partition)  # This machine never takes snapshots, and serves no clients.
         self.machine = ShardMachine(self.gid, self._engine)
         self.failure = ""  # This explains why the state may not be that of the target time.
+        self.later_handovers: set[Handover] = set()  # The group has logged these just after that time.
         self.history: History | None = None  # The archived log, if it was read and is not corrupt.
 
     async def load(

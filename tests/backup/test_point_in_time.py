@@ -305,3 +305,26 @@ def test_the_copy_of_a_source_is_rejected_if_the_target_has_no_archive(scenario:
     asyncio.run(made(scenario.store, scenario.two))  # The backup lacks the target too.
     with pytest.raises(BackupError, match=r"group 1|were moving between groups"):
         scenario.at(scenario.two.now_ms)
+
+
+@pytest.mark.parametrize("is_target", [True, False])
+def test_a_frozen_shard_is_restored_if_its_target_has_not_joined_yet_by_its_own_clock(
+    scenario: TwoGroups, is_target: bool
+) -> None:
+    """Only the later install shows that the log is the target's, and not another group's with its number."""
+    source, target, three = scenario.two, Log(3), Group(3, ("c:1",), 2)
+    joined = Change(2, joined=(three,), moves=(Move(2, b"m", b"", TWO, three),))
+    source.put("x")
+    source.learn(joined)
+    source.write(commands.freeze(2, 2))
+    assert source.machine.ownership.descriptors[2].state is State.FROZEN
+    at_ms = target.now_ms = source.now_ms
+    if is_target:
+        target.install_all(2, 2, [("x", "1")])
+    for log in (scenario.one, source, target):
+        scenario.archive(log, time_ms=at_ms + 1000)
+    if is_target:
+        assert scenario.at(at_ms) == {"before", "x"}
+    else:
+        with pytest.raises(BackupError, match="no log of group 3"):
+            scenario.at(at_ms)
