@@ -18,8 +18,8 @@ from shardkv.client.transactions import AsyncTransactions
 from shardkv.client.undo.checks import (
     added_ttl_warning,
     check_complete,
+    check_gap,
     check_no_conflict,
-    gap_error,
     transaction_warnings,
 )
 from shardkv.client.undo.pager import TimedChange, UndoPager
@@ -86,9 +86,7 @@ class AsyncUndo(AsyncTransactions):
             try:
                 until = await self._plan_undo(plan, pager, seconds)
             except ChangesLost as error:
-                gap = str(error)
-                if not partial:
-                    raise gap_error(gap, span, pager.retention) from None
+                gap = check_gap(str(error), span, pager.retention, partial)
                 plan.clear()
                 until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, strict)

@@ -36,10 +36,10 @@ def check_no_conflict(found: UndoResult[bytes], written_back: int) -> None:
     if not causes:
         return
     if not found.counts[UndoOutcome.MADE_PERMANENT]:
-        advice = f"To revert later writes too, give a later --until (`until`). {advice}"
+        advice = f"To revert later writes too, give a later --until. {advice}"
     raise UndoConflict(
         f"nothing was written, because {', and '.join(causes)}, so a transaction could be reverted only in "
-        f"part. {advice}, leave out --strict (`strict=True`)"
+        f"part. {advice}, leave out --strict (in Python, `strict`)"
     )
 
 
@@ -61,8 +61,8 @@ def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[s
     warnings = []
     if skipped and (reverted or written_back):
         warnings.append(
-            f"{plural(skipped, 'key is', 'keys are')} skipped while others are reverted, so a transaction that "
-            "wrote both kinds is reverted only in part. Check the skipped keys"
+            f"{plural(skipped, 'key is', 'keys are')} skipped. If a transaction wrote both a skipped key and "
+            "a reverted one, only a part of it is undone. Check the skipped keys"
         )
     if written_back and reverted:
         warnings.append(
@@ -72,17 +72,19 @@ def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[s
     return warnings
 
 
-def gap_error(gap: str, span: Span, retention: Retention) -> ChangesLost:
-    """The error for a gap in the log. It advises `--partial` only if any key in `span` is retained."""
+def check_gap(gap: str, span: Span, retention: Retention, is_partial: bool) -> str:
+    """Explain a gap in the log, and raise that as ChangesLost unless `is_partial` is set."""
     retained = KeyRanges.of(watch_range(prefix, None, None) for prefix in retention.prefixes)
-    if retained.covers(*span):
-        return _incomplete(gap)
-    if retained.overlaps(*span):
-        return _incomplete(f"{gap}. Check the prefix, because only {retention.describe_keys()}")
-    return ChangesLost(
-        f"nothing was written, because the cluster does not retain the changes of these keys: "
-        f"{retention.describe_keys()}. Check the prefix. `shardkv admin retain` chooses the retained keys"
-    )
+    has_retained_keys = retained.overlaps(*span)
+    if not has_retained_keys:
+        gap = "none of these keys has a retained history (see `shardkv admin retain`)"
+    if not retained.covers(*span):
+        gap += f". Check the prefix: {'only ' if retention.prefixes else ''}{retention.describe_keys()}"
+    if is_partial:
+        return gap
+    if has_retained_keys:
+        raise _incomplete(gap) from None
+    raise ChangesLost(f"nothing was written, because {gap}") from None
 
 
 def check_complete(found: UndoResult[bytes]) -> None:
@@ -105,8 +107,8 @@ def check_complete(found: UndoResult[bytes]) -> None:
 
 def _incomplete(cause: str) -> ChangesLost:
     return ChangesLost(
-        f"nothing was written, because not everything can be undone: {cause}. To undo the remainder, give "
-        "--partial (`partial=True`)"
+        f"nothing was written, because not everything can be undone: {cause}. To undo as much as possible, "
+        "give --partial (in Python, `partial=True`)"
     )
 
 

@@ -6,6 +6,7 @@ the running command line without its time. The coroutines raise BackupError.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import groupby
@@ -42,14 +43,15 @@ async def past_incident_warnings(
     holders: Collection[ArchivedGroup],
     is_drained: IsDrained,
     command: str,
+    suffix: str = "",
 ) -> list[str]:
     """One warning for each backup after which an incident precedes `point`.
 
-    The keys at `point` come from the groups `holders`.
+    The keys at `point` come from the groups `holders`. `suffix` follows each advised command.
     """
     try:
         incidents = await _incidents_until(timeline, point, is_drained)
-        return await _warnings_of(timeline, point, incidents, holders, command)
+        return await _warnings_of(timeline, point, incidents, holders, command, suffix)
     except BackupError as error:  # The rebuild has succeeded, so it did not need the unreadable object.
         return [f"the store could not be checked for lost or recovered groups: {error}"]
 
@@ -60,6 +62,7 @@ async def _warnings_of(
     incidents: Sequence[DatedIncident],
     holders: Collection[ArchivedGroup],
     command: str,
+    suffix: str,
 ) -> list[str]:
     warnings = []
     for _, after_one_backup in groupby(incidents, key=lambda each: each.backup.id):
@@ -68,9 +71,8 @@ async def _warnings_of(
         if past:
             before = format_time(await timeline.time_before(related))
             warnings.append(
-                f"the state at {format_time(point.time_ms)} is from after an incident ({describe(past)}), and "
-                "lacks any writes that were lost then and not put back. For the state before it, use "
-                f"`{command} --at {before}`"
+                f"keys or updates may be missing at {format_time(point.time_ms)}, because of an earlier "
+                f"incident ({describe(past)}). For the state before it, use `{command} --at {before}`{suffix}"
             )
     return warnings
 
@@ -119,6 +121,17 @@ async def _explain(
         before = format_time(await timeline.time_before(incidents))
         return BackupError(f"{error}. For the state before {describe(incidents)}, choose `--at {before}`")
     return error
+
+
+async def how_to_restore_consistently(timeline: Timeline, point: RestorePoint, command: str) -> str:
+    """How `command` restores all groups to one time, after `put-back` has mixed `point` with newer values."""
+    at_ms = point.time_ms
+    with suppress(BackupError):  # An unreadable object that the rebuild did not need must not stop `put-back`.
+        end_ms = await timeline.windows.end_ms(point.manifest) or point.manifest.time_ms
+        incidents = [each for each in await timeline.incidents(at_ms) if each.backup == point.manifest]
+        at_ms = min(at_ms, end_ms, *(each.before_ms for each in incidents))
+    options = shlex.join(["--cluster", point.cluster.label, "--at", format_time(at_ms)])
+    return f"for a consistent state, run `{command} {options}` on an empty cluster"
 
 
 async def how_to_restore_later_writes(timeline: Timeline, point: RestorePoint, command: str) -> str:

@@ -152,8 +152,7 @@ async def _until_loss_of(
 def _warn_of_recoveries(recovered: Sequence[DatedIncident], warn: Callable[[str], None]) -> None:
     warn(
         f"{describe(recovered)}. Only absent keys come back, so lost updates and lost deletes are not "
-        "repaired, and transactions may be left half applied. For a consistent state, use `shardkv restore` "
-        "with an empty cluster"
+        "repaired, and transactions may be left half applied"
     )
     for each in recovered:
         if each.is_cut_short:

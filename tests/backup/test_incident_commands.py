@@ -111,11 +111,14 @@ def test_a_time_after_a_loss_names_the_group_and_the_command_for_the_time_before
         if is_backed_up_again:
             await operator.back_up()
         await operator.archive()
-        preview = await operator.run("backup put-back URL --at latest --dry-run")
+        preview = await operator.run("backup put-back URL --prefix O --at latest --dry-run")
+        assert "URL --prefix O --dry-run --at" in preview.stderr and "--before-loss" in preview.stderr
+        assert "Its keys come back" not in preview.stderr
         assert "(group 2 was lost)" in preview.stderr
         assert "1 would come back" in (await operator.run(advised(preview.stderr))).stdout
         keys, (warning,) = await operator.restore("restore URL --region r --at latest")
         assert keys == 1 and "group 2 was lost" in warning and "URL --region r --at 2" in warning
+        assert warning.endswith("on an empty cluster")
         assert ("had left" in warning) != is_backed_up_again
         assert await operator.restore(advised(warning)) == (2, [])
         await operator.clerk.delete_range(b"", b"")
@@ -147,6 +150,7 @@ def test_before_loss_names_the_command_for_an_earlier_loss(simulate):
             await operator.archive()
             await operator.lose(gid)
         done = await operator.run("backup put-back URL --before-loss")
+        assert "Its keys come back" in done.stderr
         assert "1 is back" in done.stdout and "(group 3 was lost)" in done.stderr
         await operator.run(advised(done.stderr))
         assert await operator.clerk.count() == 3
@@ -164,9 +168,11 @@ def test_before_loss_covers_recoveries(simulate, lagging, is_backed_up):
             await step
             done = await operator.run("backup put-back URL --before-loss --dry-run")
             assert f"{len(lagging)} would come back" in done.stdout
-            assert "group 1 was recovered" in done.stderr and "after an incident" not in done.stderr
+            assert "group 1 was recovered" in done.stderr and "earlier incident" not in done.stderr
         await operator.run("backup put-back URL --before-loss")
         assert await operator.clerk.count() == 2
+        consistent = re.search(r"consistent state, run `shardkv (.*?)`", done.stderr)[1]
+        assert await operator.restore(consistent) == (2, [])
         _, (warning,) = await operator.restore("restore URL --at latest")
         assert await operator.restore(advised(warning)) == (2, [])
 

@@ -48,6 +48,7 @@ def test_the_command_previews_writes_and_can_be_repeated():
             assert refused.exit_code == 1 and "nothing was written" in refused.stderr
             partial = run("undo app/* --since 1h --partial", "app")
             assert partial.exit_code == 0 and "incomplete" in partial.stderr and "a star" in partial.stderr
+            assert "to write, repeat" not in partial.stdout
             future = run("undo app/ --since 2200-01-01T00:00Z --yes", "app")
             assert future.exit_code == 2 and "in the future" in future.stderr
             assert "PermissionDenied" in run(f"undo app/ --since {mistake} --yes", "reader").stderr

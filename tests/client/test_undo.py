@@ -334,6 +334,7 @@ async def test_partial_is_advised_only_if_some_of_the_keys_are_retained(world):
 
     assert "no changes are retained" in await error("shop/")
     await retain(world, b"shop/")
+    assert (await clerk.undo("shpo/", since=0, partial=True)).gap.startswith("none of these keys")
     mistyped, wider, early = [await error(prefix) for prefix in ("shpo/", "sh", "shop/a")]
     assert "'shop/' are retained" in mistyped and "partial" not in mistyped
     assert "'shop/' are retained" in wider and "--partial" in wider

@@ -38,7 +38,13 @@ from shardkv.wire.util.text import plural
 
 @click.command()
 @url_argument
-@click.option("--interval", type=Seconds(), default=10.0, show_default=True, help="Seconds between two rounds.")
+@click.option(
+    "--interval",
+    type=Seconds(),
+    default=10.0,
+    show_default=True,
+    help="Seconds from the start of one round to the start of the next.",
+)
 @click.option("--once/--no-once", help="Stop after one round.")
 @click.option(
     "--backup-every",

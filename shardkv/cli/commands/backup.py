@@ -25,7 +25,11 @@ from shardkv.backup.clusters import cluster_labels, group_by_cluster
 from shardkv.backup.create import Backup
 from shardkv.backup.encryption import make_key_file
 from shardkv.backup.holds import Hold, active_holds
-from shardkv.backup.incident_advice import explaining_rejection, past_incident_warnings
+from shardkv.backup.incident_advice import (
+    explaining_rejection,
+    how_to_restore_consistently,
+    past_incident_warnings,
+)
 from shardkv.backup.incident_times import Timeline, running_terms
 from shardkv.backup.manifest import Damaged, Manifest, format_time
 from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
@@ -44,7 +48,7 @@ from shardkv.cli.backup_options import (
 )
 from shardkv.cli.common import LazyGroup, NonEmptyPath, handle_errors, output_option_with
 from shardkv.cli.key_ranges import parse_range
-from shardkv.cli.keys import escaped_option, warn_about_escapes
+from shardkv.cli.keys import escaped_option, is_escaped, warn_about_escapes
 from shardkv.cli.options import (
     controllers_option,
     encryption_login,
@@ -64,7 +68,7 @@ from shardkv.cli.restore_options import (
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import forget_archiver, report_backup
-from shardkv.wire.util.key_text import range_arguments
+from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.util.text import format_duration, plural
 
 NICENESS = 10  # A backup lowers its CPU priority by this much, because its machine may also run servers.
@@ -474,7 +478,8 @@ def put_back_command(
     store = open_given_store(url, endpoint, region, key_file)
     key_range = parse_range(start, end, prefix or None)
     warnings: list[str] = []
-    command = f"{repeated_command('backup', 'put-back', url)} {range_arguments(*key_range)}"
+    restore_command = repeated_command("restore", url)
+    command = repeated_command("backup", "put-back", url, *_typed_range(start, end, prefix))
     if cluster:
         command += f" --cluster {shlex.quote(cluster)}"
     if dry_run:
@@ -499,8 +504,6 @@ def put_back_command(
                 lost = await lost_groups(session.controller, manifest, CONTROLLER_TIMEOUT_SECONDS)
                 if at is None and not is_before_loss:
                     await _warn_of_stale_values(warnings, session, timeline, manifest, lost)
-                if lost:
-                    _warn_of_lost_writes(warnings, lost, at_ms)
                 async with catalog.reading(store, manifest):
                     if is_before_loss:
                         ranges = await work.rebuild(manifest, at_ms, key_range)
@@ -508,8 +511,16 @@ def put_back_command(
                         async with explaining_rejection(timeline, point, work.is_drained):
                             ranges = await work.rebuild(manifest, at_ms)
                 holders = {each.group for each in ranges}
-                for warning in await past_incident_warnings(timeline, point, holders, work.is_drained, command):
+                hint = "" if is_before_loss else ". For the latest incident, --before-loss finds the time"
+                past = await past_incident_warnings(timeline, point, holders, work.is_drained, command, hint)
+                for warning in past:
                     warn_and_keep(warnings, warning)
+                sources = {each.group.gid for each in ranges if overlap(each.start, each.end, *key_range)}
+                lost_sources = sorted(sources.intersection(lost))
+                if lost_sources:
+                    _warn_of_lost_writes(warnings, lost_sources, at_ms)
+                if lost_sources or is_before_loss:
+                    warn_and_keep(warnings, await how_to_restore_consistently(timeline, point, restore_command))
                 pairs = work.pairs(ranges, *key_range)
 
                 def ttls_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
@@ -545,6 +556,16 @@ def put_back_command(
             if found.locks == 1
             else f"{found.locks:,} locks and registrations were skipped: their holders must acquire them again"
         )
+
+
+def _typed_range(start: str, end: str, prefix: str) -> list[str]:
+    """The arguments that select the keys, in the form in which the user gave them."""
+    words = [start, end] if start or end else []
+    if prefix:
+        words += ["--prefix", prefix]
+    if is_escaped():
+        words.append("--escaped")
+    return words
 
 
 async def _point_before_loss(
@@ -592,7 +613,7 @@ def _warn_of_lost_writes(warnings: list[str], lost: list[int], at_ms: int) -> No
         warnings,
         f"the data of group {', '.join(map(str, lost))} was lost after this backup. Its keys come back as they "
         f"were at {format_time(at_ms)}, while other groups keep their newer values, so transactions across "
-        "groups may be left half applied. For a consistent state, use `shardkv restore` with an empty cluster",
+        "groups may be left half applied",
     )
 
 

@@ -190,7 +190,7 @@ def restore(
                     ranges = await work.rebuild(manifest, point.time_ms)
                 holders = {each.group for each in ranges}
                 report.incidents = await past_incident_warnings(
-                    timeline, point, holders, work.is_drained, command
+                    timeline, point, holders, work.is_drained, command, " on an empty cluster"
                 )
                 for warning in report.incidents:
                     add_warning(warning)
@@ -245,7 +245,8 @@ def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
         print_line(f"! {warning}")
     if report.later_writes:
         print_line(
-            f"! the archive's later writes are NOT restored, and need an empty cluster. {report.later_writes}"
+            f"! the archive's later writes are NOT restored. To get them, restore again into an empty "
+            f"cluster. {report.later_writes}"
         )
 
 

@@ -132,7 +132,8 @@ def undo(
         print_json({"dry_run": not yes, "since": since_text, **_document(result)})
     else:
         _print_totals(result, labels)
-        if not yes:
+        has_writes = result.counts[UndoOutcome.RESTORED] or result.counts[UndoOutcome.DELETED]
+        if has_writes and not yes:
             print_line(f"this was a preview; to write, repeat the command with {period(result.until)} --yes")
     for warning in result.warnings:
         warn(f"shardkv: {warning}")
