@@ -18,8 +18,9 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import median_low
 from typing import NamedTuple
 
@@ -29,9 +30,11 @@ from shardkv.backup.archive import (
     READ_AHEAD_OBJECTS,
     ArchivedGroup,
     Segment,
+    SeriesEnd,
     Watermark,
-    list_segments,
+    read_all_ends,
     read_watermark,
+    segments_of,
     watermark_name,
 )
 from shardkv.backup.clock_readings import reading_of
@@ -90,6 +93,15 @@ class _Copied(NamedTuple):
     applied_index: Index
 
 
+class _Extent(NamedTuple):
+    """What the archiver needs to know of an existing series to resume it. Each number is 0 if there is none."""
+
+    group: ArchivedGroup
+    last: Index
+    last_term: Term
+    last_missing: Index  # The end of the last gap.
+
+
 class ForeignArchive(BackupError):
     """The store has the archive of another cluster with the same name."""
 
@@ -143,16 +155,13 @@ class Archiver:
         await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
         self._cluster = self._controller.cluster
         incarnations = self._incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
-        archived = await list_segments(self._store, self._cluster)
+        archived = await read_all_ends(self._store, self._cluster)
         if archived:
             self._check_same_cluster(archived.keys(), incarnations)
-            ordered = sorted(archived)
-            terms = read_ahead(
-                lambda group: self._read_last_term(group, archived[group]), ordered, READ_AHEAD_OBJECTS
-            )
-            async with aclosing(terms):
-                for group in ordered:
-                    self._resume_series(group, archived[group], await anext(terms))
+            ends = [end for of_group in archived.values() for end in of_group]
+            read_extent = partial(self._read_extent, asyncio.Lock())
+            async for extent in read_ahead(read_extent, ends, READ_AHEAD_OBJECTS):
+                self._resume_series(extent)
             await self._add_departed_groups()
 
     def _check_same_cluster(
@@ -171,28 +180,40 @@ class Archiver:
             reason += ". If the controllers have lost the map, run `shardkv admin rebuild-map` first"
         raise ForeignArchive(reason)
 
-    def _resume_series(self, group: ArchivedGroup, segments: Sequence[Segment], last_term: Term) -> None:
-        """Find the end and the breaks of one series. A group's earlier series must be resumed first."""
+    def _resume_series(self, extent: _Extent) -> None:
+        """Record the end and the breaks of one series. A group's earlier series must be resumed first."""
+        group = extent.group
         previous = self._newest_series(group)
         if previous != group:  # The log has forked, and this series replaces the previous one.
             self.breaks[group.first_series] = Break(min_term=self._last_term.get(previous, 0) + 1)
         self._last_index.pop(previous, None)
         self._newest[group.first_series] = group
-        last = 0
-        for segment in segments:
-            if segment.first > last + 1:
-                self._record_gap(group, segment.first - 1)
-            last = max(last, segment.last)
-        self._last_index[group] = last
-        if last_term:
-            self._last_term[group] = last_term
+        if extent.last_missing:
+            self._record_gap(group, extent.last_missing)
+        self._last_index[group] = extent.last
+        if extent.last_term:
+            self._last_term[group] = extent.last_term
 
-    async def _read_last_term(self, group: ArchivedGroup, segments: Sequence[Segment]) -> Term:
-        """The term of a series' last entry, or 0 if it has none. Warns if later entries are missing."""
-        watermark = await read_watermark(self._store, self._cluster, group)
+    async def _find_newest_segment(self, group: ArchivedGroup) -> tuple[Segment | None, Index]:
+        """List a series. Returns the segment with its last entry, and the end of its last gap or 0."""
+        newest = None
+        last = last_missing = 0
+        for segment in await segments_of(self._store, self._cluster, group):
+            if segment.first > last + 1:
+                last_missing = segment.first - 1
+            if segment.last > last:
+                newest, last = segment, segment.last
+        return newest, last_missing
+
+    async def _read_extent(self, listing: asyncio.Lock, end: SeriesEnd) -> _Extent:
+        """Find out where a series ends. Warns if later entries are missing. Raises BackupError."""
+        if end.corruption is not None:
+            raise end.corruption
+        group, watermark = end.group, end.watermark
+        async with listing:  # Only the names of one series are in memory at a time.
+            newest, last_missing = await self._find_newest_segment(group)
         last = term = 0
-        if segments:
-            newest = max(segments, key=lambda segment: segment.last)
+        if newest is not None:
             last = newest.last
             with suppress(Missing):  # `backup delete` has just pruned it, so a backup is newer.
                 entries = await newest.entries(self._store)
@@ -204,7 +225,7 @@ class Archiver:
                 last + 1,
                 watermark.last_index,
             )
-        return term
+        return _Extent(group, last, term, last_missing)
 
     @property
     def last_terms(self) -> dict[ArchivedGroup, Term]:
@@ -472,8 +493,7 @@ class Archiver:
         It begins at the last segment whose first entry the group still has, or else at the start of the log.
         """
         after = 0
-        archived = await list_segments(self._store, self._cluster, group)
-        for segment in reversed(archived.get(group, [])):
+        for segment in reversed(await segments_of(self._store, self._cluster, group)):
             term = await self._term_of(segment.first, addresses)
             with suppress(Missing):  # `backup delete` has just pruned it.
                 if term and term == await segment.first_term(self._store):

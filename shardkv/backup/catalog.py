@@ -10,7 +10,14 @@ from itertools import chain
 from operator import lt
 
 from shardkv.backup.account_records import prune_records
-from shardkv.backup.archive import ArchivedGroup, Segment, list_segments, read_watermark, watermark_name
+from shardkv.backup.archive import (
+    ArchivedGroup,
+    Segment,
+    list_series,
+    read_watermark,
+    segments_of,
+    watermark_name,
+)
 from shardkv.backup.clusters import group_by_cluster
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
@@ -187,13 +194,13 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
     """Delete the archive segments from before the oldest remaining backup. No restore can begin that early."""
     count = 0
     for cluster in {manifest.cluster for manifest in remaining}:
-        archive = await list_segments(store, cluster)
+        archive = await list_series(store, cluster)
         with_name = [manifest for manifest in remaining if manifest.cluster == cluster]
         # The backups of another cluster with the same name must not keep this archive from being pruned.
         of_cluster = await _backups_of_archived_cluster(store, with_name, archive) or with_name
         of_cluster.sort(key=lambda manifest: manifest.config_num)  # A wrong clock may have dated a backup.
-        for group, segments in archive.items():
-            count += await _prune_series(store, cluster, group, segments, of_cluster, lock)
+        for group in chain.from_iterable(archive.values()):
+            count += await _prune_series(store, cluster, group, of_cluster, lock)
     return count
 
 
@@ -201,14 +208,16 @@ async def _prune_series(
     store: Store,
     cluster: str,
     group: ArchivedGroup,
-    segments: list[Segment],
     backups: list[Manifest],
     lock: GcLock,
 ) -> int:
     """Delete the segments of one series that none of `backups`, oldest first, needs. Returns their number."""
     with_group = [manifest for manifest in backups if _has_any_group(manifest, [group])]
     is_gone = False  # Whether the group's archive had ended before any of the backups was made.
+    segments: list[Segment] = []
     if not with_group:
+        # The listing comes first, so that it has nothing that was archived after the watermark was read.
+        segments = await segments_of(store, cluster, group)
         watermark = await read_watermark(store, cluster, group)
         earliest_ms = min(manifest.time_ms for manifest in backups)
         is_gone = watermark is not None and watermark.time_ms < earliest_ms
@@ -220,7 +229,7 @@ async def _prune_series(
         # of the same log.
         parts = [part for manifest in with_group for _, part in manifest.all_groups()]
         first_needed = min(part.index for part in parts if part.incarnation == group.incarnation)
-        unneeded = [segment for segment in segments if segment.last < first_needed]
+        unneeded = await segments_of(store, cluster, group, lambda segment: segment.last < first_needed)
     else:
         unneeded = []  # The group has joined after the oldest backup, which needs its whole log.
 

@@ -16,7 +16,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -62,6 +62,15 @@ class EncryptedStore(Store):
 
     def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         return self._inner.list(prefix)
+
+    async def directories(self, prefix: str) -> set[str]:
+        return await self._inner.directories(prefix)
+
+    async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        await self._inner.visit_names(prefix, visit, offset)
+
+    async def first_name_after(self, prefix: str, offset: str) -> str:
+        return await self._inner.first_name_after(prefix, offset)
 
     async def sync(self, names: Iterable[str]) -> None:
         await self._inner.sync(names)
@@ -110,11 +119,22 @@ async def _key_id_of_store(plain: Store) -> str | None:
 
 async def _key_id_of_objects(plain: Store) -> str | None:
     """Find the key's id in any object. encryption.json may be lost, and older versions did not write it."""
-    for prefix in ENCRYPTED_PREFIXES:
+    async for prefix in _encrypted_directories(plain):
         async for item in plain.list(prefix):
             with suppress(Missing):  # `backup delete` has just removed it.
                 return key_id_of(plain.url, item.name, await plain.get(item.name)) or ""
     return None
+
+
+async def _encrypted_directories(plain: Store) -> AsyncIterator[str]:
+    """Yield `ENCRYPTED_PREFIXES`, but the archive by its logs, because it is too large to be listed at once."""
+    for prefix in ENCRYPTED_PREFIXES:
+        if prefix != "archive/":
+            yield prefix
+            continue
+        for cluster in sorted(await plain.directories(prefix)):
+            for series in sorted(await plain.directories(f"{prefix}{cluster}/")):
+                yield f"{prefix}{cluster}/{series}/"
 
 
 # ---- The key

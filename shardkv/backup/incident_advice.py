@@ -64,6 +64,7 @@ async def _warnings_of(
     command: str,
     suffix: str,
 ) -> list[str]:
+    await timeline.windows.prepare([each.backup for each in incidents if each.precedes(point, holders)])
     warnings = []
     for _, after_one_backup in groupby(incidents, key=lambda each: each.backup.id):
         related = list(after_one_backup)
@@ -138,8 +139,7 @@ async def how_to_restore_later_writes(timeline: Timeline, point: RestorePoint, c
     """How `command` restores everything, or "" if the archive has nothing after the backup of `point`."""
     backups = point.cluster.backups
     # Any backup counts, because an older one reaches further than one whose last writes `recover` has lost.
-    archived_ms = max([await timeline.windows.end_ms(each) or 0 for each in backups])
-    if archived_ms <= point.time_ms:
+    if not await timeline.windows.any_ends_after(backups, point.time_ms):
         return ""
     everything = f"`{command} --at {LATEST}`"
     later = [each for each in await timeline.incidents() if point.manifest in each.incident.earlier]
@@ -149,5 +149,5 @@ async def how_to_restore_later_writes(timeline: Timeline, point: RestorePoint, c
             f"Since then, {describe(later)}. If its data was lost, use `--at {before}`, the last time before "
             f"that. Otherwise {everything} includes all later writes"
         )
-    latest_ms = max(archived_ms, backups[-1].time_ms)
+    _, latest_ms = await timeline.windows.furthest(backups)
     return f"To include the later writes, use `--at {format_time(latest_ms)}`, or run {everything}"

@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from shardkv.backup.archive import ArchivedGroup, Segment, Series, wall_ms_of
+from shardkv.backup.archive import ArchivedGroup, Segment, SeriesEnd, wall_ms_of
 from shardkv.backup.clusters import BackedUpCluster, claimed_groups, groups_of, read_config
 from shardkv.backup.incidents import Incident, count_recoveries, find_incidents
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, Manifest
@@ -104,7 +104,7 @@ class Timeline:
         end_ms = await self.windows.end_ms(first.backup) or first.backup.time_ms
         return min(first.before_ms, end_ms)
 
-    async def _date(self, incident: Incident, all_series: Sequence[Series]) -> DatedIncident:
+    async def _date(self, incident: Incident, all_series: Sequence[SeriesEnd]) -> DatedIncident:
         backup, group = incident.earlier[-1], incident.group
         end_ms = await self.windows.last_end_ms(backup, lambda series: series.group.first_series == group)
         usable_ms = end_ms or backup.time_ms
@@ -119,7 +119,8 @@ class Timeline:
             recoveries = count_recoveries(series.watermark.term)
             if recoveries >= incident.recovery:
                 known_ms = old_end_ms or backup.time_ms
-                first_index, after_ms = await self._find_recovery(series.segments, incident.recovery, known_ms)
+                segments = await self.windows.segments_of(self._cluster.name, series)
+                first_index, after_ms = await self._find_recovery(segments, incident.recovery, known_ms)
                 break
             if recoveries == incident.recovery - 1:
                 old_end_ms = max(backup.time_ms, series.watermark.time_ms)
@@ -170,7 +171,7 @@ class Timeline:
 
 
 def _stored_joins(
-    newest: Manifest, config: pb.Config, archived: Mapping[ArchivedGroup, Sequence[Series]]
+    newest: Manifest, config: pb.Config, archived: Mapping[ArchivedGroup, Sequence[SeriesEnd]]
 ) -> list[pb.Claim]:
     """The controllers' joins, as far as the newest backup, its shard map and the archive show them.
 

@@ -120,6 +120,33 @@ class ObjectStore(Store):
             else:
                 self.foreign.add(item["path"])
 
+    async def directories(self, prefix: str) -> set[str]:
+        listed = await self._request(
+            prefix, "not listed", lambda: obstore.list_with_delimiter_async(self._inner, prefix)
+        )
+        self.foreign.update(item["path"] for item in listed["objects"] if not is_backup_object(item["path"]))
+        return {path.rpartition("/")[2] for path in listed["common_prefixes"]}
+
+    async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        # A retry starts again at `offset`, because not every store lists in order.
+        async def visit_all() -> None:
+            async for page in obstore.list(self._inner, prefix, offset=offset or None):
+                for item in page:
+                    if is_backup_object(item["path"]):
+                        visit(item["path"])
+                    else:
+                        self.foreign.add(item["path"])
+
+        await self._request(prefix, "not listed", visit_all)
+
+    async def first_name_after(self, prefix: str, offset: str) -> str:
+        async def read_first() -> str:
+            async for page in obstore.list(self._inner, prefix, offset=offset, chunk_size=1):
+                return str(page[0]["path"])
+            return ""
+
+        return await self._request(prefix, "not listed", read_first)
+
     async def _request(self, name: str, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run a request, with retries during an outage. Raises BackupError, or one of MISSING and EXISTS."""
         loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from shardkv.backup import catalog
-from shardkv.backup.archive import Series
+from shardkv.backup.archive import SeriesEnd
 from shardkv.backup.incident_advice import describe
 from shardkv.backup.incident_times import DatedIncident
 from shardkv.backup.manifest import BackupError, Manifest, format_time
@@ -174,9 +174,9 @@ async def archive_end_ms(
 
     `warn` gets a message for each archive that has later writes, but cannot be read up to them.
     """
-    config, of_lost = await controller.query(None, timeout), list[Series]()
+    config, of_lost = await controller.query(None, timeout), list[SeriesEnd]()
 
-    def is_lost(series: Series) -> bool:
+    def is_lost(series: SeriesEnd) -> bool:
         gid = series.group.gid  # A new group may have this number by now.
         is_current = gid in config.groups and config.claims.get(gid) == int(series.group.incarnation, 16)
         if gid not in lost or is_current:

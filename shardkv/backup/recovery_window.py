@@ -7,40 +7,109 @@ recover`. So it is cheap enough for `backup list`, but only a restore proves tha
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
-from shardkv.backup.archive import ArchivedGroup, ArchivedLog, Segment, Series, logs_at, read_series, wall_ms_of
+from shardkv.backup.archive import (
+    ArchivedGroup,
+    ArchivedLog,
+    Segment,
+    Series,
+    SeriesEnd,
+    list_group,
+    log_at,
+    read_all_ends,
+    wall_ms_of,
+)
 from shardkv.backup.archive_history import History
 from shardkv.backup.clusters import read_config
 from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
 from shardkv.backup.store import Store
 
 
+class _Start(NamedTuple):
+    """Where a backup leaves a group's log, as in `GroupBackup`. The numbers are 0 if it lacks the group."""
+
+    cluster: str
+    group: ArchivedGroup
+    state_index: int = 0
+    term: int = 0
+    last: int = 0
+
+    @classmethod
+    def of(cls, manifest: Manifest, group: ArchivedGroup) -> _Start:
+        part = manifest.find_group(group.gid, group.incarnation)
+        if part is None:
+            return cls(manifest.cluster, group)
+        return cls(manifest.cluster, group, part.index, part.term, part.last)
+
+
 class RecoveryWindows:
-    """Computes recovery windows. It lists the archive of each cluster once, for any number of backups."""
+    """Computes recovery windows. It reads each watermark once, and keeps the names of only one group."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._clusters: dict[str, dict[ArchivedGroup, list[Series]]] = {}
+        self._clusters: dict[str, dict[ArchivedGroup, list[SeriesEnd]]] = {}
+        self._group_ends: dict[_Start, int] = {}  # This caches `_group_end_ms`.
         self._rejected: dict[tuple[str, int], dict[ArchivedGroup, int]] = {}  # This caches `_rejecting`.
         self.damaged: list[Damaged] = []
+
+    async def prepare(self, manifests: Sequence[Manifest]) -> None:
+        """List each group once for all of these backups, and not in each `end_ms`. Raises BackupError."""
+        needed_by: dict[tuple[str, ArchivedGroup], list[Manifest]] = {}
+        for manifest in manifests:
+            for group in await self._groups_after(manifest):
+                if _Start.of(manifest, group) not in self._group_ends:
+                    needed_by.setdefault((manifest.cluster, group), []).append(manifest)
+        for (_, group), backups in needed_by.items():
+            await self._find_group_ends(group, backups)
+
+    async def furthest(self, backups: Sequence[Manifest]) -> tuple[Manifest, int]:
+        """The newest of the backups, given oldest first, that reach the latest time, and that time.
+
+        Raises BackupError.
+        """
+        best = backups[-1]
+        best_ms = await self.end_ms(best) or best.time_ms
+        for manifest in reversed(await self._prepare_rivals(backups[:-1], best_ms)):
+            end_ms = await self.end_ms(manifest) or manifest.time_ms
+            if end_ms > best_ms:
+                best, best_ms = manifest, end_ms
+        return best, best_ms
+
+    async def any_ends_after(self, backups: Sequence[Manifest], time_ms: int) -> bool:
+        """Whether the window of any backup, given oldest first, ends after this time. Raises BackupError."""
+        # The newest backup is tried alone, because it needs the shortest listing.
+        for candidates in (backups[-1:], backups[:-1]):
+            for manifest in await self._prepare_rivals(candidates, time_ms):
+                if (await self.end_ms(manifest) or 0) > time_ms:
+                    return True
+        return False
+
+    async def _prepare_rivals(self, backups: Sequence[Manifest], time_ms: int) -> list[Manifest]:
+        """Select and `prepare` the backups whose windows may end after this time.
+
+        An older backup reaches further than one whose last writes were lost in `shardkv recover`. But usually
+        the watermarks rule that out, so that the earlier part of the archive is not listed.
+        """
+        rivals = [manifest for manifest in backups if await self._max_end_ms(manifest) > time_ms]
+        await self.prepare(rivals)
+        return rivals
+
+    async def _max_end_ms(self, manifest: Manifest) -> int:
+        """An upper bound of the window's end, from the watermarks alone. Raises BackupError."""
+        remaining = [ends[-1] for ends in (await self._groups_after(manifest)).values() if not has_left(ends)]
+        return min((end.watermark.time_ms for end in remaining if end.watermark), default=MAX_TIME_MS)
 
     async def end_ms(self, manifest: Manifest) -> int | None:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""
         archived = await self.series_by_group(manifest.cluster)
-        group_backups = {
-            ArchivedGroup(gid, group_backup.incarnation): group_backup
-            for gid, group_backup in manifest.all_groups()
-        }
-        unarchived = group_backups.keys() - archived.keys()
+        unarchived = _groups_in(manifest) - archived.keys()
         if not archived or (unarchived and not await self._had_left(unarchived, manifest)):
             return None
         ends: list[int] = []
         ends_of_departed: list[int] = []
-        for group, all_series in archived.items():
-            watermark = all_series[-1].watermark
-            if group not in group_backups and watermark is not None and watermark.time_ms < manifest.time_ms:
-                continue  # The group had left before the backup, or is of another cluster with this name.
-            end_ms = await self._checked_end_ms(all_series, group_backups.get(group))
+        for group, all_series in (await self._groups_after(manifest)).items():
+            end_ms = await self._checked_end_ms(group, manifest)
             if has_left(all_series):
                 ends_of_departed.append(end_ms)
             else:
@@ -51,6 +120,17 @@ class RecoveryWindows:
         while manifest.time_ms < until_ms and (rejecting := await self._rejecting(manifest.cluster, until_ms)):
             until_ms = min(rejecting.values())
         return until_ms if manifest.time_ms < until_ms <= MAX_TIME_MS else None
+
+    async def _groups_after(self, manifest: Manifest) -> dict[ArchivedGroup, list[SeriesEnd]]:
+        """The archived groups that are in the backup, or have joined since."""
+        backed_up = _groups_in(manifest)
+        groups = {}
+        for group, all_series in (await self.series_by_group(manifest.cluster)).items():
+            watermark = all_series[-1].watermark
+            if group not in backed_up and watermark is not None and watermark.time_ms < manifest.time_ms:
+                continue  # The group had left before the backup, or is of another cluster with this name.
+            groups[group] = all_series
+        return groups
 
     async def _had_left(self, groups: Collection[ArchivedGroup], manifest: Manifest) -> bool:
         """Whether these groups of a backup had left its shard map, and were only giving away their shards."""
@@ -66,15 +146,15 @@ class RecoveryWindows:
         if not forked:
             return {}
         if (cluster, at_ms) not in self._rejected:
-            logs = await logs_at(self._store, cluster, at_ms)
-            self._rejected[cluster, at_ms] = {
-                group: log.watermark.time_ms
-                for group, log in logs.items()
-                if group in forked and log.recovered_ms is not None and log.watermark is not None
-            }
+            rejecting = {}
+            for group in forked:
+                log = await log_at(self._store, await list_group(self._store, cluster, archived[group]), at_ms)
+                if log.recovered_ms is not None and log.watermark is not None:
+                    rejecting[group] = log.watermark.time_ms
+            self._rejected[cluster, at_ms] = rejecting
         return self._rejected[cluster, at_ms]
 
-    async def last_end_ms(self, manifest: Manifest, is_wanted: Callable[[Series], bool]) -> int | None:
+    async def last_end_ms(self, manifest: Manifest, is_wanted: Callable[[SeriesEnd], bool]) -> int | None:
         """The latest time to which the archive of any wanted group continues the backup. Raises BackupError.
 
         `is_wanted` gets the newest series of each group. The result is None if none goes past the backup.
@@ -82,8 +162,7 @@ class RecoveryWindows:
         ends = [0]
         for group, all_series in (await self.series_by_group(manifest.cluster)).items():
             if is_wanted(all_series[-1]):
-                group_backup = manifest.find_group(group.gid, group.incarnation)
-                ends.append(await self._checked_end_ms(all_series, group_backup))
+                ends.append(await self._checked_end_ms(group, manifest))
         return max(ends) if manifest.time_ms < max(ends) <= MAX_TIME_MS else None
 
     async def watermark_times_ms(self, manifest: Manifest) -> list[int]:
@@ -93,23 +172,41 @@ class RecoveryWindows:
         watermarks = [archived[group][-1].watermark for group in groups if group in archived]
         return [watermark.time_ms for watermark in watermarks if watermark and not watermark.has_left]
 
-    async def _checked_end_ms(self, all_series: Sequence[Series], group_backup: GroupBackup | None) -> int:
-        try:
-            return await self._group_end_ms(all_series, group_backup)
-        except Damaged as error:
-            self._record_error(error)
-            return 0
+    async def _checked_end_ms(self, group: ArchivedGroup, manifest: Manifest) -> int:
+        start = _Start.of(manifest, group)
+        if start not in self._group_ends:
+            await self._find_group_ends(group, [manifest])
+        return self._group_ends[start]
 
-    async def series_by_group(self, cluster: str) -> dict[ArchivedGroup, list[Series]]:
-        """The series of each group, oldest first."""
+    async def _find_group_ends(self, group: ArchivedGroup, backups: Sequence[Manifest]) -> None:
+        """List a group from the earliest of these backups of its cluster on, and cache its end for each."""
+        cluster = backups[0].cluster
+        starts = {_Start.of(manifest, group): manifest for manifest in backups}
+        archived = await self.series_by_group(cluster)
+        since = min(start.state_index for start in starts)
+        all_series = await list_group(self._store, cluster, archived[group], since)
+        for start, manifest in starts.items():
+            group_backup = manifest.find_group(group.gid, group.incarnation)
+            try:
+                self._group_ends[start] = await self._group_end_ms(all_series, group_backup)
+            except Damaged as error:
+                self._record_error(error)
+                self._group_ends[start] = 0
+
+    async def series_by_group(self, cluster: str) -> dict[ArchivedGroup, list[SeriesEnd]]:
+        """The ends of each group's series, oldest first."""
         if cluster not in self._clusters:
-            by_group: dict[ArchivedGroup, list[Series]] = {}
-            for series in await read_series(self._store, cluster):
-                if series.corruption is not None:
-                    self._record_error(series.corruption)
-                by_group.setdefault(series.group.first_series, []).append(series)
-            self._clusters[cluster] = by_group
+            self._clusters[cluster] = await read_all_ends(self._store, cluster)
+            for all_series in self._clusters[cluster].values():
+                for series in all_series:
+                    if series.corruption is not None:
+                        self._record_error(series.corruption)
         return self._clusters[cluster]
+
+    async def segments_of(self, cluster: str, end: SeriesEnd) -> Sequence[Segment]:
+        """List one whole series of `series_by_group`. Raises BackupError."""
+        listed = await list_group(self._store, cluster, [end])
+        return listed[0].segments if listed else ()
 
     async def _group_end_ms(self, all_series: Sequence[Series], group_backup: GroupBackup | None) -> int:
         """The time up to which a group's log continues the backup without a gap, or 0. Raises Damaged."""
@@ -150,7 +247,11 @@ class RecoveryWindows:
             self.damaged.append(error)
 
 
-def has_left(all_series: Sequence[Series]) -> bool:
+def _groups_in(manifest: Manifest) -> set[ArchivedGroup]:
+    return {ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.all_groups()}
+
+
+def has_left(all_series: Sequence[SeriesEnd]) -> bool:
     """Whether the archiver has found that the group with these series is no longer in the cluster."""
     watermark = all_series[-1].watermark
     return watermark is not None and watermark.has_left

@@ -112,12 +112,8 @@ async def _latest_point(
 ) -> RestorePoint:
     """The latest time that any of these backups reaches. Warns if later writes are archived, but unusable."""
     windows = RecoveryWindows(store)
-    # An older backup reaches further than one whose last writes were lost in `shardkv recover`.
-    points = []
-    for manifest in backups:
-        archived_until_ms = await windows.end_ms(manifest)
-        points.append(RestorePoint(cluster, manifest, archived_until_ms or manifest.time_ms))
-    latest = max(points, key=lambda point: (point.time_ms, point.manifest.time_ms))
+    manifest, time_ms = await windows.furthest(backups)
+    latest = RestorePoint(cluster, manifest, time_ms)
     for error in windows.damaged:
         warn(str(error))
     # Each group's watermark says up to which time its log is archived, even beyond a gap. So if all of them are

@@ -129,6 +129,27 @@ class Store(ABC):
         """The store without encryption."""
         return self
 
+    # ---- Partial listings
+    #
+    # An archive has millions of names. These defaults need only `list`, and a store overrides them to do less.
+
+    async def directories(self, prefix: str) -> set[str]:
+        """The names of the directories directly below a prefix. Some may have no backup objects."""
+        paths = (item.name.removeprefix(prefix) async for item in self.list(prefix))
+        return {path.partition("/")[0] async for path in paths if "/" in path}
+
+    async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        """Call `visit` for each backup object below a prefix. The names up to `offset` may be skipped.
+
+        The calls come in any order, possibly from another thread, and are repeated if the listing is retried.
+        """
+        async for item in self.list(prefix):
+            visit(item.name)
+
+    async def first_name_after(self, prefix: str, offset: str) -> str:
+        """The first name of a listing from `offset`. Empty if there is none, or the store ignores offsets."""
+        return ""
+
     # ---- Chunks
 
     def digest(self, content: bytes) -> str:
@@ -213,6 +234,12 @@ def _describe(error: OSError) -> str:
     return str(error.strerror)
 
 
+def _entries_of(directory: Path) -> Iterator[os.DirEntry[str]]:
+    """Yield a directory's entries without keeping them. A missing directory has none. Raises OSError."""
+    with suppress(FileNotFoundError), os.scandir(directory) as entries:
+        yield from entries
+
+
 class DirectoryStore(Store):
     """A backup store in a directory. Every change but the deletion of a chunk is durable when its call returns.
 
@@ -283,10 +310,40 @@ class DirectoryStore(Store):
             return list(self._walk(path))
 
         for item in await self._run(prefix, "not listed", walk):
-            if is_backup_object(item.name):
+            if self._accept(item.name):
                 yield item
-            elif not item.name.endswith(TEMPORARY_SUFFIX):
-                self.foreign.add(item.name)
+
+    async def directories(self, prefix: str) -> set[str]:
+        def scan(path: Path) -> set[str]:
+            found = set()
+            for entry in _entries_of(path):
+                if entry.is_dir(follow_symlinks=False):
+                    found.add(entry.name)
+                else:
+                    self._accept(prefix + entry.name)
+            return found
+
+        return await self._run(prefix, "not listed", scan)
+
+    async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        def scan(path: Path) -> None:
+            directory = path.relative_to(self._top).as_posix()
+            for entry in _entries_of(path):
+                name = f"{directory}/{entry.name}"
+                if entry.is_dir(follow_symlinks=False):
+                    scan(path / entry.name)
+                elif self._accept(name):
+                    visit(name)
+
+        await self._run(prefix, "not listed", scan)
+
+    def _accept(self, name: str) -> bool:
+        """Whether a listed file is a backup object. Records it in `foreign` if it is another program's."""
+        if is_backup_object(name):
+            return True
+        if not name.endswith(TEMPORARY_SUFFIX):
+            self.foreign.add(name)
+        return False
 
     async def sync(self, names: Iterable[str]) -> None:
         def sync_all(top: Path) -> None:

@@ -270,6 +270,7 @@ async def _read_listing(store: Store) -> tuple[list[_ListedBackup], list[Damaged
     labels = await cluster_labels(store, manifests)
     holds = await active_holds(store)
     windows = RecoveryWindows(store)
+    await windows.prepare(manifests)
     listed = []
     for manifest in manifests:
         end_ms = await windows.end_ms(manifest)
