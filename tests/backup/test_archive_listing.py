@@ -10,6 +10,7 @@ import pytest
 from obstore.exceptions import GenericError
 from obstore.store import MemoryStore
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.backup import catalog, object_store
 from shardkv.backup.archive import (
     LOOKBACK_FACTOR,
@@ -18,6 +19,7 @@ from shardkv.backup.archive import (
     Watermark,
     list_group,
     list_series,
+    logs_at,
     read_all_ends,
     segments_of,
     watermark_name,
@@ -26,13 +28,14 @@ from shardkv.backup.archiver import Archiver, Break
 from shardkv.backup.encryption import BackupKey, EncryptedStore, WrongKey, check_store_key
 from shardkv.backup.incident_advice import how_to_restore_later_writes, past_incident_warnings
 from shardkv.backup.incident_times import Timeline
-from shardkv.backup.manifest import GroupBackup, Manifest, manifest_name
+from shardkv.backup.manifest import Damaged, GroupBackup, Manifest, manifest_name
 from shardkv.backup.object_store import ObjectStore
 from shardkv.backup.open import open_store
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, choose_restore_point
 from shardkv.backup.store import DirectoryStore
+from shardkv.wire.calls import ok_reply
 from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
@@ -199,6 +202,44 @@ def test_a_restarted_archiver_knows_the_end_of_the_last_gap(missing) -> None:
         assert archiver.breaks == ({GROUP: Break(missing[-1])} if missing else {})
 
     asyncio.run(scenario())
+
+
+def test_a_segment_with_other_entries_than_its_name_states_is_corrupt() -> None:
+    store = InMemory()
+    (name,) = asyncio.run(single_group_log().archive(store))
+    renamed = replace(Segment.parse(name), last=9)
+    store.objects[renamed.name] = store.objects[name]
+    with pytest.raises(Damaged, match="not those in its name"):
+        asyncio.run(renamed.read(store))
+
+
+def test_a_new_series_applies_only_from_its_first_entry_after_the_recovery() -> None:
+    async def scenario() -> None:
+        store, log = InMemory(), single_group_log()
+        await log.archive(store)
+        log.name = replace(GROUP, series=1)
+        await log.archive(store)
+        assert (await logs_at(store, CLUSTER, START + HOUR))[GROUP].recovered_ms == 0
+        recovered_ms = log.put("new", term=2)
+        await log.archive(store)
+        assert not (await logs_at(store, CLUSTER, recovered_ms - 1))[GROUP].has_forked
+        assert (await logs_at(store, CLUSTER, recovered_ms))[GROUP].has_forked
+
+    asyncio.run(scenario())
+
+
+def test_a_series_gets_no_entries_of_a_group_that_takes_its_number_during_a_round() -> None:
+    class Replaced(Cluster):
+        async def call(self, address, method, payload, timeout):
+            if method == "ctl.status" or pb.LogRequest.FromString(payload).after:
+                return await super().call(address, method, payload, timeout)
+            entries = self.log.entries
+            reply = pb.LogReply(incarnation=2, claimed=True, applied_index=len(entries), entries=entries)
+            return ok_reply(reply.SerializeToString())
+
+    store = InMemory()
+    asyncio.run(Replaced(single_group_log()).archive(store))
+    assert not store.objects
 
 
 # ---- What it costs
