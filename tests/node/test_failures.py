@@ -23,6 +23,7 @@ BAD_ADVICE = re.compile("admin join|member add|member replace|--join|`shardkv in
 # The worst severity among the firing alerts, for each verdict of the web page.
 SEVERITIES = {"healthy": None, "degraded": "warning", "critical": "critical", "unknown": "critical"}
 KEYS = {f"{letter}-key": letter for letter in "0Am~"}
+POLL_SECONDS = 1.5  # Each `status` starts a new Python, and takes the CPU from the repair that it waits for.
 
 
 class Operator:
@@ -59,7 +60,7 @@ class Operator:
             self.look()
             return is_done()
 
-        until(step, 150, poll_seconds=0.5, describe=lambda: self.shown)
+        until(step, 150, poll_seconds=POLL_SECONDS, describe=lambda: self.shown)
 
     def is_healthy(self):
         return not (self.exit_status or self.problems or "planner" in self.shown)
@@ -253,7 +254,9 @@ def check(operator, state):
             and (state.exit_status or kinds == {problem["kind"] for problem in health["problems"]})
         )
 
-    until(agree, seconds=90, describe=lambda: f"{state.name}: {seen}\n{operator.shown}")
+    until(
+        agree, seconds=90, poll_seconds=POLL_SECONDS, describe=lambda: f"{state.name}: {seen}\n{operator.shown}"
+    )
     print(f"---- {state.name}: {sorted({alert['alertname'] for alert in seen['alerts']})}\n{operator.shown}")
 
 

@@ -31,6 +31,15 @@ pytestmark = [pytest.mark.timeout(400), needs_namespaces[-1]]
 ADMIN = 5
 WHEEL, OLD_WHEEL = (f"shardkv-{version}-py3-none-any.whl" for version in (__version__, "0.7.1"))
 MOUNTS = "mount --bind etc /etc; mount --bind lib /var/lib\n"
+# The Node example calls as fast as it can, which would keep a core busy for minutes. Node loads this module
+# first, so that the example pauses for 50 ms after each result.
+PACING = """
+const log = console.log;
+console.log = (value) => {
+  log(value);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+};
+"""
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
     "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
@@ -254,6 +263,8 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
     certificates, install, init, schedule = blocks(r"\d\. ")
     exports = init[: init.index("shardkv init")]
     command, counts = install_node_client(tmp_path / "client"), tmp_path / "counts"
+    (tmp_path / "pacing.cjs").write_text(PACING)
+    command.insert(1, f"--require={tmp_path / 'pacing.cjs'}")
     as_app = "SHARDKV_TLS_CERT=pki/app.pem SHARDKV_TLS_KEY=pki/app.key"
     store = "/var/lib/shardkv-backups --key-file backup.key"
     with Hosts(7, "10.0.0") as hosts, ExitStack() as stack:
