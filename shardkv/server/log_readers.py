@@ -49,6 +49,9 @@ def has_readers(replica: Replica) -> bool:
 
 
 def expect_reader(replica: Replica) -> None:
-    """Keep the whole log for the duration of one lease, unless this replica knows its readers."""
-    if not has_readers(replica):
-        replica.backlog.leases.renew(EXPECTED_READER, 0)
+    """Keep the whole log for the duration of one lease, unless this replica knows where its readers are."""
+    leases = replica.backlog.leases
+    positions = [position for reader, position in leases.positions().items() if reader != EXPECTED_READER]
+    # An archiver first asks for the entries beyond the end, to identify the group. That lease keeps nothing.
+    if all(position > replica.machine.applied.index for position in positions):
+        leases.renew(EXPECTED_READER, 0)
