@@ -121,7 +121,7 @@ sim-soak: $(VENV)/.quick
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.
 mutants: venv
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants/test_mutants.py
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants
 
 # Plants a sample of small bugs in the lines that have changed since the commit BASE, and prints those that no
 # in-process test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.

@@ -7,7 +7,7 @@ import pytest
 from tests.mutants import backups
 from tests.sim import backup_soak
 
-pytestmark = pytest.mark.costly
+pytestmark = pytest.mark.soak
 
 # Each mutant has the first seed to try. The next ones have the same set of faults.
 MUTANTS = [
