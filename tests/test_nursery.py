@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import gc
 import os
-import select
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from bench.live import SHARDKV, free_port_base
 from tests.check.sources import ROOT
 from tests.nursery import FromNursery, environment_of
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -86,12 +87,17 @@ input()
 """
 
 
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
 def test_the_processes_of_a_killed_worker_do_not_outlive_it(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WORKER, str(tmp_path), f"127.0.0.1:{free_port_base(1)}"]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
-        processes = [os.pidfd_open(int(worker.stdout.readline())) for _ in range(2)]
-        assert select.select(processes, [], [], 0)[0] == []
+        processes = [psutil.Process(int(worker.stdout.readline())) for _ in range(2)]
+        assert not any(map(has_ended, processes))
         worker.kill()
-    for process in processes:
-        assert select.select([process], [], [], 30)[0]
-        os.close(process)
+    until(lambda: all(map(has_ended, processes)), seconds=30)

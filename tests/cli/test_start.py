@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from bench.live import free_port_base
+from tests.check.sources import ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -60,7 +61,9 @@ def test_a_call_does_not_import_the_map_planner() -> None:
 def test_a_command_handles_ctrl_c_before_it_imports_anything_large() -> None:
     """Until the handler is installed, Ctrl-C makes Python print a traceback."""
     code = "import sys; from shardkv.__main__ import main; print(*sys.modules)"
-    run = subprocess.run([sys.executable, "-S", "-c", code], capture_output=True, text=True, timeout=60)
+    run = subprocess.run(
+        [sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60
+    )
     loaded = set(run.stdout.split())
     assert "shardkv.__main__" in loaded and not loaded & {"typing", "re", "importlib", "signal", "enum"}
 

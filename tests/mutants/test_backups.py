@@ -12,11 +12,11 @@ pytestmark = pytest.mark.soak
 # Each mutant has the first seed to try. The next ones have the same set of faults.
 MUTANTS = [
     (backups.entries_are_dated_by_wall_clocks, 7),
-    (backups.entries_are_dated_by_the_groups_time, 1),
-    (backups.the_archiver_takes_no_readings, 15),
+    (backups.entries_are_dated_by_the_groups_time, 9),
+    (backups.the_archiver_takes_no_readings, 75),
     (backups.the_watermark_claims_a_later_time, 0),
-    (backups.a_restore_cuts_each_log_by_its_own_clock, 7),
-    (backups.a_restore_aborts_prepared_transactions, 0),
+    (backups.a_restore_cuts_each_log_by_its_own_clock, 23),
+    (backups.a_restore_aborts_prepared_transactions, 4),
     (backups.a_restore_ignores_the_log_in_the_backup, 0),
 ]
 MAX_SEEDS = 40

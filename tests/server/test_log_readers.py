@@ -190,6 +190,16 @@ async def test_the_whole_log_is_kept_for_an_expected_reader_only_if_none_is_know
     assert (known.kept_after(), log_readers.has_readers(known)) == ([8], True)
 
 
+@in_virtual_time
+async def test_a_probe_beyond_the_end_of_the_log_does_not_replace_the_expected_reader():
+    at_end, beyond = Replica(), Replica()
+    last = at_end.machine.applied.index
+    for replica, after in ((at_end, last), (beyond, last + 1)):
+        log_readers.renew_lease(replica, pb.LogRequest(after=after), INCARNATION)
+        log_readers.expect_reader(replica)
+    assert (min(at_end.kept_after()), min(beyond.kept_after())) == (last, 0)
+
+
 # ---- Restores
 
 

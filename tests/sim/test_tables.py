@@ -17,6 +17,7 @@ from shardkv.observe.migrations import describe_migrations
 from shardkv.state.layout import data_key
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
+from shardkv.storage.sst import read_pairs
 from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
@@ -203,13 +204,14 @@ def test_a_restore_replays_the_tables_in_the_archive(tmp_path, monkeypatch) -> N
     async def inline(work, *arguments):
         return work(*arguments)
 
-    def ingest_as_sst(engine: RocksEngine, table, end: bytes, durable_index: int) -> None:
-        with closing(engine.table_writer()) as writer:
+    def read_as_sst(table):
+        replayed.append(table)
+        with closing(RocksEngine(tmp_path / "writer")) as engine, closing(engine.table_writer()) as writer:
             writer.add(unpack_table(table))
-            replayed.append(ingest(engine, writer.finish(), end, durable_index))
+            return list(read_pairs(writer.finish()))
 
-    store, ingest, replayed, times = InMemory(), RocksEngine.ingest, [], []
-    monkeypatch.setattr(RocksEngine, "ingest", ingest_as_sst)
+    store, replayed, times = InMemory(), [], []
+    monkeypatch.setattr("shardkv.storage.scratch_database.read_pairs", read_as_sst)
     pairs = {f"k{n:02}": str(n) for n in range(70)}
 
     @with_tables
