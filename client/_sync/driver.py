@@ -419,7 +419,8 @@ def _weak_wake_if_pending(clerk: ref[Driver]) -> None:
 
 try:  # uvloop is faster. The extra `fast` installs it.
     from uvloop import new_event_loop
-except ModuleNotFoundError:
+except (ModuleNotFoundError, RuntimeError):
+    # In an `atexit` handler, its import raises RuntimeError, because it is too late to set up a thread pool.
     from asyncio import new_event_loop
 
 STOP_SECONDS = 5.0  # An exiting program waits at most this long for the thread to finish its current callback.

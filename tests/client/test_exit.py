@@ -19,7 +19,7 @@ if mode == "gevent":
     monkey.patch_all()
 if mode == "without uvloop":
     sys.modules["uvloop"] = None
-import atexit, ctypes, os, time
+import atexit, ctypes, os, threading, time  # Once loaded, `threading` shuts down before the `atexit` handlers.
 
 def last_call():
     global clerk
