@@ -94,6 +94,7 @@ def imitate_windows() -> None:
     vars(socket).update(socketpair=partial(socket.socketpair, socket.AF_UNIX))
     vars(os).update(dup=dup)
     hide(POSIX_ONLY)
+    os.supports_dir_fd.clear()  # Otherwise `shutil.rmtree` would use the hidden flags.
     sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "pwd", "grp", "uvloop")))
 
 

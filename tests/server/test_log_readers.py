@@ -130,6 +130,8 @@ async def test_an_archiver_need_not_read_the_entries_after_the_last_shard_has_go
 class Replica(OneReplica):
     """Its log has the entries 11 and 12, and its backlog has the entries 6 to 10."""
 
+    term = 1
+
     def __init__(self):
         super().__init__()
         self.backlog = SimpleNamespace(
@@ -183,11 +185,11 @@ async def test_a_lease_keeps_the_whole_log_unless_its_position_is_in_this_group(
 @in_virtual_time
 async def test_the_whole_log_is_kept_for_an_expected_reader_only_if_none_is_known():
     unknown, known = Replica(), Replica()
-    await read_log(known, renewal(8))
+    await read_log(known, renewal(1))
     for replica in (unknown, known):
         log_readers.expect_reader(replica)
     assert (unknown.kept_after(), log_readers.has_readers(unknown)) == ([0], False)
-    assert (known.kept_after(), log_readers.has_readers(known)) == ([8], True)
+    assert (known.kept_after(), log_readers.has_readers(known)) == ([1], True)
 
 
 @in_virtual_time
