@@ -89,6 +89,7 @@ def test_a_new_leader_is_no_fork() -> None:
 
 
 # With 5, the recovered log is exactly as long as the archived one.
+@pytest.mark.costly
 @pytest.mark.parametrize("later", [1, 5, 9])
 def test_a_time_between_the_last_round_and_the_recovery_is_rejected(tmp_path: Path, later: int) -> None:
     async def scenario() -> None:

@@ -226,6 +226,7 @@ async def test_a_move_that_waits_for_the_archiver_can_be_undone(world):
         await world.settle(5.0)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("low_bound")
 def test_a_restore_into_an_archived_cluster_keeps_the_archive(tmp_path, monkeypatch):
     monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_bytes", 1000)
@@ -242,6 +243,7 @@ def test_a_restore_into_an_archived_cluster_keeps_the_archive(tmp_path, monkeypa
     assert archive.restored(tmp_path) == PAIRS
 
 
+@pytest.mark.costly
 def test_a_bulk_load_keeps_the_archive(tmp_path):
     archive = Archive()
 

@@ -25,6 +25,7 @@ def log_request(log: Log, action: Action, barrier: int = 0) -> int:
     return len(log.entries)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("release", [Action.OPEN, Action.CLOSE])
 @pytest.mark.parametrize("is_in_backup", [False, True])
 def test_a_restore_lacks_the_writes_that_a_barrier_rejected(

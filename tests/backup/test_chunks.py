@@ -130,6 +130,7 @@ def test_a_corrupt_manifest_hides_no_other_backup(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [0, 1, 100, 1 << 20])
 def test_incompressible_content_is_stored_uncompressed(size: int) -> None:
     noise, text = random.Random(size).randbytes(size), b'{"name": "user %d"}' * (size // 19)

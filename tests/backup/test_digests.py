@@ -344,6 +344,7 @@ async def test_a_group_with_one_replica_is_backed_up_as_unconfirmed(world: World
     assert work.warnings == ["group 1: no second replica confirmed the data, because the group has only one"]
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_replica_that_is_down_delays_a_backup_by_seconds(world: World) -> None:
     await filled(world)

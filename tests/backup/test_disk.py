@@ -215,6 +215,7 @@ def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
     scenario()
 
 
+@pytest.mark.costly
 def test_a_backup_without_its_users_is_not_complete(tmp_path: Path) -> None:
     @in_world(groups=(1,), controllers=1)
     async def scenario(world: World) -> None:

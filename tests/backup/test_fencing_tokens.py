@@ -46,6 +46,7 @@ def test_the_shards_of_a_lost_group_continue_above_its_tokens(is_map_lost: bool)
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_a_backup_without_tokens_is_restored_above_all_earlier_ones(world: World) -> None:
     _, before = await token_after_a_recovery(world, 2)

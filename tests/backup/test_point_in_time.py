@@ -49,6 +49,7 @@ def scenario(tmp_path: Path) -> TwoGroups:
 # ---- Missing data is always reported
 
 
+@pytest.mark.costly
 def test_every_point_in_time_shows_what_was_written_by_then(scenario: TwoGroups) -> None:
     times = [scenario.one.put(f"k{n:02}") for n in range(49)]
     scenario.archive(scenario.one)
@@ -58,6 +59,7 @@ def test_every_point_in_time_shows_what_was_written_by_then(scenario: TwoGroups)
         assert len(scenario.at(times[n] - 1)) == n + 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lost", [[-1], [-2], [3], [3, 4], [1], [-1, -2, -3]])
 def test_a_missing_object_is_detected_anywhere_and_its_entries_are_named(
     scenario: TwoGroups, lost: list[int]
@@ -151,6 +153,7 @@ def test_a_leader_whose_clock_is_off_for_its_whole_term_hides_nothing(
 # ---- Groups that have left
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("last_term", [3, 4])
 def test_a_write_that_ends_the_lag_after_an_outage_is_restored(scenario: TwoGroups, last_term: int) -> None:
     log = scenario.one

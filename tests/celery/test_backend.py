@@ -220,6 +220,7 @@ def test_a_chord_that_another_worker_finishes_meanwhile_sends_no_partial_values(
     assert members.callbacks() == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size_is_set", [False, True])
 def test_a_chord_that_is_sent_again_meanwhile_sends_no_partial_values(app, members, monkeypatch, size_is_set):
     """That happens if the task which has sent the chord is redelivered."""
@@ -285,6 +286,7 @@ def test_a_nested_group_stays_a_list(app, members):
     assert members.callbacks() == [[0, [2, 1, 9]]]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("outcomes", "message"),
     [

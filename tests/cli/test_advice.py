@@ -153,6 +153,7 @@ async def test_controllers_without_a_majority_name_the_replica_to_recover(world:
     await operator.wait_until_solved(ProblemKind.MAP_IN_DOUBT)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_status_waits_for_a_process_that_is_slow(world: World) -> None:
     """A process that takes longer than a second must not be reported as dead."""

@@ -22,6 +22,7 @@ from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_deletes_do_not_look_like_sequential_keys(shape: str) -> None:
     """On a busy machine, the deletes last for several load reports."""
@@ -142,6 +143,7 @@ async def test_every_group_keeps_a_shard(world: World) -> None:
     assert await clean_up(world, before.num) == [b"m"]
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_without_controllers_bench_fails_as_unavailable(world: World) -> None:
     world.kill(world.of(0)[0])

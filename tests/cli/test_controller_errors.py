@@ -156,6 +156,7 @@ def test_one_controller_that_replies_is_enough(error_of, other):
         assert message.startswith("no controller replied with a result")
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1)
 async def test_a_clerk_and_status_report_that_the_controllers_have_no_leader(world):
     for process in world.of(0)[1:]:

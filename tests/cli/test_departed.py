@@ -19,6 +19,7 @@ NEEDED = "group 2 has left, but is still needed for the migration of shard 2"
 CAN_STOP = "group 2 has left and is no longer needed: its processes can be stopped"
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
 async def test_status_says_when_a_departed_group_can_be_stopped(world: World) -> None:
     console = Console(world)
@@ -54,6 +55,7 @@ async def test_the_last_group_is_needed_until_another_one_has_its_data(world: Wo
     assert "group 2 has left, but is still needed" in (await Console(world).type("status")).stdout
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), replicas=3, controllers=1, shards=1)
 async def test_a_group_without_a_leader_is_needed_while_its_shard_is_moved_on(world: World) -> None:
     """The only copy is at group 1, but the map's last move of the shard names group 2 as its source."""

@@ -60,6 +60,7 @@ def test_a_command_that_exceeds_the_screen_continues_after_a_backslash():
     ]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1)
 async def test_top_shows_the_shards_and_the_whole_address_of_a_dead_group(world):
     await world.clerk().put("k", "v")

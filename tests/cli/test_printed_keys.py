@@ -68,6 +68,7 @@ def test_a_printed_command_names_its_range_after_a_shell_has_parsed_it() -> None
             assert parse_range(context.params["start"], context.params["end"], None) == expected
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
 async def test_boundaries_survive_split_query_and_the_loss_of_their_group(world: World) -> None:
     console, boundaries = Console(world), sorted(set(random_keys(3, 12)) - {b""})
@@ -96,6 +97,7 @@ async def test_boundaries_survive_split_query_and_the_loss_of_their_group(world:
     assert lost and covered == lost, done.output
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_listed_prefixes_of_users_and_quotas_are_read_back(world: World) -> None:
     console = Console(world)

@@ -62,6 +62,7 @@ async def test_rebalance_splits_once_and_a_rejected_join_changes_nothing(world: 
     assert (await console.type("admin", "rebalance")).stdout == f"configuration {after.num}\n"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_join_says_so_if_no_shard_can_be_split(world: World) -> None:
     console = Console(world)

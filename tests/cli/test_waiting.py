@@ -30,6 +30,7 @@ def overview_at(config: Config, copied: int):
     return overview_of(config, {}, {1: {"g1-1:1": leader}})
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("is_limited", "stalls_at", "is_served", "seconds"),
     cases([(False, 1000, True, 200), (True, 1000, False, 60), (False, 90, False, 150)], fast=2),

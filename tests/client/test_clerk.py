@@ -100,6 +100,7 @@ def test_concurrent_callers_share_frames_and_a_single_caller_never_waits() -> No
     run(asyncio.wait_for(scenario(), 30))
 
 
+@pytest.mark.costly
 def test_a_short_frame_and_a_long_one_do_not_alternate_for_ever() -> None:
     """If 1,000 callers stayed split into frames of 167 and 833, they would get only two thirds of the rate."""
 

@@ -59,6 +59,7 @@ def test_a_first_write_is_done_once_after_the_controllers_have_restarted(control
     scenario()
 
 
+@pytest.mark.costly
 @in_world(shards=2, controllers=1)
 async def test_a_wall_clock_that_is_far_ahead_costs_one_more_entry_per_group(world):
     clerk = world.clerk()
@@ -74,6 +75,7 @@ async def test_a_wall_clock_that_is_far_ahead_costs_one_more_entry_per_group(wor
     assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"6", HIGH: b"1"}
 
 
+@pytest.mark.costly
 @in_world(shards=2, controllers=1)
 async def test_a_new_clerk_that_distrusts_its_time_settles_a_recent_claim(world):
     """A retry keeps its own time of issue, even while new writes are sent without one."""

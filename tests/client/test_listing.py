@@ -111,6 +111,7 @@ async def test_a_transaction_skips_a_large_subtree(group, clerk):
     assert await clerk.multi_get(["n/big/150", "n/seen"]) == {"n/big/150": b"11", "n/seen": b"1"}
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_every_front_end_lists_across_groups(world):
     clerk, keys = world.clerk(), [b"n/", b"n/a", b"n/z/", b"o", *(b"n/b/%03d" % n for n in range(300))]

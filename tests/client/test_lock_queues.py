@@ -168,6 +168,7 @@ async def test_waiters_learn_that_the_key_has_become_ordinary(world: World) -> N
         await asyncio.wait_for(waiting, 0.1)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_lock_that_expires_goes_to_the_first_waiter(world: World) -> None:
     dying, waiting = world.clerk(), []
@@ -313,6 +314,7 @@ async def test_waiters_do_not_each_wait_for_a_silent_leader(world: World) -> Non
     leader.host.resume()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
 async def test_a_semaphore_over_two_groups_admits_as_many_callers_as_it_has_slots(world: World) -> None:
     await world.split((await world.config()).lookup(b"s/0").id, b"s/4", force=True)

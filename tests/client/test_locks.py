@@ -362,6 +362,7 @@ async def test_waiters_are_served_in_order_and_try_one_at_a_time(world: World) -
     assert len(attempts) <= len(order) + 2
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_paused_waiter_blocks_no_other(world: World) -> None:
     async def take(clerk: AsyncShardClerk) -> None:
@@ -382,6 +383,7 @@ async def test_a_paused_waiter_blocks_no_other(world: World) -> None:
     assert not has_waited
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_caller_that_keeps_reacquiring_a_lock_does_not_starve_others(world: World) -> None:
     rng = Random(0)
@@ -450,6 +452,7 @@ async def test_locks_are_lost_in_an_outage_and_registrations_come_back(world: Wo
     assert await watcher.get("api") is None
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_program_exits_cleanly_after_its_successor_has_registered(world: World) -> None:
     old, new = world.clerk(), world.clerk()

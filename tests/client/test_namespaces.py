@@ -154,6 +154,7 @@ class Reversed:
         return data.decode()[::-1]
 
 
+@pytest.mark.costly
 @in_world()
 async def test_namespaces_share_transactions_and_batches_across_groups(world: World) -> None:
     clerk = world.clerk()
@@ -287,6 +288,7 @@ def test_a_watch_and_a_mirror_are_typed(shardkv_clerk: ShardClerk) -> None:
             assert (change.key, change.value) == ("ada", None)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_an_async_watch_and_mirror_follow_a_part_of_a_namespace(world: World) -> None:
     users = world.clerk().namespace("u/", codec=JSON)
@@ -300,6 +302,7 @@ async def test_an_async_watch_and_mirror_follow_a_part_of_a_namespace(world: Wor
         assert (change.key, change.value) == ("ada", 2) and dict(mirror) == {"ada": 2}
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_watch_tells_a_json_null_from_a_deletion(world: World) -> None:
     clerk = world.clerk()

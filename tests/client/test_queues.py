@@ -321,6 +321,7 @@ async def test_a_group_without_versions_says_how_to_get_them(world: World) -> No
 # ---- Waiting
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_waiting_worker_gets_new_released_and_delayed_jobs_at_once(world: World) -> None:
     producer, queue = world.clerk().queue("q", ttl=600), world.clerk().queue("q", ttl=600)
@@ -501,6 +502,7 @@ async def test_scans_skip_emptied_shards_and_jobs_may_straddle_shards(world: Wor
 # ---- Workers that die, pause or hang
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_job_stays_with_a_live_worker_and_returns_from_a_dead_one(world: World) -> None:
     clerk = world.clerk()

@@ -98,6 +98,7 @@ async def revoke_during_an_acquisition(world, clerk):
     return waiter
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_waiter_that_is_revoked_during_its_turn_is_denied_promptly(world):
     await assert_denied_promptly(await revoke_during_an_acquisition(world, world.clerk()))
@@ -172,6 +173,7 @@ async def test_calls_that_do_not_wait_for_others_keep_their_whole_timeout(world)
         assert world_time() - began > 4.9
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_waiting_queue_worker_resumes_after_a_renewal(world):
     clerk = world.clerk(timeout=5)

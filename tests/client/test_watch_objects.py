@@ -28,6 +28,7 @@ async def test_a_watch_starts_when_it_is_created(world: World) -> None:
     assert [(await watch.next(2)).value for _ in range(2)] == [b"brief", None]
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_timeouts_and_cancellations_lose_no_event(world: World) -> None:
     clerk, values = world.clerk(), list[bytes]()
@@ -74,6 +75,7 @@ async def test_a_watch_ends_as_a_generator_does(world: World) -> None:
         await anext(watch)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), shards=4)
 async def test_synced_follows_the_whole_listing_and_only_if_it_is_requested(world: World) -> None:
     clerk, keys = world.clerk(), [bytes([n]) for n in range(1, 256, 32)]
@@ -93,6 +95,7 @@ async def test_synced_follows_the_whole_listing_and_only_if_it_is_requested(worl
             assert isinstance(await plain.next(2), Change | Reset)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), shards=2)
 async def test_age_stays_low_on_quiet_keys_and_while_shards_move(world: World) -> None:
     mirror, default = await world.clerk().mirror("", max_age=3), await world.clerk().mirror("")
@@ -132,6 +135,7 @@ async def test_a_replica_without_a_quorum_confirms_nothing(world: World) -> None
     assert strict["a/1"] == (await watch.next()).value == b"two" and watch.age < 3
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_a_watch_survives_a_failed_start(world: World) -> None:
     await world.crash_all()
@@ -143,6 +147,7 @@ async def test_a_watch_survives_a_failed_start(world: World) -> None:
     assert isinstance(await anext(watch), Reset)
 
 
+@pytest.mark.costly
 def test_a_slow_consumer_pauses_its_watch_and_gets_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(vars(watches.OPTIONS), "max_buffered_bytes", 1000)
 

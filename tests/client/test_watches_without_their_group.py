@@ -80,6 +80,7 @@ async def test_a_watch_that_may_not_reset_gives_up_a_group_that_has_left(world):
     assert 0 < world_time() - began - OPTIONS.give_up_seconds < 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_watch_that_may_not_reset_waits_unless_the_controllers_confirm_that_its_group_has_left(leaves):
     @with_two_groups

@@ -87,6 +87,7 @@ def test_each_stream_has_one_line_with_its_certificate(tmp_path):
     assert len(replica.lines()) == len(expected)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "login", "who", "what"),
     [

@@ -141,6 +141,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_waiting_call_loses_its_permission_with_its_user(change: str) -> None:
     @in_world(replicas=1, controllers=1)

@@ -81,6 +81,7 @@ async def test_large_batches_are_split_into_frames_and_their_replies_are_bounded
     assert reply.ByteSize() < 4 << 20
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_batch_that_was_partly_done_can_be_repeated(world: World) -> None:
     service = service_at(world, follower(world, 1))
@@ -122,6 +123,7 @@ async def test_every_write_of_a_batch_has_a_number_of_its_own(world: World) -> N
     assert await world.clerk().get(HERE) == b"71"
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_small_write_does_not_overtake_one_that_waits_for_the_next_frame(world: World) -> None:
     large = bytes(Limits().value_bytes - 1000)

@@ -56,6 +56,7 @@ async def test_every_replica_serves_every_call(world: World) -> None:
         assert await service.Renew(without_ttl, context) == pb.RenewReply()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_errors_have_the_same_reason_at_every_replica(world: World) -> None:
     clerk = world.clerk()
@@ -81,6 +82,7 @@ async def test_errors_have_the_same_reason_at_every_replica(world: World) -> Non
         assert await failure(service.Put(large, Context())) == ("INVALID_ARGUMENT", "too-large")
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_write_that_times_out_can_be_repeated_elsewhere(world: World) -> None:
     far, append = (
@@ -118,6 +120,7 @@ async def test_a_partitioned_replica_leaves_the_caller_time_for_another_one(worl
     assert (await service_at(world, healthy).Incr(incr, Context())).value == 1
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_group_serves_its_own_keys_without_controllers(world: World) -> None:
     for process in world.of(0):
@@ -127,6 +130,7 @@ async def test_a_group_serves_its_own_keys_without_controllers(world: World) -> 
     assert await failure(service.Put(pb.PutRequest(key=THERE), Context())) == ("UNAVAILABLE", "not-reachable")
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_caller_with_only_a_certificate_gets_the_leaders_address(world: World) -> None:
     PRINCIPAL.set(Principal("ann"))

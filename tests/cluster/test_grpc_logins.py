@@ -125,6 +125,7 @@ async def gets_a_reply(replica, tls, *entries):
         writer.transport.abort()
 
 
+@pytest.mark.costly
 def test_an_entry_that_http2_forbids_does_not_fall_back_to_the_certificate(tmp_path):
     entries = [
         (b"Authorization", b"Bearer shop:token"),

@@ -38,6 +38,7 @@ def controller_at(world: World, server: ControllerServer) -> ControllerService:
     return ControllerService(server, False, lambda _: SimDialer(world.network, "gateway:1"))
 
 
+@pytest.mark.costly
 @in_world()
 async def test_rejections_of_a_group(world: World) -> None:
     server = leader(world, 1)
@@ -85,6 +86,7 @@ async def test_a_transaction_over_several_groups_is_refused(world: World) -> Non
             assert await failure(service.Txn(puts(HERE, THERE), Context())) == REFUSED
 
 
+@pytest.mark.costly
 @in_world(controllers=3)
 async def test_a_controller_waits_for_an_election_but_not_for_a_quorum(world: World) -> None:
     old = await world.leader(0)

@@ -111,6 +111,7 @@ def test_reads_ttls_and_results(other: bytes, has_identity: bool) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_repetition_never_reports_reads_that_its_transaction_did_not_make(world: World) -> None:
     await world.clerk().put(HERE, bytes(5000))
@@ -121,6 +122,7 @@ async def test_a_repetition_never_reports_reads_that_its_transaction_did_not_mak
     assert await world.clerk().get(HERE) == bytes(5000) + b"x"
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_failed_expectation_is_final_for_its_identity(world: World) -> None:
     service = service_at(world, leader(world, 1))
@@ -155,6 +157,7 @@ def test_a_prepare_that_finds_its_keys_locked_is_retried(
     scenario()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_transaction_with_results_is_not_repeated_after_its_keys_were_separated(world: World) -> None:
     service, other = service_at(world, leader(world, 1)), HERE + b"x"
@@ -202,6 +205,7 @@ async def test_a_transaction_that_reuses_the_identity_of_an_incr_is_refused(worl
     assert await world.clerk().get(HERE) == b"1"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_identity", [False, True])
 def test_a_transaction_that_waits_for_a_dead_group_does_not_block_another(has_identity: bool) -> None:
     @in_world(groups=(1, 2, 3), shards=3, replicas=1, controllers=1)

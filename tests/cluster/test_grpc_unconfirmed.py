@@ -6,6 +6,8 @@ Its data may have been declared lost. Other groups then have its shards, so a wr
 import asyncio
 from random import Random
 
+import pytest
+
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.service import KVService
@@ -23,6 +25,7 @@ class NoNetwork:
         raise Unreachable(address, was_sent=False)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_calls_wait_for_the_confirmation_and_only_stale_reads_do_not(world: World) -> None:
     clerk, confirmed = world.clerk(), asyncio.Event()

@@ -121,6 +121,7 @@ def test_a_repetition_that_is_rejected_before_its_request_is_read_may_have_been_
     run(scenario())
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_locked_key_is_no_conflict_while_another_call_may_apply_the_identity(world: World) -> None:
     await lock_keys(world, HERE, THERE)
@@ -157,6 +158,7 @@ async def test_a_batch_that_has_written_never_fails_as_a_whole_without_an_effect
     assert [each.error.reason for each in (await service.Batch(used, Context())).results] == ["refused", ""]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reads", [[], [HERE]], ids=["without reads", "with reads"])
 @pytest.mark.parametrize("has_token_first", [False, True])
 def test_a_transaction_is_not_applied_again_with_another_kind_of_login(

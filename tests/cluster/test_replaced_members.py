@@ -63,6 +63,7 @@ async def test_followers_learn_new_controllers_and_keep_them_across_restarts(wor
     await world.settle()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, users=True)
 async def test_a_removed_controller_that_still_runs_redirects_its_callers(world: World) -> None:
     """Otherwise it would report "no change" forever to callers that have no other address."""
@@ -130,6 +131,7 @@ async def test_a_clerk_that_missed_the_replacement_asks_a_group_for_the_controll
     await clerk.put("k", "w")  # The only replica whose address the clerk has is a follower.
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_clerk_finds_a_new_member_that_leads_while_the_controllers_are_down(world: World) -> None:
     clerk, console = world.clerk(timeout=10.0), Console(world)
@@ -142,6 +144,7 @@ async def test_a_clerk_finds_a_new_member_that_leads_while_the_controllers_are_d
     assert await clerk.get("k") == b"new"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, replicas=1)
 async def test_an_idle_clerk_follows_the_replacement_of_everything(world: World) -> None:
     clerk = world.clerk()
@@ -226,6 +229,7 @@ async def test_stale_reads_work_without_a_leader_even_at_the_last_replica(world:
     assert world_time() - began < 1.0
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_replica_gets_reads_again_when_it_has_recovered(world: World) -> None:
     clerk, leader = world.clerk(), await world.leader(1)
@@ -248,6 +252,7 @@ async def test_a_replica_gets_reads_again_when_it_has_recovered(world: World) ->
     assert await reads_at_follower() >= 5
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_follower_that_rejects_a_stale_read_gets_only_probes(world: World) -> None:
     clerk, leader = world.clerk(), await world.leader(1)

@@ -62,6 +62,7 @@ def test_histories_are_linearizable(clients: int, replicas: int) -> None:
     _scenario_with_clients(clients, replicas, seed=clients * 10 + replicas)()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=5, controllers=1)
 async def test_a_leader_with_a_minority_completes_nothing_until_healed(world: World) -> None:
     clerk = world.clerk()
@@ -158,6 +159,7 @@ async def test_a_retry_returns_the_first_result_whatever_happened_between(world:
     )
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, session_ttl_ms=4000)
 async def test_a_write_too_old_to_be_retried_is_rejected_not_repeated(world: World) -> None:
     """Session entries expire when they have not been used for their TTL. A retry from before then is
@@ -196,6 +198,7 @@ async def test_a_clerk_that_was_idle_for_longer_than_its_session_lives_keeps_wor
     assert await clerk.get("k") == b"12"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_each_operation_has_its_documented_effect(world: World) -> None:
     clerk = world.clerk()
@@ -228,6 +231,7 @@ async def test_each_operation_has_its_documented_effect(world: World) -> None:
     assert await clerk.get("big") == b"v" * (1 << 20)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_reads_from_any_replica_are_linearizable_and_spread(world: World) -> None:
     clerk = world.clerk()

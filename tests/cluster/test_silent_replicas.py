@@ -79,6 +79,7 @@ class Delaying(SimDialer):
 # ---- Backups and restores
 
 
+@pytest.mark.costly
 @in_world(controllers=1, shards=2)
 async def test_a_frozen_machine_delays_a_backup_by_one_status_timeout_and_a_few_skips(world: World) -> None:
     for process in world.processes.values():

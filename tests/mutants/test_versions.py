@@ -23,6 +23,7 @@ MUTANTS = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mutant", "violation"), cases(MUTANTS, fast=1))
 def test_the_violation_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -57,6 +57,7 @@ def data(tmp_path, monkeypatch):
     return tmp_path / "data"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("chain", "cause"),
     [
@@ -71,6 +72,7 @@ def test_unusable_files_are_not_installed(chain, cause, install):
     assert cause in install(chain)
 
 
+@pytest.mark.costly
 def test_a_revoked_certificate_is_not_installed(install, data):
     listed, stored = new_leaf(ROOT), new_leaf(ROOT)
     revoke = shardctrler_pb2.Revoke(certificates=[{"id": certificate_id(summarize(stored.certificate))}])

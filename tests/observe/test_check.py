@@ -161,6 +161,7 @@ def test_a_replica_whose_state_is_being_repaired_is_not_waited_for() -> None:
     assert "corrupt" in document.failure and len(dialer.asked) == 1
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_controllers_are_compared_at_one_entry(world: World) -> None:
     async def compared(timeout: float = 30.0) -> GroupCheck:

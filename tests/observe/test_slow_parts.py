@@ -169,6 +169,7 @@ def exported(process, name):
     return {"".join(sample.labels.values()): sample.value for sample in family.samples}
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1)
 async def test_a_slow_leader_shows_in_the_status_on_the_page_and_in_the_metrics(world):
     slow = await world.leader(1)

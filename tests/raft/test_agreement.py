@@ -195,6 +195,7 @@ def test_messages_of_stale_terms_change_nothing_and_get_the_new_term() -> None:
     assert core.commit_index == 0 and core.log.last_index == 3
 
 
+@pytest.mark.costly
 @in_world(3, network_faults=NetworkFaults(loss=0.1, repeat=0.3, long_delay=0.3))
 async def test_match_index_never_decreases(world: RaftWorld) -> None:
     highest: dict[tuple[int, int, int], int] = {}

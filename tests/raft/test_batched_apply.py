@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from unittest import mock
 
+import pytest
+
 from shardkv.raft.node import NodeOptions
 from shardkv.state import commands
 from tests.raft.distant_group import RTT, in_group
@@ -24,6 +26,7 @@ async def replicas(world: World) -> tuple[Process, Process]:
     return leader, next(process for process in world.of(1) if process is not leader)
 
 
+@pytest.mark.costly
 @in_group()
 async def test_a_follower_applies_a_stream_of_small_entries_once_per_interval(world: World) -> None:
     leader, follower = await replicas(world)
@@ -37,6 +40,7 @@ async def test_a_follower_applies_a_stream_of_small_entries_once_per_interval(wo
     assert machine.applied.index >= known
 
 
+@pytest.mark.costly
 @in_group()
 async def test_a_read_at_a_follower_does_not_wait_for_the_interval(world: World) -> None:
     leader, follower = await replicas(world)

@@ -35,6 +35,7 @@ async def test_crashes_in_every_order_keep_term_vote_and_log(world: RaftWorld) -
     assert world.values(1) == [str(n) for n in range(1, count + 1)]
 
 
+@pytest.mark.costly
 @in_world(3, seed=3)
 async def test_no_second_vote_in_a_term_after_a_restart(world: RaftWorld) -> None:
     """Voters crash right after they have voted, many times. Election Safety is checked at every step."""
@@ -151,6 +152,7 @@ async def _left_behind(world: RaftWorld, crash: bool) -> None:
         world.sent_messages.clear()
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_lagging_follower_gets_a_snapshot_then_the_log(world: RaftWorld) -> None:
     await _left_behind(world, crash=False)
@@ -162,6 +164,7 @@ async def test_a_lagging_follower_gets_a_snapshot_on_a_bad_network(world: RaftWo
     await _left_behind(world, crash=False)
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_lagging_follower_gets_a_snapshot_after_a_crash(world: RaftWorld) -> None:
     await _left_behind(world, crash=True)

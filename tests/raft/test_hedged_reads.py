@@ -25,6 +25,7 @@ async def read_latencies(leader: Process, count: int) -> list[float]:
     return [await asyncio.create_task(read(), context=leader.host.context) for _ in range(count)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("replicas", cases([3, 5], fast=1))
 def test_a_round_goes_only_to_the_nearest_quorum(replicas: int) -> None:
     @in_group(replicas)
@@ -41,6 +42,7 @@ def test_a_round_goes_only_to_the_nearest_quorum(replicas: int) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["killed", "paused", "cut off"])
 def test_a_failed_follower_delays_one_read_by_milliseconds(fault: str) -> None:
     @in_group()

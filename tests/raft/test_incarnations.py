@@ -392,6 +392,7 @@ async def test_a_group_whose_disks_were_all_replaced_admits_the_replica_that_its
     await world.until(lambda: world.values(1) == ["new"])
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_snapshot_includes_the_incarnations_of_the_members(world: RaftWorld) -> None:
     for n in range(100):

@@ -88,6 +88,7 @@ async def test_a_replica_whose_disk_fails_stops_and_the_others_continue(world: R
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_leader_retains_its_log_for_followers_only_for_a_limited_time(world: RaftWorld) -> None:
     leader = await world.leader()

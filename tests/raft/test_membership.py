@@ -245,6 +245,7 @@ async def test_a_concurrently_changed_address_is_kept(world: RaftWorld) -> None:
     assert leader.core.membership.addresses[2] == "there"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(10), fast=3))
 def test_two_operators_never_undo_each_others_changes(seed: int) -> None:
     operators.run_seed(seed)

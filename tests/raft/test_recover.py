@@ -15,6 +15,7 @@ from tests.sim.raft_world import RaftWorld, in_world
 THREE = (1, 2, 3)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(6), fast=2))
 @pytest.mark.parametrize("boot", ["on empty disks", "on their old disks", "before the survivor"])
 def test_lost_machines_that_boot_do_not_depose_the_survivor(seed: int, boot: str) -> None:

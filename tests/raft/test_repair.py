@@ -237,6 +237,7 @@ async def test_a_corrupt_corruption_history_counts_as_corruption(world: RaftWorl
     await world.start([2])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("step", cases(range(1, 9), fast=4))
 def test_a_repair_resumes_after_a_crash_at_any_step(step: int) -> None:
     @in_world(3, compact_bytes=100)

@@ -179,6 +179,7 @@ def with_small_chunks(world: RaftWorld) -> None:
     world.options = replace(world.options, node=node)
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=1 << 20)
 async def test_a_partial_snapshot_is_discarded_when_its_sender_is_gone(world: RaftWorld) -> None:
     """The leader dies in the middle, and the next one still has all entries in its log."""
@@ -239,6 +240,7 @@ async def test_a_snapshot_that_would_fill_the_disk_does_not_start_and_the_group_
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=50_000)
 async def test_one_snapshot_is_enough_however_long_the_leader_reads_it_before_it_sends_it(
     world: RaftWorld,

@@ -89,6 +89,7 @@ def matches(pattern, key):
     return key[:1] == pattern[:1] and matches(pattern[1:], key[1:])
 
 
+@pytest.mark.costly
 @settings(deadline=None, derandomize=True, max_examples=examples(500))
 @given(
     st.lists(st.sampled_from([b"a", b"b", b"*", b"?", b"[ab]", b"[^a]", b"\\*", b"."]), max_size=7),

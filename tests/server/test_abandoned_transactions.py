@@ -128,6 +128,7 @@ def test_busy_clerks_resolve_their_own_transactions() -> None:
     assert not leader.resolver.decided
 
 
+@pytest.mark.costly
 def test_a_leader_waits_a_bounded_time_while_there_are_slow_clerks() -> None:
     leader, loop_time = Leader(), lambda: asyncio.get_running_loop().time()
 

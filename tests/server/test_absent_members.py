@@ -143,6 +143,7 @@ async def test_no_member_is_skipped_unless_a_quorum_reports_its_version(world: W
         assert await levels_of(world, 1, 1.5) == {LEVEL}
 
 
+@pytest.mark.costly
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_member_that_only_a_follower_has_seen_older_is_not_skipped_after_restarts(world: World) -> None:
     with replicas_reporting({"g1-3:1": 0}):
@@ -161,6 +162,7 @@ async def test_a_member_that_only_a_follower_has_seen_older_is_not_skipped_after
     assert await levels_of(world, 1) == {LEVEL}, "it has replied, and is upgraded"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_stuck_move_and_history_name_the_replicas_that_hold_the_level_back(world: World) -> None:
     with replicas_reporting({"g2-2:1": 0}):

@@ -13,6 +13,7 @@ from shardkv.server.snapshots.options import DEFAULT_OPTIONS
 WINDOW_MS, MAX_BARRIER_MS = 10_000, 20
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("max_standing", [1, 20])
 def test_barriers_take_at_most_five_percent_of_any_ten_seconds(max_standing):
     """Twenty greedy clerks begin after an idle time. In the worst case, their barriers never overlap."""

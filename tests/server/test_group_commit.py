@@ -75,6 +75,7 @@ async def ready_leader(world: World) -> Process:
     return await world.leader(1)
 
 
+@pytest.mark.costly
 @one_group
 async def test_writes_of_all_frame_versions_share_one_entry_and_get_their_own_results(world: World) -> None:
     leader = await ready_leader(world)
@@ -98,6 +99,7 @@ async def test_writes_of_all_frame_versions_share_one_entry_and_get_their_own_re
     assert 59 < await clerk.ttl("t") <= 60
 
 
+@pytest.mark.costly
 @one_group
 async def test_a_bad_old_or_oversized_write_does_not_affect_the_others(world: World) -> None:
     leader = await ready_leader(world)
@@ -151,6 +153,7 @@ async def test_a_merged_frame_has_the_earliest_issue_time(world: World) -> None:
     assert (header.sections, header.issued_ms) == (3, min(times))
 
 
+@pytest.mark.costly
 @one_group
 async def test_appends_to_a_large_value_do_not_spend_the_work_budget_of_others(world: World) -> None:
     leader = await ready_leader(world)
@@ -160,6 +163,7 @@ async def test_appends_to_a_large_value_do_not_spend_the_work_budget_of_others(w
     assert await at_once(leader, requests) == [("OK", b"")] * len(requests)
 
 
+@pytest.mark.costly
 @one_group
 async def test_more_writes_than_fit_into_a_frame_are_committed_in_order(world: World) -> None:
     leader = await ready_leader(world)
@@ -182,6 +186,7 @@ async def test_with_full_disks_puts_are_rejected_and_deletes_are_applied(world: 
     assert await at_once(leader, requests) == [("OUT_OF_SPACE", b""), ("OK", b"")]
 
 
+@pytest.mark.costly
 @one_group
 async def test_a_write_between_distant_sites_does_not_wait_for_a_second_round_trip(world: World) -> None:
     leader, one_way = await ready_leader(world), 0.04

@@ -163,6 +163,7 @@ async def test_the_last_group_leaves_is_wiped_and_joins_again(world: World) -> N
         await world.clerk().get(KEYS[0], timeout=0.5)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_the_last_group_leaves_and_comes_back_with_its_disks(world: World) -> None:
     values = await fill(world)

@@ -45,6 +45,7 @@ async def join_as_old_group(world: World, level: int) -> None:
         await world.converge(30)  # Until it has replayed its log, a replica does not know its level.
 
 
+@pytest.mark.costly
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fails(world: World) -> None:
     with supporting(0):  # No poll of the first leader succeeds.

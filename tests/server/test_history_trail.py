@@ -55,6 +55,7 @@ async def commit_and_abandon(world, value):
 # ---- Transactions
 
 
+@pytest.mark.costly
 @three_groups
 async def test_an_acknowledged_transaction_is_listed_although_its_clerk_has_died(world):
     clerk, since = await begin(world)
@@ -67,6 +68,7 @@ async def test_an_acknowledged_transaction_is_listed_although_its_clerk_has_died
         assert await values(clerk, "z", since) == b"123"
 
 
+@pytest.mark.costly
 @three_groups
 async def test_a_stuck_transaction_fails_only_the_history_of_its_own_keys(world):
     clerk, since = await begin(world)
@@ -178,6 +180,7 @@ async def test_a_former_holder_matters_only_for_the_time_before_the_move(world):
         await listed(clerk, "a", since, timeout=1)
 
 
+@pytest.mark.costly
 @three_groups
 async def test_the_trail_follows_splits_merges_and_returns_and_ignores_a_trim_before_an_arrival(world):
     clerk, since = await begin(world)

@@ -20,6 +20,7 @@ async def narrow_links(world: World, gid: int = 1) -> None:
     world.network.narrow([process.address for process in world.of(gid)], RATE)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=3, controllers=1, shards=1)
 async def test_a_write_that_is_resent_while_it_commits_enters_the_log_once(world: World) -> None:
     clerk = world.clerk(timeout=100.0)

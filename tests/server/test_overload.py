@@ -283,6 +283,7 @@ async def test_a_brief_slowdown_fails_no_call_that_has_time(world: World) -> Non
     await asyncio.gather(*(clerk.put(f"{number}", "v" * 20, timeout=20) for number in range(10_000)))
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=3, controllers=1, shards=1)
 async def test_a_large_value_gets_through_a_narrow_link_once(world: World) -> None:
     """It needs 4 s. Resending it after one second would saturate the link for ever."""

@@ -159,6 +159,7 @@ async def test_a_delete_that_ends_early_reports_its_progress(group: OneGroup, cl
     assert not isinstance(late.value, OutcomeUnknown), "nothing was deleted, so the outcome is known"
 
 
+@pytest.mark.costly
 def test_a_long_call_has_a_timeout_for_each_page_and_reports_its_progress() -> None:
     """Ten pages of half a second each take longer than the clerk's timeout."""
 
@@ -339,6 +340,7 @@ def as_operation(kind: int, at: int, argument: int) -> tuple[int, bytes, bytes]:
     return kind, b"k%02d" % at, packed.get(kind, b"")
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.lists(step, min_size=1, max_size=6), max_size=12), st.randoms(use_true_random=False))
 def test_entries_have_the_same_effect_and_replies_however_they_are_batched(

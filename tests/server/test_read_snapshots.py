@@ -45,6 +45,7 @@ def barriers_raised(world: World) -> int:
 # ---- What a snapshot shows
 
 
+@pytest.mark.costly
 @in_world()
 async def test_reads_ignore_later_writes_moves_and_elections(world):
     clerk, keys = await fill(world)
@@ -78,6 +79,7 @@ async def test_a_read_outside_the_range_is_an_error(world):
         assert await empty.count() == 0
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_transaction_that_was_acknowledged_but_not_resolved_is_included(world):
     clerk, keys = await fill(world)
@@ -174,6 +176,7 @@ async def test_a_key_that_comes_due_under_a_barrier_expires_at_its_release(world
     assert (await snapshot.get(KEYS[1]), await clerk.get(KEYS[1])) == (b"0", None)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), shards=6, controllers=1)
 async def test_a_shard_that_migrates_between_the_probes_and_the_barriers_is_not_missed(world):
     clerk, config = world.clerk(30.0), await world.config()
@@ -230,6 +233,7 @@ def test_grpc_writes_outlast_a_barrier_and_are_applied_once(has_identity, frozen
     scenario()
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_lock_is_renewed_under_a_barrier(world):
     def renewals():
@@ -282,6 +286,7 @@ async def test_a_release_confirms_only_its_own_barrier_and_only_once(world):
         assert list(raft.machine.barriers.standing) == [second]
 
 
+@pytest.mark.costly
 @in_world()
 async def test_the_barriers_of_a_dead_clerk_end_by_themselves(world):
     clerk, keys = await fill(world)
@@ -326,6 +331,7 @@ async def test_twenty_greedy_clerks_all_get_snapshots_within_five_percent_of_the
     assert 0.01 < max(paused.values()) / seconds <= 0.05, paused
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_group_that_is_down_fails_the_call_in_time_and_pauses_nobody(world):
     clerk, keys = await fill(world)

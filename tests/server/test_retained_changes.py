@@ -98,6 +98,7 @@ async def test_a_watch_resumes_after_a_move_a_split_a_join_and_a_restart(world: 
     assert (await clerk.get_entry(past[-1].key)).version == past[-1].version
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_every_kind_of_write_has_its_version_and_previous_value(world: World) -> None:
     await retain(world, b"a/")
@@ -164,6 +165,7 @@ async def test_a_gap_is_an_error_and_never_silent(world: World) -> None:
     assert not any(list(machine.engine.scan(b"c", b"d")) for machine in machines(world))
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), shards=2)
 async def test_the_history_reports_the_gap_of_a_group_that_has_left(world: World) -> None:
     await retain(world, b"a/")
@@ -202,6 +204,7 @@ async def test_the_log_is_trimmed_by_size_by_age_and_for_disk_space(world: World
     assert [machine.change_log.size_bytes for machine in machines(world)] == [0, 0, 0]
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_a_watch_that_may_not_reset_fails_again_from_its_last_token(world: World) -> None:
     await retain(world, b"a/")

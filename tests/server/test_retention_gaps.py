@@ -33,6 +33,7 @@ def fill_nearly(process):
     process.disk_bytes = used + FREE_BYTES[Space.LOW] * 14 // 10
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_an_idle_log_is_trimmed_before_the_disks_of_a_quorum_are_low(world: World) -> None:
     await retain(world, b"a/", max_bytes=1_000_000)
@@ -71,6 +72,7 @@ async def test_one_short_disk_costs_changes_only_if_another_voter_stays_down(wor
     assert log.size_bytes <= whole // 2
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_voter_that_has_restarted_no_longer_counts_as_down(world: World) -> None:
     await retain(world, b"a/")
@@ -153,6 +155,7 @@ async def test_leave_warns_first_and_a_group_that_joins_again_closes_the_gap(wor
         await listed(clerk, "a/", since)
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), controllers=1, shards=1)
 async def test_the_status_and_the_history_agree_on_the_gap_of_a_recovery(world: World) -> None:
     await retain(world, b"a/")

@@ -17,6 +17,7 @@ from shardkv.wire.calls import Code, parse_reply
 from tests.sim.world import World, in_world
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_status_shows_the_current_sizes(world: World) -> None:
     """The sizes are measured for this request, not for the previous one."""
@@ -197,6 +198,7 @@ def test_a_size_that_is_still_being_summed_is_marked_as_such(monkeypatch: pytest
     scenario()
 
 
+@pytest.mark.costly
 def test_an_old_size_is_not_shown_as_the_size_of_a_shard_that_has_grown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

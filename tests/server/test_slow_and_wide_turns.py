@@ -69,6 +69,7 @@ def test_a_client_with_many_slow_callers_delays_others_by_less_than_a_second(key
     scenario()
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_turns_that_run_out_do_not_add_up_for_a_fast_caller_of_the_same_clerk(world):
     clerk = world.clerk()
@@ -176,6 +177,7 @@ def test_a_wide_transaction_gets_its_turn(kind, prefixes, count):
     scenario()
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()

@@ -136,6 +136,7 @@ def test_a_long_read_costs_no_election_if_its_prefetch_overflows_the_cache(load)
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_cold_keys_expire_without_stopping_a_replica(world: World) -> None:
     clerk = await store_cold(world, ttl=5)
@@ -144,6 +145,7 @@ async def test_cold_keys_expire_without_stopping_a_replica(world: World) -> None
     assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_restarted_follower_prefetches_for_the_entries_that_it_has_missed(world: World) -> None:
     clerk, leader = await store_cold(world, KEYS[:600]), await world.leader(1)

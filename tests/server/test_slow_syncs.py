@@ -65,6 +65,7 @@ async def test_a_new_clerk_writes_thousands_of_keys_a_second_with_syncs_of_half_
     assert world_time() - began < 6
 
 
+@pytest.mark.costly
 @in_one_group
 async def test_no_caller_of_a_closed_loop_waits_for_the_replies_of_the_others(world: World) -> None:
     """The callers return one by one, as at a Redis proxy, whose timeout leaves no time for that wait."""
@@ -195,6 +196,7 @@ def test_large_values_do_not_count_as_much_work() -> None:
     assert backlog.predicted_latency(10.0, 1) == pytest.approx(1.52, abs=0.01)
 
 
+@pytest.mark.costly
 @in_one_group
 async def test_many_writes_to_one_key_share_the_syncs_of_a_slow_group(world: World) -> None:
     world.network.on_messages = lambda *_: None

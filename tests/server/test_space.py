@@ -63,6 +63,7 @@ async def test_a_quorum_without_space_accepts_only_deletes_and_recovers(world: W
     assert await clerk.get(b"during") is None, "the rejected write was not applied"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: World) -> None:
     clerk = world.clerk()
@@ -120,6 +121,7 @@ def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> 
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_shards_migrate_out_of_a_group_without_space_but_not_into_it(world: World) -> None:
     clerk = world.clerk()

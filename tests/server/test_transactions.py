@@ -162,6 +162,7 @@ def test_a_frame_of_transactions_does_a_bounded_amount_of_work(monkeypatch: pyte
     assert len(group.value(b"k") or b"") == 1200
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(20), fast=5))
 def test_transactions_of_a_frame_do_the_same_together_as_one_by_one(
     seed: int, monkeypatch: pytest.MonkeyPatch

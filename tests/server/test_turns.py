@@ -143,6 +143,7 @@ async def test_many_callers_of_one_clerk_all_commit_and_delay_no_other_key(world
     assert await clerk.get("hot") == b"300"
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_callers_own_retry_loop_waits_for_its_turn(world):
     clerks, runs = [world.clerk() for _ in range(WORKERS)], 0
@@ -161,6 +162,7 @@ async def test_a_callers_own_retry_loop_waits_for_its_turn(world):
     assert runs <= 2 * int(await clerks[0].get("counter")) and overtakes <= MAX_OVERTAKES * WORKERS
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_redis_transactions_take_turns_across_proxies(world):
     proxies = [SimulatedProxy(world) for _ in range(3)]
@@ -179,6 +181,7 @@ async def test_redis_transactions_take_turns_across_proxies(world):
     assert overtakes <= MAX_OVERTAKES * WORKERS and rate >= 0.7 * alone
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_identity", cases([True, False], fast=1))
 @pytest.mark.parametrize(
     ("keys", "has_reads"),

@@ -59,6 +59,7 @@ async def raise_level(world: World) -> None:
     await (await world.leader(1)).raft.propose(commands.raise_level(6))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("level", [2, 5])
 def test_below_level_6_only_the_conditions_of_a_frame_are_rejected(level: int) -> None:
     absent = ((b"b", fingerprint_of_version(0)),)

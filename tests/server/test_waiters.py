@@ -88,6 +88,7 @@ async def test_a_grpc_call_is_served_without_a_retry_by_its_caller(world: World)
     await loop.check_counters(looping)
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_blocked_read_does_not_delay_its_frame(world: World) -> None:
     looping, other = await warm_clerk(world), await warm_clerk(world)

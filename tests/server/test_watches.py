@@ -82,6 +82,7 @@ async def test_each_token_leads_to_the_next_change(world: World) -> None:
     assert [event.value for event in events[1:]] == [b"%d" % n for n in range(6)]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), shards=2)
 async def test_a_token_records_which_ranges_have_left_the_group_before_its_change(world: World) -> None:
     clerk, stays, leaves = world.clerk(), b"\x01", b"\xf0"
@@ -178,6 +179,7 @@ def test_a_watch_does_not_follow_an_old_hint_for_ever() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_token_belongs_to_its_keys_and_its_cluster(world: World) -> None:
     clerk = world.clerk()

@@ -167,6 +167,7 @@ def test_no_force_skips_a_controller_that_would_diverge_instead_of_stopping() ->
         scenario()
 
 
+@pytest.mark.costly
 def test_a_rollback_is_remembered_across_restarts_and_by_a_leader_that_has_missed_it() -> None:
     @in_world(groups=(1,), controllers=3, replicas=1)
     async def scenario(world: World) -> None:

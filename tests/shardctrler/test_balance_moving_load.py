@@ -66,6 +66,7 @@ def test_a_backlog_of_hours_is_split_between_its_ends(position: Position) -> Non
     assert found.count(None) < len(found) / 2, "the estimate of the speed is rough, but is repeated each window"
 
 
+@pytest.mark.costly
 @each_position
 @pytest.mark.parametrize(("backlog", "upper_share"), [(0, 0.5), (0, 0.65), (10, 0.35), (10, 0.6)])
 def test_two_queues_are_split_between_them(position: Position, backlog: float, upper_share: float) -> None:

@@ -122,6 +122,7 @@ def test_joins_and_leaves_move_the_fewest_shards() -> None:
     assert {move.shard for move in change.moves} == leaving
 
 
+@pytest.mark.costly
 @given(
     st.dictionaries(st.integers(1, 40), st.integers(0, 8), max_size=40),
     st.sets(st.integers(1, 8), min_size=1),

@@ -40,6 +40,7 @@ def note(heat: HeatMap, now_ms: int, config: Config, loads: dict[int, ShardLoad]
     assert not list(heat.record_column(now_ms, config.shards(), lambda shard: loads.get(shard.id), total))
 
 
+@pytest.mark.costly
 def test_a_day_of_a_large_shard_map_gives_a_small_heat_map() -> None:
     heat, config, rng = HeatMap(), config_of(200), Random(1)
     for minute in range(0, 24 * 60, 2):

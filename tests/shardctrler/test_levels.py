@@ -49,6 +49,7 @@ def once_old(patched_status):
         yield
 
 
+@pytest.mark.costly
 def test_a_level_starts_when_all_controllers_support_it() -> None:
     """One of three is upgraded last. An entry that it does not understand would give it another state."""
     known = dict.fromkeys(("ctl-1:1", "ctl-2:1", "ctl-3:1"), 0)
@@ -92,6 +93,7 @@ def test_a_level_starts_when_all_controllers_support_it() -> None:
         scenario()
 
 
+@pytest.mark.costly
 def test_only_a_valid_limit_on_moves_raises_the_level_and_only_if_all_controllers_support_it() -> None:
     known, status = [AUTOMATIC_LEVEL], server.ControllerServer.status
 

@@ -311,6 +311,7 @@ def test_twenty_groups_are_balanced_while_one_is_down_for_half_a_day() -> None:
     assert len(own_ends) <= 8, model.acts[before:]
 
 
+@pytest.mark.costly
 def test_a_flapping_group_does_not_block_the_balancer() -> None:
     model = BalanceModel(4, 4, seconds=10, sampled=96)
     for turn in range(20):

@@ -127,6 +127,7 @@ async def test_a_shard_migrating_to_the_lost_group_stays_at_its_source(world: Wo
         assert await clerk.get(key) == (None if before.lookup(key).gid == 2 else values[key])
 
 
+@pytest.mark.costly
 @in_world(replicas=1)
 async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world: World) -> None:
     shard, keys, values = await freeze(world)
@@ -140,6 +141,7 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=2, controllers=1, shards=2)
 async def test_a_replica_without_any_entry_does_not_prevent_a_loss(world: World) -> None:
     world.wipe_group(2)

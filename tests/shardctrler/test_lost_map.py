@@ -270,6 +270,7 @@ async def test_a_corrupt_state_is_rejected_and_the_controllers_keep_running(worl
     await world.leave(1, force=True)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, compact_bytes=1 << 30)
 async def test_no_term_of_a_lost_majority_is_reused(world: World) -> None:
     """An archive identifies an entry's log by its index and term."""

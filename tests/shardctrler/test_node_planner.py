@@ -218,6 +218,7 @@ def test_a_paused_planner_only_registers_nodes():
     assert len(model.table.nodes) == 4 and loads(model) == [1, 1, 1, 0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(20), fast=8))
 def test_random_clusters_settle_safely_within_the_limits_and_without_returning_moves(seed):
     rng = Random(seed)

@@ -46,6 +46,7 @@ class Shell:
         return choose(directories, files, [], ["app"] if directories else [], keep_newest, issuers, force)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("servers", [[ROOT], None])
 @pytest.mark.parametrize("foreign", [STAGING, NAMESAKE])
 def test_the_files_of_another_ca_are_rejected(servers, foreign, tmp_path):

@@ -342,6 +342,7 @@ def test_a_slow_group_loses_its_shards_one_by_one(slow_down, why) -> None:
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, auto=ON)
 async def test_only_the_leader_measures_how_late_calls_are_and_rarely_while_it_is_idle(world: World) -> None:
     """Ten timers a second at each replica would be a third of what an idle cluster costs."""

@@ -219,6 +219,7 @@ def test_a_history_of_a_real_register_passes_however_long_it_is(seed: int) -> No
         assert check(generate(Random(seed), count, clients, lost)) == count
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kinds", [KINDS, OF_COUNTERS])
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_many_callers_with_lost_replies_are_checked_quickly(seed: int, kinds: Sequence[str]) -> None:

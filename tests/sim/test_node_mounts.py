@@ -13,6 +13,7 @@ from tests.sim.processes import CONTROLLER
 from tests.sim.test_nodes import refusal
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_node_obeys_no_orders_that_arrive_after_an_unmount(world):
     node = world.nodes[0]
@@ -29,6 +30,7 @@ async def test_a_node_obeys_no_orders_that_arrive_after_an_unmount(world):
     assert not node.disk.names
 
 
+@pytest.mark.costly
 def test_one_exposed_node_needs_a_decision_and_a_host_with_a_majority_cannot_stop():
     async def main():
         world = NodeWorld(founders=2)

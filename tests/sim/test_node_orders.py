@@ -15,6 +15,7 @@ from tests.sim.node_world import OPTIONS, with_nodes
 from tests.sim.processes import CONTROLLER
 
 
+@pytest.mark.costly
 @with_nodes()
 async def test_a_node_keeps_a_directory_of_another_incarnation_under_the_name_that_it_must_delete(world):
     """An operator may have put a copy there, for example from a backup of the disk."""

@@ -314,6 +314,7 @@ def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up
 # ---- The leader
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
 def test_keys_expire_on_time(seed: int) -> None:
     assert loop.run(lateness.scenario(seed))

@@ -191,6 +191,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(300), deadline=None)
 @given(steps, st.integers(1, 9), st.integers(0, 12), st.integers(0, Feature.PACKED_PAGES.level))
 def test_a_copy_by_the_journal_ends_with_the_items_of_the_source(

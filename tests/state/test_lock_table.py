@@ -12,6 +12,7 @@ from shardkv.state.txn.lock_table import LockTable, Range
 Held = tuple[list[bytes], list[bytes], list[Range]]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(20))
 def test_the_lock_table_agrees_with_a_linear_search(seed: int) -> None:
     rng, marks, held = Random(seed), LockTable(), list[Held]()

@@ -144,6 +144,7 @@ def test_a_frame_has_a_limit_of_sections_and_a_clerk_of_many_shards_respects_it(
     run(main())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(20))
 def test_a_session_entry_behaves_like_a_dictionary(seed: int) -> None:
     """Writes are recorded in any order, singly or by the frame, and forgotten from the lowest number on. Shards
@@ -191,6 +192,7 @@ def test_a_session_entry_behaves_like_a_dictionary(seed: int) -> None:
         assert all(record.reply_to(seq) == replies.get(seq) for seq in range(below + 60))
 
 
+@pytest.mark.costly
 def test_writes_that_do_not_fit_into_a_frame_keep_their_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

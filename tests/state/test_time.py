@@ -360,6 +360,7 @@ def test_all_expired_session_entries_are_deleted_in_small_steps(
     )
 
 
+@pytest.mark.costly
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data())
 def test_the_first_of_a_batch_are_the_first_of_its_scan(data: st.DataObject) -> None:

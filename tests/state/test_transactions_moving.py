@@ -27,6 +27,7 @@ def appending(keys: list[bytes], token: bytes, expected: dict[bytes, bytes | Non
     return Body(tuple(seen.items()), (), tuple((APPEND, key, token) for key in keys))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(25), fast=10))
 def test_each_transaction_has_one_outcome_whatever_becomes_of_its_shards(
     seed: int, monkeypatch: pytest.MonkeyPatch

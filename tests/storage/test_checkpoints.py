@@ -92,6 +92,7 @@ def test_a_complete_snapshot_stream_becomes_the_same_database(tmp_path: Path) ->
     sender.close()
 
 
+@pytest.mark.costly
 def test_the_receiver_rejects_a_stream_with_a_bad_byte_anywhere(tmp_path: Path) -> None:
     sender, receiver = filled(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
 

@@ -194,6 +194,7 @@ def test_a_replica_in_memory_ingests_an_sst_file() -> None:
     assert dict(engine.scan(*EVERYTHING)) == pairs_of(b"dk")
 
 
+@pytest.mark.costly
 def test_opening_a_gap_does_not_rewrite_all_tables_below_a_sparse_one(engine, monkeypatch) -> None:
     monkeypatch.setattr("shardkv.storage.reclaim.STEP_BYTES", 100_000)
     database = engine._db
@@ -307,6 +308,7 @@ def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
     assert not jobs
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_a_follower_whose_compactions_lag_does_not_stall_its_writes(engine, tmp_path, is_prepared) -> None:
     """The leader keeps sending tables. With 20 of them in level 0, RocksDB would block the event loop."""

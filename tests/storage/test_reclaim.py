@@ -35,6 +35,7 @@ def reclaim(engine: RocksEngine, free_bytes: int) -> bool:
     return all(asyncio.run(engine.free_space(step, free_bytes)) for step in engine.take_deleted(b"d", b"e"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("how", ["range", "keys", "scattered", "before a restart"])
 def test_deleted_keys_free_their_space(tmp_path: Path, how: str) -> None:
     engine = filled(tmp_path)

@@ -86,6 +86,7 @@ def run(path: Path, scenario) -> Pair:
     return pair
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_new_snapshot_skips_the_tables_that_have_arrived(tmp_path: Path, restarts: bool) -> None:
     async def scenario(pair: Pair) -> None:

@@ -201,6 +201,7 @@ def test_the_older_of_two_corrupt_databases_is_kept(tmp_path: Path) -> None:
     directory.close()
 
 
+@pytest.mark.costly
 def test_a_replica_that_dies_after_a_flush_has_what_was_written_during_it(tmp_path: Path) -> None:
     """The log is truncated after a flush. What was applied meanwhile is only in memory, so the log must keep
     it.

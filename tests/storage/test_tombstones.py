@@ -33,6 +33,7 @@ def in_pieces(read, *ends):
             pauses += 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(20), fast=5))
 def test_cached_empty_ranges_never_hide_a_key(seed):
     rng, gaps, empty = random.Random(seed), EmptyRanges(), set()
@@ -137,6 +138,7 @@ def test_a_size_estimate_skips_many_tombstones_in_short_pieces(tmp_path: Path, m
     engine.close()
 
 
+@pytest.mark.costly
 def test_interleaved_reads_over_different_runs_do_not_delay_each_other(tmp_path: Path, monkeypatch):
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 1 << 30)
     monkeypatch.setitem(vars(tombstones.OPTIONS), "piece_tombstones", 1000)
@@ -195,6 +197,7 @@ def test_all_reads_see_a_write_at_once(tmp_path: Path):
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_taking_the_first_key_costs_the_same_however_many_were_taken_before(tmp_path: Path, monkeypatch):
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 1 << 30)
     engine = RocksEngine(tmp_path / "db")

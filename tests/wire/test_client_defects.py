@@ -18,6 +18,7 @@ def kind_of(tls):
     return defect and defect.kind
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("trusted", [ROOT, OTHER], ids=["own issuer", "only the servers' issuer"])
 @pytest.mark.parametrize(
     ("options", "kind"),

@@ -203,6 +203,7 @@ async def test_a_client_that_starts_with_an_expired_certificate_recovers(serving
         assert await scene.uses(NEW)
 
 
+@pytest.mark.costly
 @on_a_real_loop
 async def test_a_certificate_of_an_unlisted_ca_is_used_once_the_old_one_is_rejected(
     serving, tmp_path, monkeypatch

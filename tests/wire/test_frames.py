@@ -93,6 +93,7 @@ PREFIXED = st.lists(
 )
 
 
+@pytest.mark.costly
 @given(st.lists(PREFIXED, min_size=1, max_size=3), st.sampled_from([frames.WRITE, frames.READ]), st.data())
 @settings(max_examples=examples(300), deadline=None)
 def test_the_fast_key_check_allows_nothing_that_the_full_check_forbids(

@@ -181,6 +181,7 @@ PARSERS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", PARSERS)
 @pytest.mark.hypothesis  # The plugin does not see the inner `given`.
 def test_a_parser_succeeds_or_raises_a_documented_error(name: str) -> None:

@@ -39,6 +39,7 @@ def certified(authority: Authority, name: NodeName | str) -> Tls:
     return Tls(Path(f"{path}.pem"), Path(f"{path}.key"), authority.certificate)
 
 
+@pytest.mark.costly
 def test_under_tls_a_process_is_the_one_that_its_certificate_names(authority: Authority) -> None:
     a, b = certified(authority, NodeName("c", 1, 1)), certified(authority, NodeName("c", 1, 2))
     other, user = certified(authority, NodeName("other", 1, 2)), certified(authority, "app")

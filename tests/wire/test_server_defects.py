@@ -176,6 +176,7 @@ def test_an_expired_certificate_may_be_replaced_by_one_of_another_ca(tmp_path):
     assert not process.renew([new_leaf(OTHER)], [OTHER])
 
 
+@pytest.mark.costly
 def test_a_renewal_keeps_the_hosts_that_clients_have_dialled(tmp_path):
     process = Process(tmp_path, [new_leaf(ROOT, hosts=["127.0.0.1", "kv.example.com", "unused.example.com"])])
     for address in (

@@ -63,6 +63,7 @@ def test_a_write_is_small_exactly_if_it_is_plain_short_and_of_mergeable_kinds() 
     assert accepted > 500
 
 
+@pytest.mark.costly
 def test_a_read_is_a_single_get_exactly_if_it_is_plain_and_has_only_a_key() -> None:
     rng, accepted = Random(2), 0
     for _ in range(5000):
