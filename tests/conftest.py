@@ -1,6 +1,7 @@
 """Fixtures and settings for all tests."""
 
 import contextlib
+import ctypes
 import functools
 import gc
 import os
@@ -14,12 +15,15 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from bench.isolation import ignore_callers_variables
+from shardkv.wire.util.platform import PR_SET_CHILD_SUBREAPER
 from tests import nursery, ordering
 
 pytest_plugins = ["tests.cpu_timeouts", "tests.tiers"]
 
 ignore_callers_variables()
 nursery.install()
+
+LIBC = ctypes.CDLL(None)
 
 # A property test tries the same examples in every run, and does not depend on the machine's speed.
 settings.register_profile(
@@ -77,7 +81,8 @@ def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory):
 def _same_process_state():
     """Undo what a command run in this process may have changed: its login, the umask and signal handlers.
 
-    With a command's handlers, the tests could not be interrupted.
+    With a command's handlers, the tests could not be interrupted. A command may also have made this process
+    adopt orphans. The detached servers of later tests would then remain as zombies, and never seem to stop.
     """
     if (options := sys.modules.get("shardkv.cli.options")) is not None:
         options._tls_files.clear()
@@ -89,6 +94,8 @@ def _same_process_state():
     os.umask(umask)
     for number, handler in handlers.items():
         signal.signal(number, handler)
+    if sys.platform == "linux":
+        LIBC.prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (0, 0, 0, 0)))
 
 
 @pytest.hookimpl(wrapper=True)

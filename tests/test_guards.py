@@ -177,6 +177,28 @@ def test_tests_and_benchmarks_ignore_the_settings_and_the_cluster_of_the_caller(
     subprocess.run([sys.executable, "test_isolated.py"], cwd=tmp_path, env=os.environ | variables, check=True)
 
 
+ADOPTING = """
+import os, subprocess, psutil, pytest
+from shardkv.wire.util.platform import adopt_orphans
+
+def test_command():
+    adopt_orphans()
+
+@pytest.mark.processes
+def test_later():
+    orphan = psutil.Process(int(subprocess.check_output("sleep 100 >&- & echo $!", shell=True)))
+    parent = orphan.ppid()
+    orphan.kill()
+    assert parent != os.getpid()
+"""
+
+
+@pytest.mark.processes
+def test_a_command_does_not_make_later_tests_adopt_orphans(tmp_path):
+    (tmp_path / "test_adopting.py").write_text(ADOPTING)
+    assert "2 passed" in run_pytest(tmp_path)
+
+
 # ---- Pinned versions
 
 
