@@ -41,7 +41,7 @@ class CopySet:
     def __init__(
         self, context: CopyContext, store: Store, rng: Random, on_discarded: Callable[[int], None]
     ) -> None:
-        """`on_discarded` gets the bytes that a copy had read in vain."""
+        """`on_discarded` gets the number of bytes that a discarded copy had read."""
         self._context, self._store, self._rng, self._on_discarded = context, store, rng, on_discarded
         self.copies: dict[ArchivedGroup, GroupCopy] = {}
         self.diverged: dict[str, str] = {}  # This describes each replica that differs from its majority.
