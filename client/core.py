@@ -742,11 +742,7 @@ class ClerkCore:
             waiter = operation.waiter
             if waiter is None or (operation.deadline > now and not waiter.done()):
                 continue
-            if outstanding[operation] in (WRITE_TRAFFIC, PARTICIPANT_TRAFFIC):
-                self._withdraw(operation)
-                if operation.waiter is not waiter:
-                    continue
-            self._time_out(operation, unparked)
+            self._withdraw_and_time_out(operation, unparked)
         if parts_are_due:
             deadlines = [
                 part.deadline
@@ -757,6 +753,17 @@ class ClerkCore:
         self._route_all(unparked)
         self._sweep_timer = self.loop.call_later(SWEEP_SECONDS, self._sweep) if self._outstanding else None
         self._slow_calls.on_sweep(now)
+
+    def time_out_part(self, part: Operation) -> None:
+        """End an overdue part of a transaction without waiting for the sweep. No write is parked on a part."""
+        self._withdraw_and_time_out(part, unparked=[])
+
+    def _withdraw_and_time_out(self, operation: Operation, unparked: list[Operation]) -> None:
+        waiter = operation.waiter
+        if self._outstanding[operation] in (WRITE_TRAFFIC, PARTICIPANT_TRAFFIC):
+            self._withdraw(operation)
+        if operation.waiter is waiter:  # The withdrawal may already have ended it.
+            self._time_out(operation, unparked)
 
     def _explain_wait(self, operation: Operation) -> str:
         """Why an outstanding operation waits, or "" if unknown. The text is for a log, so it has no key."""

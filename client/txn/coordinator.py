@@ -29,6 +29,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any, NamedTuple, Protocol
@@ -147,6 +148,8 @@ class CoordinatorOwner(Protocol):
 
     def submit_internal(self, operation: Operation) -> None: ...
 
+    def time_out_part(self, part: Operation) -> None: ...
+
     def finish_transaction(self, transaction: Operation) -> None: ...
 
 
@@ -210,7 +213,7 @@ class Coordinator:
         self, transaction: Operation, state: CommitState, work: Coroutine[Any, Any, tuple[int, bytes]]
     ) -> None:
         """Run `work` as the task that decides the transaction."""
-        timer = self._loop.call_at(state.deadline, state.on_deadline)
+        timer = self._loop.call_at(state.deadline, partial(self._on_deadline, state))
         task = self._loop.create_task(work)
         self._tasks[task] = None
 
@@ -233,11 +236,21 @@ class Coordinator:
         now = self._loop.time()
         overdue = [state for state in self._fast_path if state.deadline <= now]
         for state in overdue:
-            state.on_deadline()
+            self._on_deadline(state)
         if self._fast_path:
             self._deadline_timer = self._loop.call_later(OPTIONS.deadline_check_seconds, self._check_deadlines)
         else:
             self._deadline_timer = None
+
+    def _on_deadline(self, state: CommitState) -> None:
+        """Fail the caller of an overdue transaction, with a known outcome if a prepare was never sent.
+
+        After a short timeout or a pause of the process, the clerk's sweep has not ended the prepares yet.
+        """
+        for request in tuple(state.requests):
+            if isinstance(request, PartRequest) and request.kind in PREPARES and not request.done():
+                self._owner.time_out_part(request)
+        self._loop.call_soon(state.on_deadline)  # The prepares' errors are recorded before this runs.
 
     async def close(self, timeout: float) -> None:
         """End the undecided transactions, and spend up to `timeout` seconds on resolving the decided ones."""
@@ -990,7 +1003,8 @@ class CommitState:
     def on_deadline(self) -> None:
         if self.is_notified():
             return
-        if self.is_open:
+        # An attempt that has just been aborted stays open until its task runs.
+        if self.is_open and (self.attempt.is_shared or self.attempt.decision is not Decision.ABORT):
             self._fail(self.outcome_unknown_error())
         else:
             text = f"the transaction was not done before the timeout: {self.reason}"

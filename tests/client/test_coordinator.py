@@ -75,6 +75,8 @@ class Shards:
 
     def refresh(self) -> None: ...
 
+    def time_out_part(self, part: Operation) -> None: ...
+
     def finish_transaction(self, transaction: Operation) -> None:
         self.is_ended = True
 

@@ -22,6 +22,7 @@ from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
 from tests.client.one_group import OneGroup
+from tests.sim.loop import run
 from tests.sim.network import NetworkFaults
 from tests.sim.world import World, in_world
 from tests.wire.streams import Server
@@ -36,7 +37,6 @@ async def unreachable_error(dialer: TcpDialer, address: str, timeout: float) -> 
 def test_the_dialer_reports_whether_a_call_was_sent() -> None:
     async def scenario() -> None:
         dialer = TcpDialer()
-        # This accepts connections, but never sends a hello.
         with socket.create_server(("127.0.0.1", 0)) as mute:
             address = f"127.0.0.1:{mute.getsockname()[1]}"
             silence = await unreachable_error(dialer, address, 0.05)
@@ -136,12 +136,14 @@ async def test_writes_to_a_group_that_is_down_have_a_known_outcome(world: World)
 def with_unresponsive_host(
     scenario: Callable[[AsyncShardClerk, TcpDialer], Awaitable[None]],
 ) -> Callable[[], None]:
-    """A host without power refuses no connection, so attempts continue after their callers have timed out."""
+    """A host without power refuses no connection, so attempts continue after their callers have timed out.
 
-    async def run() -> None:
+    The scenario runs in virtual time. That loop never polls a socket, so no attempt to connect ends.
+    """
+
+    async def main() -> None:
         alive, tcp = OneGroup(cuts=[b"m"]), TcpDialer()
         ask_alive = start_call_of(alive)
-        # This accepts connections, but never sends a hello.
         with socket.create_server(("127.0.0.1", 0)) as mute:
             address = f"127.0.0.1:{mute.getsockname()[1]}"
 
@@ -162,7 +164,7 @@ def with_unresponsive_host(
                 await clerk.put("a", "first")
                 await scenario(clerk, tcp)
 
-    return lambda: asyncio.run(run())
+    return lambda: run(main())
 
 
 @with_unresponsive_host
@@ -197,14 +199,21 @@ async def test_unsent_writes_of_several_frames_all_have_a_known_outcome(
     assert not any(isinstance(error, OutcomeUnknown) for error in errors), errors
 
 
-@with_unresponsive_host
-async def test_a_transaction_with_an_unresponsive_host_locks_no_keys(
-    clerk: AsyncShardClerk, tcp: TcpDialer
-) -> None:
-    with pytest.raises(DeadlineExceeded) as error:
-        await clerk.atomic().put("a", "never").put("x", "never").commit(timeout=0.2)
-    assert not isinstance(error.value, OutcomeUnknown)
-    assert await clerk.get("a", timeout=0.2) == b"first"
+@pytest.mark.parametrize("timeout", [0.01, 0.05, 0.1, 0.2, 0.21, 1.0])
+@pytest.mark.parametrize("pause", [0.0, 0.0001, 0.02, 0.0499])
+def test_a_transaction_with_an_unresponsive_host_locks_no_keys(timeout: float, pause: float) -> None:
+    """The pause shifts the transaction's deadline against the clerk's periodic sweep."""
+
+    @with_unresponsive_host
+    async def scenario(clerk: AsyncShardClerk, tcp: TcpDialer) -> None:
+        await asyncio.sleep(pause)
+        with pytest.raises(DeadlineExceeded) as error:
+            await clerk.atomic().put("a", "never").put("x", "never").commit(timeout=timeout)
+        assert not isinstance(error.value, OutcomeUnknown)
+        assert not any("never" in repr(each._stream._queued) for each in tcp._connections.values())
+        assert await clerk.get("a", timeout=0.2) == b"first"
+
+    scenario()
 
 
 def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
