@@ -10,6 +10,7 @@ import shutil
 import time
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,8 +21,11 @@ from shardkv.process.run import record_corruption_when_space_is_free, try_record
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.secrets import Secrets
 from tests.cluster.real_processes import joining, serve
+from tests.sim.loop import run
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
@@ -180,20 +184,23 @@ def test_an_empty_or_truncated_identity_is_rejected_with_a_clear_error(tmp_path:
 def test_a_new_replica_without_tls_soon_reports_why_the_controllers_are_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The error comes from a real connection, and the waits then run in virtual time."""
 
-    async def scenario() -> None:
+    async def real_error() -> Unreachable:
         # Like a server with TLS, it closes connections that begin without TLS.
         server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        options = ProcessOptions(2, (), tmp_path, "", 1, (address,), joins_as="127.0.0.1:1")
-        with pytest.raises(CannotStart, match="it may use TLS"):
-            await learn_cluster(directory, options, Secrets(), Random(1))
+        dialer = TcpDialer()
+        with pytest.raises(Unreachable) as caught:
+            await dialer.call(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "echo", b"", 60.0)
+        await dialer.close()
         server.close()
+        return caught.value
 
+    monkeypatch.setattr(TcpDialer, "call", AsyncMock(side_effect=asyncio.run(real_error())))
     directory = RealDirectory(tmp_path)
-    monkeypatch.setattr("shardkv.process.identity.WARN_AFTER_SECONDS", 0.1)
-    monkeypatch.setattr("shardkv.process.identity.LEARN_SECONDS", 0.2)
-    asyncio.run(scenario())
+    options = ProcessOptions(2, (), tmp_path, "", 1, ("127.0.0.1:2",), joins_as="127.0.0.1:1")
+    with pytest.raises(CannotStart, match="it may use TLS"):
+        run(learn_cluster(directory, options, Secrets(), Random(1)))
     directory.close()
     (line,) = caplog.messages
     assert line.startswith("waits for the controllers") and "it may use TLS" in line

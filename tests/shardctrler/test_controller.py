@@ -410,7 +410,7 @@ def test_an_error_reports_the_rejection_even_if_the_last_attempt_timed_out() -> 
         with pytest.raises(ControllerUnavailable, match="it may use TLS"):
             await client.query(None, 0.1)
 
-    asyncio.run(main())
+    run(main())
     assert len(asked) > 1
 
 
