@@ -21,6 +21,7 @@ import os
 import pkgutil
 import resource
 import select
+import shlex
 import signal
 import socket
 import subprocess
@@ -41,6 +42,8 @@ READ_AT_START = ("PYTHON", "LC_", "LANG", "LD_", "TZ", "GRPC_", "RUST_")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
 MAX_EXEC_SECONDS = 10  # The cleanup waits this long for a process to load its program.
 CLONE_NEWNET = 0x40000000
+MACHINE = "machine"  # This argument lets a nursery listen at the next address, which is per network namespace.
+MACHINE_ADDRESS = b"\0nursery"
 REAL_POPEN = subprocess.Popen
 
 OWNER = "NURSERY_OWNER"  # All descendants of a test worker inherit this variable, which names the worker.
@@ -55,6 +58,7 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
     """A `subprocess.Popen` whose child is started and reaped by the nursery."""
 
     _line: socket.socket | None = None  # The connection on which the nursery reports the child's exit status.
+    ends_with_caller = False  # Whether the nursery kills the child when that connection closes.
 
     def _execute_child(self, *given: Any) -> None:
         original = REAL_POPEN._execute_child  # type: ignore[attr-defined]
@@ -74,6 +78,8 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
                 "directory": os.path.realpath(popen_arguments["cwd"] or "."),
                 "environment": dict(environment),
                 "is_leader": popen_arguments["start_new_session"],
+                "ends_with_caller": self.ends_with_caller,
+                "umask": _umask(),
                 "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
             }
         ).encode()
@@ -115,6 +121,11 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
                 status = line.recv(4, socket.MSG_PEEK)  # Only peek, because another thread may be waiting too.
                 self.returncode = int.from_bytes(status, signed=True) if status else -signal.SIGKILL
         return self.returncode
+
+
+def _umask() -> int:
+    """`os.umask` cannot read the mask without changing it for all threads."""
+    return int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
 
 
 def _split(arguments: list[str]) -> tuple[list[str], str]:
@@ -180,9 +191,24 @@ def shell_command() -> list[str]:
     return [sys.executable, "-S", "-P", __file__, "relay", _addresses[OWN_PATH].hex()]
 
 
+def machine_scripts() -> tuple[str, str]:
+    """Return two shell scripts for a machine that has its own namespaces, and so needs its own nursery.
+
+    The first runs that nursery until its input is closed. The second replaces `shardkv` on every machine, and
+    uses the nursery on those that have one.
+    """
+    serve = shlex.join([sys.executable, "-P", __file__, MACHINE, "3", "", " " * PADDING])
+    relay = shlex.join([sys.executable, "-S", "-P", __file__, "relay", MACHINE_ADDRESS.hex()])
+    return (
+        f'touch "$HOME/.nursery"; exec {serve} 3<&0 < /dev/null',
+        f'[ ! -e "$HOME/.nursery" ] || exec {relay} "$@"\nexec {shlex.join(OURS[1])} "$@"',
+    )
+
+
 def _relay(address: str, *arguments: str) -> int:
     """Run a command with the streams of this process, pass signals on to it, and return its exit status."""
     _addresses[OWN_PATH] = bytes.fromhex(address)
+    FromNursery.ends_with_caller = True  # SIGKILL cannot be passed on.
     child = FromNursery([*OURS[1], *arguments])
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda received, _: child.send_signal(received))
@@ -233,6 +259,15 @@ def _import_everything() -> None:
     assert len(os.listdir("/proc/self/task")) == 1, "only one thread survives a fork"
 
 
+def _listener(argument: str) -> socket.socket:
+    if argument != MACHINE:
+        return socket.socket(fileno=int(argument))
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(MACHINE_ADDRESS)
+    listener.listen(64)
+    return listener
+
+
 def _serve(listener: socket.socket, life: int, owner: str) -> None:
     """Returns in each child, which then runs the requested program. The nursery exits with its test worker."""
     lines: dict[int, socket.socket] = {}
@@ -248,9 +283,13 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
         if life in ready:
             _kill_descendants(owner)
             sys.exit()
+        for pid, line in lines.items():
+            if line.fileno() in ready:  # Its caller has ended.
+                look.unregister(line)
+                os.kill(pid, signal.SIGKILL)
         if woken in ready:
             os.read(woken, 4096)
-            _reap(lines)
+            _reap(lines, look)
         if listener.fileno() in ready:
             line = listener.accept()[0]
             size, files, _, _ = socket.recv_fds(line, 4, 3)
@@ -267,6 +306,8 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
                     os.close(file)
                 return
             lines[pid] = line
+            if request["ends_with_caller"]:
+                look.register(line, select.POLLIN)
             for file in files:
                 os.close(file)
 
@@ -306,11 +347,13 @@ def _is_in_exec(pid: str) -> bool:
     return memory_bytes > 0 and code_address == 0
 
 
-def _reap(lines: dict[int, socket.socket]) -> None:
+def _reap(lines: dict[int, socket.socket], look: select.poll) -> None:
     while lines:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
             return
+        with suppress(KeyError):
+            look.unregister(lines[pid])
         with lines.pop(pid) as line, suppress(OSError):  # No process waits for a detached child.
             line.send(os.waitstatus_to_exitcode(status).to_bytes(4, signed=True))
 
@@ -328,6 +371,7 @@ def _set_up_child(request: dict[str, Any], files: list[int]) -> None:
             assert not ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET), (
                 "entering a network namespace needs root"
             )
+    os.umask(request["umask"])
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])
@@ -367,7 +411,7 @@ if __name__ == "__main__":
     atexit.register(_exit_without_teardown, exit_statuses)  # The first handler runs last.
     _import_everything()
     subprocess.Popen = FromNursery  # type: ignore[misc]
-    with socket.socket(fileno=int(sys.argv[1])) as entrance:
+    with _listener(sys.argv[1]) as entrance:
         _addresses[OWN_PATH] = entrance.getsockname()
         gc.freeze()  # A garbage collection would write to every object, and so copy all pages.
         _serve(entrance, int(sys.argv[2]), sys.argv[3])

@@ -14,7 +14,7 @@ import pytest
 
 from bench.live import SHARDKV, free_port_base
 from tests.check.sources import ROOT
-from tests.nursery import FromNursery, environment_of
+from tests.nursery import FromNursery, environment_of, shell_command
 from tests.waiting import until
 
 pytestmark = [
@@ -101,3 +101,12 @@ def test_the_processes_of_a_killed_worker_do_not_outlive_it(tmp_path: Path) -> N
         assert not any(map(has_ended, processes))
         worker.kill()
     until(lambda: all(map(has_ended, processes)), seconds=30)
+
+
+def test_a_command_of_a_shell_script_ends_when_its_relay_is_killed(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port_base(1)}"
+    arguments = ["serve", "controller", "--id", "1", "--peers", address, "--data", str(tmp_path)]
+    with subprocess.Popen([*shell_command(), *arguments], stderr=subprocess.PIPE) as relay:
+        assert relay.stderr.readline()
+        relay.kill()
+        relay.communicate(timeout=30)  # The pipe stays open for as long as the server runs.

@@ -8,7 +8,6 @@ import ctypes
 import json
 import os
 import re
-import shlex
 import shutil
 import ssl
 import subprocess
@@ -23,7 +22,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 import pytest
 import yaml
 
-from shardkv.testing import SHARDKV
+from tests import nursery
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
@@ -39,9 +38,11 @@ ADMIN = -1
 DATA = "/var/lib/shardkv"
 MOUNT_DISK = f"mount -t tmpfs -o size=256m,mode=700 disk {DATA}"
 SPEEDUP = 60  # An alert's `for` is this many times shorter than the shipped one.
+# The admin types most commands, so that machine has a nursery. The others start each process as usual.
+RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # These programs replace what a real machine has and a test lacks. The service runs as root.
 PROGRAMS = {
-    "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
+    "shardkv": RUN_SHARDKV,
     "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "sudo": '[ "$1" != -u ] || shift 2; exec "$@"',
     "runuser": 'shift 2; [ "$1" != -- ] || shift; exec "$@"',
@@ -101,6 +102,7 @@ class Drill:
                 (self._directory / "bin" / name).chmod(0o700)
             self._inits = [self._boot(host) for host in range(len(self.homes))]
             self._browser = self._stack.enter_context(ThreadPoolExecutor(1, initializer=self._enter_network))
+            self.run(ADMIN, f"sleep infinity 2> /dev/null | ({RUN_NURSERY}) &> nursery.log &")
             self._found()
             self._stack = self._stack.pop_all()
         return self

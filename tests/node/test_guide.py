@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 import pytest
 
 from shardkv import __version__
-from shardkv.testing import SHARDKV
+from tests import nursery
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
@@ -40,9 +40,11 @@ console.log = (value) => {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
 };
 """
+# The admin types most commands, so that machine has a nursery. The others start each process as usual.
+RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
-    "shardkv": f'exec {shlex.join(SHARDKV)} "$@"',
+    "shardkv": RUN_SHARDKV,
     "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
     "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
     "ssh": f"""
@@ -86,6 +88,7 @@ class Machines:
         (self.homes[ADMIN] / "etc/host.conf").write_text("multi on\n")
         # The archiver's user must reach Python, which may be in a directory that only root can enter.
         (self.homes[ADMIN] / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
+        self._nursery = self.start(ADMIN, RUN_NURSERY, stdin=subprocess.PIPE)
 
     def publish(self, *members):
         """Let the common DNS name lead to these hosts on the admin machine."""
@@ -125,6 +128,9 @@ class Machines:
         return sorted(path for path in (self.homes[host] / "data").glob(pattern) if path.is_dir())
 
     def close(self):
+        self._nursery.stdin.close()
+        self._nursery.stdout.close()
+        self._nursery.wait()
         for host, home in enumerate(self.homes):
             self.kill(host)
             if (home / "node.log").exists():
