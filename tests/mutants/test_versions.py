@@ -28,5 +28,13 @@ MUTANTS = [
 @pytest.mark.parametrize(("mutant", "violation"), cases(MUTANTS, fast=1))
 def test_the_violation_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
-    with pytest.raises(violation):
-        list(map(version_soak.run_seed, SEEDS))
+    # A seed ends at its first violation, and a mutant may also break another rule.
+    other_violations = []
+    for seed in SEEDS:
+        try:
+            version_soak.run_seed(seed)
+        except violation:
+            return
+        except AssertionError as error:
+            other_violations.append(error)
+    pytest.fail(f"no seed raised {violation.__name__}; other checks found {other_violations}")
