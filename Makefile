@@ -6,9 +6,10 @@ SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/ge
 PROTOS := $(wildcard proto/*/*.proto)
 
 SEEDS ?= 200
+FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -111,12 +112,12 @@ proto-check: $(VENV)/.quick
 # Runs SEEDS random walks over bare Raft cores, SEEDS simulations of a whole cluster with every fault, and SEEDS
 # simulations of a cluster of nodes. It stops at the first kind that fails.
 sim-soak: $(VENV)/.quick
-	$(BIN)/python -m tests.sim.raft_walk 0 $(SEEDS)
-	$(BIN)/python -m tests.sim.soak --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.node_soak --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.version_soak --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.queue_soak --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.backup_soak --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.raft_walk $(FIRST_SEED) $(SEEDS)
+	$(BIN)/python -m tests.sim.soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.node_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.version_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.
@@ -176,6 +177,10 @@ bench-guard: venv
 # Measures millions of keys, restarts, YCSB, a large shard map and an idle cluster. It takes about 15 minutes.
 bench-scale: venv
 	$(BIN)/python -m bench.scale
+
+# Simulates 30 groups with 4,000 shards, and 150 groups with 40,000, from the founding to a retired machine.
+bench-large: venv
+	$(BIN)/python -m bench.large
 
 # Measures puts per second with one to four groups at a fixed CPU share per replica. It needs a writable cgroup.
 bench-scale-out: venv

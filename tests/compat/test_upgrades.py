@@ -92,17 +92,15 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
     release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = code_of(release, tmp_path_factory)
-    programs = [PROGRAM] if release == "0.2" else [PROGRAM, PROGRAM_OF_0_3]
+    program = PROGRAM if release == "0.2" else PROGRAM + PROGRAM_OF_0_3
 
     def work_with_both_clients(name: str, late: int = 0) -> None:
-        for program in programs:
-            work(cluster, f"old {name}", old, program, late)
-            work(cluster, f"new {name}", ROOT, program, late)
+        work(cluster, f"old {name}", old, program, late)
+        work(cluster, f"new {name}", ROOT, program, late)
 
     monkeypatch.setenv("PYTHONPATH", str(old))
     with LiveCluster(shards=4) as cluster:
-        for program in programs:
-            work(cluster, "before", old, program)
+        work(cluster, "before", old, program)
 
         monkeypatch.delenv("PYTHONPATH")
         before = levels(cluster)

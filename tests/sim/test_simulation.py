@@ -28,10 +28,9 @@ def _silence() -> Iterator[None]:
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("steps", cases([soak.STEPS // 3, soak.STEPS], fast=1))
-def test_whole_clusters_with_every_fault(steps: int) -> None:
-    """The last test of this file runs another seed, and `make sim-soak` many more."""
-    loop.run(soak.scenario(0, steps), limit=soak.LIMIT_SECONDS)
+def test_whole_clusters_with_every_fault() -> None:
+    """The last test of this file runs all steps of this seed, and `make sim-soak` many more seeds."""
+    loop.run(soak.scenario(0, soak.STEPS // 3), limit=soak.LIMIT_SECONDS)
 
 
 @pytest.mark.costly
