@@ -1,4 +1,4 @@
-"""A checksummed container format for small files that are written as a whole.
+"""A checksummed container format for files that are written as a whole.
 
     magic 8 bytes · version u32 · length u64 · CRC32C u32 of all other fields · contents
 
@@ -9,8 +9,11 @@ file, could make a follower acknowledge entries that it does not have.
 from __future__ import annotations
 
 import struct
+from io import BytesIO
 
 import google_crc32c
+
+from shardkv.wire.util.steps import Steps, feed_bytes, run_at_once
 
 HEADER = struct.Struct("<8sIQ")
 CHECKSUM = struct.Struct("<I")
@@ -27,21 +30,35 @@ class UnsupportedVersion(ValueError):
 
 def pack_file(magic: bytes, version: int, *parts: bytes) -> bytes:
     """Return the bytes of a file whose contents are the concatenated `parts`."""
+    return run_at_once(pack_file_in_steps(magic, version, b"".join(parts)))
+
+
+def pack_file_in_steps(magic: bytes, version: int, *parts: bytes) -> Steps[bytes]:
+    """Like `pack_file`, for a large file."""
     header = HEADER.pack(magic, version, sum(len(part) for part in parts))
-    return b"".join((header, CHECKSUM.pack(_checksum(header, *parts)), *parts))
+    checksum = yield from _checksum(header, *parts)
+    file = BytesIO()
+    yield from feed_bytes(file.write, (header, CHECKSUM.pack(checksum), *parts))
+    return file.getvalue()  # This takes over the buffer without a copy.
 
 
 def unpack_file(magic: bytes, version: int, data: bytes) -> bytes:
     """Return the contents of a packed file. Raises UnsupportedVersion, or ValueError if the file is corrupt."""
+    return bytes(run_at_once(unpack_file_in_steps(magic, version, data)))
+
+
+def unpack_file_in_steps(magic: bytes, version: int, data: bytes) -> Steps[memoryview]:
+    """Like `unpack_file`, for a large file."""
     start = HEADER.size + CHECKSUM.size
     if len(data) < start:
         raise ValueError("cut short")
     found_magic, found_version, length = HEADER.unpack_from(data)
     (expected,) = CHECKSUM.unpack_from(data, HEADER.size)
-    contents = data[start:]
+    contents = memoryview(data)[start:]
     # The checksum is computed with our own version number. If it matches, a different number in the file is
     # corruption, not another version.
-    if _checksum(HEADER.pack(magic, version, length), contents) != expected or length != len(contents):
+    checksum = yield from _checksum(HEADER.pack(magic, version, length), contents)
+    if checksum != expected or length != len(contents):
         if found_magic == magic and found_version != version and 0 < found_version < MAX_VERSION:
             raise UnsupportedVersion(found_version, version)
         raise ValueError("does not match its checksum")
@@ -50,8 +67,7 @@ def unpack_file(magic: bytes, version: int, data: bytes) -> bytes:
     return contents
 
 
-def _checksum(header: bytes, *parts: bytes) -> int:
-    crc = google_crc32c.value(header)
-    for part in parts:
-        crc = google_crc32c.extend(crc, part)
-    return int(crc)
+def _checksum(*parts: bytes | memoryview) -> Steps[int]:
+    checksum = google_crc32c.Checksum()
+    yield from feed_bytes(checksum.update, parts)
+    return int.from_bytes(checksum.digest())

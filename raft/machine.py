@@ -16,14 +16,21 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from copy import copy
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import NamedTuple, Protocol, Self
 
-from shardkv.raft.checked_file import UnsupportedVersion, pack_file, unpack_file
+from shardkv.raft.checked_file import (
+    UnsupportedVersion,
+    pack_file,
+    pack_file_in_steps,
+    unpack_file_in_steps,
+)
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState, StorageError
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
 from shardkv.raft.snapshot import BytesSink, BytesSource, SnapshotSink, SnapshotSource
+from shardkv.wire.util.steps import Steps, run_at_once, run_in_steps
 
 STAMP = struct.Struct("<QQ")
 
@@ -131,11 +138,29 @@ class InMemoryMachine(ABC):
         It must replace objects rather than change them in place; `check` relies on that.
         """
 
+    def dump_in_steps(self) -> Steps[list[bytes]]:
+        """Like `dump`, in parts, as of the first step. A machine whose state may be large overrides this."""
+        yield from ()
+        return [self.dump()]
+
+    def load_in_steps(self, data: memoryview) -> Steps[None]:
+        """Like `load`. Nothing else uses the machine meanwhile. One whose state may be large overrides this."""
+        yield from ()
+        self.load(bytes(data))
+
+    def adopt(self, received: Self, data: memoryview) -> None:
+        """Replace the state by `data`, which the copy `received` has already loaded."""
+        self.load(bytes(data))
+
     def check(self, data: bytes) -> None:
         """Verify that `load` accepts `data`, without changing anything. Raises ValueError."""
+        run_at_once(self._load_copy(memoryview(data)))
+
+    def _load_copy(self, data: memoryview) -> Steps[Self]:
         received = copy(self)
-        received._load(data)
+        yield from received._load(data)
         self.on_checked(received)
+        return received
 
     @property
     def applied(self) -> SnapshotMeta:
@@ -150,8 +175,8 @@ class InMemoryMachine(ABC):
             with unreadable_as_corruption(STATE_FILE):
                 packed = self._directory.read(STATE_FILE)
             try:
-                meta, data = unpack_state(packed)
-                self._load(data)
+                meta, data = run_at_once(_unpack_state_in_steps(packed))
+                run_at_once(self._load(data))
             except UnsupportedVersion as error:
                 raise StorageError(
                     f"{STATE_FILE}: {error}: start the old version again and copy the data with "
@@ -163,48 +188,56 @@ class InMemoryMachine(ABC):
 
     async def flush(self) -> Index:
         async with self._writing:
-            await self._make_durable(self._applied, self.dump)
+            meta = self._applied
+            if meta.index > self._durable:
+                await self._make_durable(meta, await run_in_steps(self._pack()))
             # The file may be ahead of memory: a received snapshot is written to it before it is installed.
             return min(self._durable, self._applied.index)
 
     async def open_snapshot(self) -> BytesSource:
         meta = self._applied
-        return BytesSource(meta, pack_state(meta, self.dump()))
+        return BytesSource(meta, await run_in_steps(self._pack()))
+
+    def _pack(self) -> Steps[bytes]:
+        """The state file as of the first step."""
+        position = META.pack(self._applied.index, self._applied.term)
+        parts = yield from self.dump_in_steps()
+        return (yield from pack_file_in_steps(MAGIC, FORMAT_VERSION, position, *parts))
 
     def open_sink(self, meta: SnapshotMeta) -> BytesSink:
         return _StateSink(self)
 
     def install(self, meta: SnapshotMeta, sink: SnapshotSink) -> None:
-        assert isinstance(sink, BytesSink)
-        self._load(unpack_state(sink.data)[1])
+        assert isinstance(sink, _StateSink) and sink.adopt is not None
+        sink.adopt()
         self._applied = meta
 
     def close(self) -> None:
         """Do nothing: whatever is not in the state file is in the log."""
 
-    async def make_durable(self, packed: bytes) -> None:
+    async def make_durable(self, packed: bytes) -> Callable[[], None]:
         """Write a received snapshot to the state file, unless the file is already newer.
 
         Verifies first that `install` will accept it, because the old file may be our only copy of the state.
-        Raises ValueError.
+        Returns the function that replaces the state in memory. Raises ValueError.
         """
-        meta, data = unpack_state(packed)
-        self.check(data)
+        meta, data = await run_in_steps(_unpack_state_in_steps(packed))
+        received = await run_in_steps(self._load_copy(data))
         async with self._writing:
-            await self._make_durable(meta, lambda: data)
+            await self._make_durable(meta, packed)
+        return partial(self.adopt, received, data)
 
-    def _load(self, data: bytes) -> None:
+    def _load(self, data: memoryview) -> Steps[None]:
         """Like `load`, but raise ValueError for bad data, so that a bad snapshot does not stop this replica."""
         try:
-            self.load(data)
+            yield from self.load_in_steps(data)
         except StorageError:
             raise  # The state is intact, but a newer version wrote it.
         except Exception as error:
             raise ValueError(f"the state cannot be read: {error!r}") from error
 
-    async def _make_durable(self, meta: SnapshotMeta, dump: Callable[[], bytes]) -> None:
+    async def _make_durable(self, meta: SnapshotMeta, packed: bytes) -> None:
         if meta.index > self._durable:
-            packed = pack_state(meta, dump())
             await self._directory.replace(STATE_FILE, packed)
             self._durable, self.size_bytes = meta.index, len(packed)
 
@@ -213,12 +246,13 @@ class _StateSink(BytesSink):
     """Receives a snapshot in memory, and writes it to the state file when it is complete."""
 
     def __init__(self, machine: InMemoryMachine) -> None:
-        super().__init__(unpack_state)
+        super().__init__(check=lambda packed: None)  # `make_durable` verifies it, in steps.
         self._machine = machine
+        self.adopt: Callable[[], None] | None = None  # This is set once the snapshot is durable.
 
     async def finish(self) -> None:
         await super().finish()
-        await self._machine.make_durable(self.data)
+        self.adopt = await self._machine.make_durable(self.data)
 
 
 def pack_state(meta: SnapshotMeta, data: bytes) -> bytes:
@@ -227,7 +261,12 @@ def pack_state(meta: SnapshotMeta, data: bytes) -> bytes:
 
 def unpack_state(packed: bytes) -> tuple[SnapshotMeta, bytes]:
     """Split a state file into its last entry's position and the state's bytes. Raises ValueError."""
-    contents = unpack_file(MAGIC, FORMAT_VERSION, packed)
+    meta, data = run_at_once(_unpack_state_in_steps(packed))
+    return meta, bytes(data)
+
+
+def _unpack_state_in_steps(packed: bytes) -> Steps[tuple[SnapshotMeta, memoryview]]:
+    contents = yield from unpack_file_in_steps(MAGIC, FORMAT_VERSION, packed)
     if len(contents) < META.size:
         raise ValueError("cut short")
     return SnapshotMeta(*META.unpack_from(contents)), contents[META.size :]

@@ -23,6 +23,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from io import BytesIO
 from math import inf
 from typing import Protocol
 
@@ -370,18 +371,18 @@ class BytesSink:
 
     def __init__(self, check: Callable[[bytes], object]) -> None:
         self._check = check
-        self._parts: list[bytes] = []
+        self._buffer = BytesIO()
         self.data = b""
 
     async def write(self, data: bytes) -> None:
-        self._parts.append(data)
+        self._buffer.write(data)
 
     async def skip(self) -> int:
         return 0
 
     async def finish(self) -> None:
-        self.data = b"".join(self._parts)
+        self.data = self._buffer.getvalue()  # This takes over the buffer without a copy.
         self._check(self.data)
 
     def abort(self) -> None:
-        self._parts.clear()
+        self._buffer = BytesIO()

@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
-from shardkv.shardctrler.codec import change_from_pb, config_from_pb, groups_from_pb
+from shardkv.shardctrler.codec import change_from_pb, decode_config, groups_from_pb
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Incarnation
 from shardkv.wire.calls import (
@@ -48,6 +48,7 @@ from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, se
 from shardkv.wire.util.address import LeaderTracker, split_address
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
 from shardkv.wire.util.text import plural
 
@@ -347,7 +348,7 @@ class ControllerClient:
         attempt = ATTEMPT_SECONDS if num is None else timeout
         body = await self.call("ctl.query", request, timeout, attempt, is_firm=is_firm)
         self._adopt_founding(self._leader.address)
-        return config_from_pb(pb.Config.FromString(body))
+        return await run_in_steps(decode_config(pb.Config.FromString(body)))
 
     async def query_groups(self, timeout: float) -> Config:
         """The number, groups and claims of the latest configuration, linearizably, but not its shards.

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Retention, Shard, Split
+from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Retention, Shard, ShardId, Split
+from shardkv.wire.util.proto_fields import pack_field
+from shardkv.wire.util.steps import Steps, map_batches, run_at_once
 
 
 def group_to_pb(group: Group) -> pb.Group:
@@ -27,6 +31,30 @@ def shard_to_pb(shard: Shard) -> pb.Shard:
 
 def shard_from_pb(shard: pb.Shard) -> Shard:
     return Shard(shard.id, shard.start, shard.end, shard.gid, shard.epoch, shard.holder)
+
+
+class ShardEncoder:
+    """Encodes the shards of successive versions of a map. Only those that have changed are encoded again."""
+
+    def __init__(self) -> None:
+        # A dictionary of pairs would double the objects that the garbage collector must visit.
+        self._shards: dict[ShardId, Shard] = {}
+        self._fields: dict[ShardId, bytes] = {}
+
+    def encode(self, shards: Sequence[Shard]) -> Steps[list[bytes]]:
+        """The field `shards` of a `pb.Config`, in parts. Several encodings may be in progress at once."""
+        if len(self._shards) > 2 * len(shards):  # Most entries belong to shards that were merged away.
+            self._shards.clear()
+            self._fields.clear()
+        return map_batches(self._encode_batch, shards)
+
+    def _encode_batch(self, shards: Sequence[Shard]) -> bytes:
+        for shard in shards:
+            if self._shards.get(shard.id) is not shard:
+                encoded = shard_to_pb(shard).SerializeToString()
+                self._shards[shard.id] = shard
+                self._fields[shard.id] = pack_field(pb.Config.SHARDS_FIELD_NUMBER, encoded)
+        return b"".join([self._fields[shard.id] for shard in shards])
 
 
 def retention_to_pb(rule: Retention | None) -> pb.Retention | None:
@@ -56,11 +84,14 @@ def config_to_pb(config: Config, without_shards: bool = False) -> pb.Config:
 
 
 def config_from_pb(message: pb.Config) -> Config:
-    config = Config.of(
-        message.num,
-        [shard_from_pb(shard) for shard in message.shards],
-        [group_from_pb(group) for group in message.groups],
-    )
+    return run_at_once(decode_config(message))
+
+
+def decode_config(message: pb.Config) -> Steps[Config]:
+    """Like `config_from_pb`, but in steps."""
+    shards: list[Shard] = []
+    yield from map_batches(lambda batch: shards.extend(map(shard_from_pb, batch)), message.shards)
+    config = Config.of(message.num, shards, [group_from_pb(group) for group in message.groups])
     config.claims = _claims_in(message)
     config.retention = retention_in(message)
     return config
@@ -86,15 +117,7 @@ def change_to_pb(change: Change) -> pb.Change:
         reason=change.reason,
         retention=retention_to_pb(change.retention),
     )
-    for move in change.moves:
-        message.moves.add(
-            shard=move.shard,
-            to=move.target.gid if move.target else 0,
-            start=move.start,
-            end=move.end,
-            source=group_to_pb(move.source) if move.source else None,
-            target=group_to_pb(move.target) if move.target else None,
-        )
+    _add_moves(message, change.moves)
     if change.split is not None:
         split = change.split
         message.split.CopyFrom(
@@ -106,9 +129,30 @@ def change_to_pb(change: Change) -> pb.Change:
     return message
 
 
+def _add_moves(message: pb.Change, moves: Sequence[Move]) -> None:
+    """Thousands of moves may share a few routes, so the groups of each route are converted only once."""
+    routes: dict[tuple[int, int], bytes] = {}
+    for move in moves:
+        source, target = move.source, move.target
+        route = id(source), id(target)  # Hashing a group would hash all of its addresses.
+        if route not in routes:
+            routes[route] = pb.Move(
+                to=target.gid if target else 0,
+                source=group_to_pb(source) if source else None,
+                target=group_to_pb(target) if target else None,
+            ).SerializeToString()
+        message.moves.add(shard=move.shard, start=move.start, end=move.end).MergeFromString(routes[route])
+
+
+def _split_from_pb(split: pb.Split) -> Split:
+    return Split(split.shard, split.key, split.new_shard, split.holder)
+
+
+def _merge_from_pb(merge: pb.Merge) -> Merge:
+    return Merge(merge.shard, merge.right, merge.holder)
+
+
 def change_from_pb(message: pb.Change) -> Change:
-    split = message.split
-    merge = message.merge
     # Groups are interned, because a change may move thousands of shards between a few of them.
     groups: dict[tuple[int, int], Group] = {}
 
@@ -130,10 +174,8 @@ def change_from_pb(message: pb.Change) -> Change:
             )
             for move in message.moves
         ),
-        split=Split(split.shard, split.key, split.new_shard, split.holder)
-        if message.HasField("split")
-        else None,
-        merge=Merge(merge.shard, merge.right, merge.holder) if message.HasField("merge") else None,
+        split=_split_from_pb(message.split) if message.HasField("split") else None,
+        merge=_merge_from_pb(message.merge) if message.HasField("merge") else None,
         initial=tuple(shard_from_pb(shard) for shard in message.initial),
         readdressed=tuple(group_from_pb(group) for group in message.readdressed),
         reason=message.reason,

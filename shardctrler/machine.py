@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Self
 
 from google.protobuf.message import DecodeError
 
@@ -24,13 +25,15 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.balance.state import DRY_RUN, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.codec import (
+    ShardEncoder,
     change_from_pb,
     change_to_pb,
-    config_from_pb,
     config_to_pb,
+    decode_config,
     group_from_pb,
     group_to_pb,
 )
+from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import (
@@ -45,10 +48,8 @@ from shardkv.shardctrler.shard_map import (
     ShardId,
 )
 from shardkv.wire.kv.features import begins_at_newest_level
+from shardkv.wire.util.steps import Steps, run_at_once
 
-MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
-# The approximate limit on the changes in one reply, and thus in one entry of a group's log.
-PAGE_BYTES = 4 << 20
 EXPORT_FORMAT = 1
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
 
@@ -83,7 +84,8 @@ class ControllerMachine(InMemoryMachine):
         self.nodes = NodeTable()
         self.level = 0  # The feature level.
         self.in_doubt = False  # `shardkv recover` has run, so the groups may have newer changes of the map.
-        self._changes: list[bytes] = []  # The encoded history. The n-th change produces configuration n.
+        self.history = MapHistory()
+        self._shard_encoder = ShardEncoder()
         self._next_shard = 2
         self._sessions: dict[bytes, SessionEntry] = {}
         self._last_addresses: dict[Gid, Group] = {}  # This includes the groups that have left.
@@ -111,54 +113,30 @@ class ControllerMachine(InMemoryMachine):
         return {gid for gid, join in self._claims if join.is_lost}
 
     def replay(self, num: int) -> Iterator[Config]:
-        """Replay the history up to configuration `num` in small steps. Only the last result is complete."""
-        config = Config()
-        for data in self._changes[:num]:
-            message = pb.Change.FromString(data)
-            while len(message.moves) > MOVES_PER_STEP and not message.initial:
-                config.apply(change_from_pb(pb.Change(num=message.num, moves=message.moves[:MOVES_PER_STEP])))
-                config.num -= 1  # The remaining moves of this change follow.
-                del message.moves[:MOVES_PER_STEP]
-                yield config
-            config.apply(change_from_pb(message))
-            yield config
+        """See `MapHistory.replay`."""
+        return self.history.replay(num)
+
+    def encode_shards(self) -> Steps[list[bytes]]:
+        """The field `shards` of a `pb.Config` as of this call, in parts."""
+        return self._shard_encoder.encode(self.config.in_order)
 
     def changes_since(self, num: int, limit: int, for_people: bool = False) -> list[pb.Change]:
-        """The changes after configuration `num`, up to `limit` and about `PAGE_BYTES`, but at least one.
-
-        Times and users are included only with `for_people`, because clerks and groups do not need them.
-        """
-        page: list[pb.Change] = []
-        size = 0
-        for data in self._changes[num : num + limit]:
-            size += len(data)
-            if page and size > PAGE_BYTES:
-                break
-            change = pb.Change.FromString(data)
-            if not for_people:
+        """A decoded `MapHistory.page`. Times and users are included only with `for_people`."""
+        page = [pb.Change.FromString(encoded) for encoded in self.history.page(num, limit)]
+        if not for_people:
+            for change in page:
                 change.ClearField("at_ms")
                 change.ClearField("user")
-            page.append(change)
         return page
 
     def joined_since(self, at_ms: int) -> set[Gid]:
         """The groups that joined after this time. Changes without a time (below level 1) count as old."""
-        return {group.gid for change in self._changes_after(at_ms) for group in change.joined}
+        return {gid for change in self.history.group_changes_after(at_ms) for gid in change.joined}
 
     def left_since(self, at_ms: int) -> set[Gid]:
         """The groups that left after this time, and have not joined again."""
         departed = self._last_addresses.keys() - self.config.groups.keys()
-        if not departed:
-            return departed
-        return departed & {gid for change in self._changes_after(at_ms) for gid in change.left}
-
-    def _changes_after(self, at_ms: int) -> Iterator[pb.Change]:
-        """The changes after this time, newest first."""
-        for data in reversed(self._changes):
-            change = pb.Change.FromString(data)
-            if change.at_ms <= at_ms:
-                return
-            yield change
+        return departed & {gid for change in self.history.group_changes_after(at_ms) for gid in change.left}
 
     def claims(self) -> list[pb.Claim]:
         """All joins of all groups, and the incarnation of each."""
@@ -380,7 +358,7 @@ class ControllerMachine(InMemoryMachine):
         if rebuild.num != self.config.num:
             return self._reply(RejectionCode.OUTDATED, "the map has changed meanwhile: repeat the command")
         if not self.in_doubt:
-            self.config, self._changes = Config(), []  # No group has followed this history.
+            self.config, self.history = Config(), MapHistory()  # No group has followed this history.
         self._extend_history(rebuild.changes, user)
         # The last change lists all groups of the rebuilt map.
         last = change_from_pb(rebuild.changes[-1])
@@ -410,13 +388,13 @@ class ControllerMachine(InMemoryMachine):
                 continue  # The existing history has this change.
             # Fill gaps with empty changes, because groups learn configurations one after the other.
             while self.config.num < change.num - 1:
-                self._changes.append(pb.Change(num=self.config.num + 1).SerializeToString(deterministic=True))
+                self.history.append(pb.Change(num=self.config.num + 1).SerializeToString(deterministic=True))
                 self.config.num += 1
             if change.num == changes[-1].num:
                 change.at_ms = self.clock_ms
                 change.user = user
                 change.reason = "the map was made again from the groups"
-            self._changes.append(change.SerializeToString(deterministic=True))
+            self.history.append(change.SerializeToString(deterministic=True))
             self.config.apply(change_from_pb(change))
 
     def _apply_loss(self, loss: pb.Loss, user: str) -> bytes:
@@ -531,16 +509,26 @@ class ControllerMachine(InMemoryMachine):
                 RejectionCode.BAD_REQUEST, "some controllers run an older version: upgrade them first"
             )
 
-    def export(self) -> pb.ExportedState:
-        """All that a backup needs of the controllers."""
-        config = config_to_pb(self.config)
+    def export(self) -> Steps[pb.ExportedState]:
+        """All that a backup needs of the controllers, as of the first step."""
+        config = config_to_pb(self.config, without_shards=True)
         config.claims.extend(self.claims())  # They identify the cluster even after all groups were replaced.
-        return pb.ExportedState(
+        state = pb.ExportedState(
             format=EXPORT_FORMAT,
             accounts=self.accounts.encode(),
             auto=self.auto.mode,
             config=config,
         )
+        yield from self._add_shards(state.config)
+        return state
+
+    def _add_shards(self, message: pb.Config) -> Steps[None]:
+        """Add the shards as of the first step."""
+        parts = yield from self.encode_shards()
+        for part in parts:
+            message.MergeFromString(part)
+            if len(parts) > 1:
+                yield
 
     def _check_not_in_doubt(self) -> None:
         """Raises AdminRejection if the groups may have newer changes than this history."""
@@ -575,7 +563,7 @@ class ControllerMachine(InMemoryMachine):
                 "give the groups fewer addresses, or move shards one by one first",
             )
         self.config.apply(change)
-        self._changes.append(encoded)
+        self.history.append(encoded)
         for group in change.joined + change.readdressed:
             self._last_addresses[group.gid] = group
         for group in change.joined:
@@ -589,13 +577,25 @@ class ControllerMachine(InMemoryMachine):
 
     def dump(self, texts: bool = True) -> bytes:
         """See `InMemoryMachine.dump`. Without `texts`, it omits rejection messages, which vary by release."""
+        return b"".join(run_at_once(self.dump_in_steps(texts)))
+
+    def dump_in_steps(self, texts: bool = True) -> Steps[list[bytes]]:
+        # Entries may be applied between the steps, so all three parts are captured before the first pause.
+        state = self._small_fields(texts)
+        dumping_history = self.history.dump()
+        yield from self._add_shards(state.config)
+        changes = yield from dumping_history
+        # The changes have the lowest field number, so these are the bytes of one deterministic encoding.
+        return [*changes, state.SerializeToString(deterministic=True)]
+
+    def _small_fields(self, texts: bool) -> pb.State:
+        """The state without the history and the shards."""
         known = [group_to_pb(self._last_addresses[gid]) for gid in sorted(self._last_addresses)]
         state = pb.State(
-            changes=self._changes,
             clock=self.clock.encode(),
             next_shard=self._next_shard,
             membership=self.membership,
-            config=config_to_pb(self.config),
+            config=config_to_pb(self.config, without_shards=True),
             known=known,
             claims=self.claims(),
             accounts=self.accounts.encode(),
@@ -611,20 +611,22 @@ class ControllerMachine(InMemoryMachine):
                     record, replies={seq: _without_message(reply) for seq, reply in record.replies.items()}
                 )
             state.sessions.add(session=session, record=record.encode())
-        return state.SerializeToString(deterministic=True)
+        return state
 
     def load(self, data: bytes) -> None:
-        state = pb.State.FromString(data)
+        run_at_once(self.load_in_steps(memoryview(data)))
+
+    def load_in_steps(self, data: memoryview) -> Steps[None]:
         self._reset()
-        self.config = config_from_pb(state.config)
-        self._changes = list(state.changes)
+        other_fields = yield from self.history.load(data)
+        state = pb.State.FromString(bytes(other_fields))
+        self.config = yield from decode_config(state.config)
         self._last_addresses = {group.gid: group_from_pb(group) for group in state.known}
         for claim in state.claims:
             self._claims.joins.setdefault(claim.gid, []).append(
                 Join(claim.joined, claim.incarnation, claim.lost)
             )
-        self.config.check()
-        assert self.config.num == len(self._changes), "the map does not match its history"
+        assert self.config.num == len(self.history), "the map does not match its history"
         self.clock.restore(state.clock)
         self._next_shard = state.next_shard
         self.membership = state.membership
@@ -634,6 +636,23 @@ class ControllerMachine(InMemoryMachine):
         self.in_doubt = state.in_doubt
         self.nodes = NodeTable.decode(state.nodes)
         self._sessions = {item.session: SessionEntry.decode(item.record) for item in state.sessions}
+
+    def adopt(self, received: Self, data: memoryview) -> None:
+        """Take over everything that `_reset` sets."""
+        self.clock = received.clock
+        self.membership = received.membership
+        self.config = received.config
+        self.accounts = received.accounts
+        self.auto = received.auto
+        self.nodes = received.nodes
+        self.level = received.level
+        self.in_doubt = received.in_doubt
+        self.history = received.history
+        self._shard_encoder = received._shard_encoder
+        self._next_shard = received._next_shard
+        self._sessions = received._sessions
+        self._last_addresses = received._last_addresses
+        self._claims = received._claims
 
 
 def recovered_command(machine: ControllerMachine) -> bytes:

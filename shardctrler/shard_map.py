@@ -18,9 +18,9 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 
-from sortedcontainers import SortedDict
-
+from shardkv.wire.util.immutable import immutable
 from shardkv.wire.util.text import plural
 
 # ---- Key ranges, as used by shards, moves and shard descriptors
@@ -105,7 +105,7 @@ NO_GROUP: Gid = 0
 Incarnation = int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Shard(KeyRange):
     """A range of keys with an id that never changes, and the groups that serve and hold it.
 
@@ -129,7 +129,7 @@ class Group:
     joined: int = 0  # The configuration in which it joined. It is 0 in a request to join.
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Move(KeyRange):
     """A shard gets a new owner.
 
@@ -209,25 +209,38 @@ class Config:
     by_id: dict[ShardId, Shard] = field(default_factory=lambda: {1: Shard(1, b"", b"")})
     # The incarnation that has claimed each group's join. A claim makes no new configuration.
     claims: dict[Gid, Incarnation] = field(default_factory=dict, compare=False)
-    # The id of the shard that begins at each key, in key order.
-    _by_start: SortedDict = field(default_factory=lambda: SortedDict({b"": 1}))
-    # A cache for `lookup`: the start keys and the shards, in key order.
+    # The start keys and the shards, in key order. A change updates both in place.
+    _starts: list[bytes] = field(default_factory=lambda: [b""], compare=False)
+    _ordered: list[Shard] = field(default_factory=lambda: [Shard(1, b"", b"")], compare=False)
+    # A copy of both lists for readers, which is never modified.
     _flat: tuple[list[bytes], list[Shard]] | None = field(default=None, compare=False)
     retention: Retention | None = None  # It is None until the first rule is set.
 
     @classmethod
     def of(cls, num: int, shards: list[Shard], groups: list[Group]) -> Config:
-        config = cls(
-            num,
-            {group.gid: group for group in groups},
-            {shard.id: shard for shard in shards},
-            _by_start=SortedDict({shard.start: shard.id for shard in shards}),
-        )
+        config = cls(num, {group.gid: group for group in groups})
+        config._replace_shards(shards)
         config.check()
         return config
 
+    def _replace_shards(self, shards: Sequence[Shard]) -> None:
+        self.by_id = {shard.id: shard for shard in shards}
+        self._ordered = sorted(shards, key=attrgetter("start"))
+        self._starts = [shard.start for shard in self._ordered]
+
+    def copy(self) -> Config:
+        """A copy that changes independently. It is cheap, because both share the immutable shards."""
+        return replace(
+            self,
+            groups=self.groups.copy(),
+            by_id=self.by_id.copy(),
+            claims=self.claims.copy(),
+            _starts=self._starts.copy(),
+            _ordered=self._ordered.copy(),
+        )
+
     def lookup(self, key: bytes) -> Shard:  # Hot path: runs per operation.
-        """The shard that contains `key`. O(log n); the first call after a change is O(n)."""
+        """The shard that contains `key`. O(log n); the first call after a change copies two lists."""
         starts, shards = self._flat or self._flatten()
         return shards[bisect_right(starts, key) - 1]
 
@@ -253,16 +266,17 @@ class Config:
         return (self._flat or self._flatten())[1]
 
     def _flatten(self) -> tuple[list[bytes], list[Shard]]:
-        self._flat = list(self._by_start.keys()), [self.by_id[id] for id in self._by_start.values()]
+        self._flat = self._starts.copy(), self._ordered.copy()
         return self._flat
 
     def shards(self, start: bytes = b"") -> Iterator[Shard]:
         """All shards in key order, from the one that contains `start`."""
-        first = self.lookup(start).start
-        return (self.by_id[self._by_start[key]] for key in self._by_start.irange(first))
+        starts, shards = self._flat or self._flatten()
+        first = bisect_right(starts, start) - 1
+        return (shards[position] for position in range(first, len(shards)))
 
     def right_neighbour(self, shard: Shard) -> Shard | None:
-        return self.by_id[self._by_start[shard.end]] if shard.end else None
+        return self._ordered[bisect_left(self._starts, shard.end)] if shard.end else None
 
     def counts(self) -> dict[Gid, int]:
         """How many shards each live group serves."""
@@ -277,8 +291,7 @@ class Config:
         self._flat = None
         assert change.num == self.num + 1, f"change {change.num} does not follow configuration {self.num}"
         if change.initial:
-            self.by_id = {shard.id: shard for shard in change.initial}
-            self._by_start = SortedDict({shard.start: shard.id for shard in change.initial})
+            self._replace_shards(change.initial)
         for group in change.joined + change.readdressed:
             self.groups[group.gid] = group
         for move in change.moves:
@@ -297,42 +310,52 @@ class Config:
         shard = self.by_id[move.shard]
         if move.target is None:
             # No group serves the shard now, so its data stays with the holder.
-            self.by_id[shard.id] = Shard(shard.id, shard.start, shard.end, NO_GROUP, shard.epoch, shard.holder)
+            self._update(Shard(shard.id, shard.start, shard.end, NO_GROUP, shard.epoch, shard.holder))
         else:
             gid = move.target.gid
             epoch = num if move.starts_migration else shard.epoch
-            self.by_id[shard.id] = Shard(shard.id, shard.start, shard.end, gid, epoch, holder=gid)
+            self._update(Shard(shard.id, shard.start, shard.end, gid, epoch, gid))
 
     def _split(self, split: Split) -> None:
         old = self.by_id[split.shard]
-        self.by_id[old.id] = replace(old, end=split.key)
-        self.by_id[split.new_shard] = replace(old, id=split.new_shard, start=split.key)
-        self._by_start[split.key] = split.new_shard
+        left = Shard(old.id, old.start, split.key, old.gid, old.epoch, old.holder)
+        right = Shard(split.new_shard, split.key, old.end, old.gid, old.epoch, old.holder)
+        position = self._update(left)
+        self.by_id[right.id] = right
+        self._starts.insert(position + 1, right.start)
+        self._ordered.insert(position + 1, right)
 
     def _merge(self, merge: Merge) -> None:
         left = self.by_id[merge.shard]
         right = self.by_id.pop(merge.right)
-        del self._by_start[right.start]
         # Use the newer epoch, so that earlier migrations of either side count as outdated.
         epoch = max(left.epoch, right.epoch)
-        self.by_id[left.id] = replace(left, end=right.end, epoch=epoch)
+        position = self._update(replace(left, end=right.end, epoch=epoch))
+        del self._starts[position + 1]
+        del self._ordered[position + 1]
+
+    def _update(self, shard: Shard) -> int:
+        """Replace the shard with the same id and start. Returns its position in key order."""
+        position = bisect_left(self._starts, shard.start)
+        self.by_id[shard.id] = shard
+        self._ordered[position] = shard
+        return position
 
     def check(self) -> None:
         """Assert that the ranges cover every key without gap or overlap, and that every owner is in the map."""
-        assert self._by_start.keys()[0] == b"", "there are keys before the first shard"
+        assert self._starts[0] == b"", "there are keys before the first shard"
         end: bytes = b""
-        for position, (start, id) in enumerate(self._by_start.items()):
-            shard = self.by_id[id]
+        for position, (start, shard) in enumerate(zip(self._starts, self._ordered, strict=True)):
             assert shard.start == start
             assert position == 0 or start == end, f"a gap or overlap at {start!r}"
             assert position == 0 or start > b"", "a shard in the middle has an open end"
             end = shard.end
             assert shard.gid == NO_GROUP or shard.gid in self.groups, (
-                f"shard {id} is on a group that is not in the map"
+                f"shard {shard.id} is on a group that is not in the map"
             )
             assert shard.gid in (NO_GROUP, shard.holder)
         assert end == b"", "there are keys after the last shard"
-        assert len(self.by_id) == len(self._by_start)
+        assert len(self.by_id) == len(self._ordered)
 
 
 # ---- Describing a change in one line, for the log and for `admin history`

@@ -328,6 +328,22 @@ class ChangesRequest(_message.Message):
     known_move_rate: int
     def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., with_node_events: bool = ..., sight: _Optional[_Iterable[bytes]] = ..., known_voters: _Optional[_Iterable[str]] = ..., known_move_rate: _Optional[int] = ...) -> None: ...
 
+class ChangeOutline(_message.Message):
+    __slots__ = ("joined", "left", "reason", "at_ms", "user", "retention")
+    JOINED_FIELD_NUMBER: _ClassVar[int]
+    LEFT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    AT_MS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_FIELD_NUMBER: _ClassVar[int]
+    joined: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Group]
+    left: _containers.RepeatedScalarFieldContainer[int]
+    reason: str
+    at_ms: int
+    user: str
+    retention: _controller_pb2.Retention
+    def __init__(self, joined: _Optional[_Iterable[_Union[_controller_pb2.Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ...) -> None: ...
+
 class ChangesReply(_message.Message):
     __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters", "node_events", "may_be_outdated", "max_move_rate")
     CHANGES_FIELD_NUMBER: _ClassVar[int]

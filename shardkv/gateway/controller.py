@@ -14,7 +14,6 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import (
     Code,
@@ -43,7 +42,7 @@ IN_CLEAR = (
 )
 
 
-class ControllerService(pb_grpc.ControllerServicer):
+class ControllerService:
     """The gRPC interface to a `ControllerServer`. Its methods raise CallFailed."""
 
     def __init__(
@@ -63,11 +62,12 @@ class ControllerService(pb_grpc.ControllerServicer):
         reply = await self._with_leader(attempt, time_remaining, ErrorCode.UNKNOWN)
         return pb.AdminReply.FromString(reply)
 
-    async def Query(self, request: pb.QueryRequest, context: Any) -> pb.Config:
-        attempt = partial(self._server.query, request)
-        config = await self._with_leader(attempt, context.time_remaining(), ErrorCode.LATE)
-        if config is None:
+    async def Query(self, request: pb.QueryRequest, context: Any) -> bytes:
+        attempt = partial(self._server.query, request, may_shed=False)  # gRPC callers do not retry.
+        reply = await self._with_leader(attempt, context.time_remaining(), ErrorCode.LATE)
+        if reply is None:
             raise CallFailed(ErrorCode.NOT_FOUND, f"there is no configuration {request.num} yet")
+        _, config = parse_reply(reply)
         return config
 
     async def _with_leader(

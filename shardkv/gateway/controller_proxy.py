@@ -15,7 +15,6 @@ from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.auth import Login
@@ -24,7 +23,7 @@ from shardkv.wire.util.shield import shielded
 TIME_SHARE = 0.9  # A call gets this share of the caller's time, so that its error arrives before the deadline.
 
 
-class ControllerProxy(pb_grpc.ControllerServicer):
+class ControllerProxy:
     """Serves `Controller` by calling the controllers as a client does. Its methods raise CallFailed."""
 
     def __init__(
@@ -36,12 +35,12 @@ class ControllerProxy(pb_grpc.ControllerServicer):
         self._dial = dial
         self._rng = rng
 
-    async def Query(self, request: pb.QueryRequest, context: Any) -> pb.Config:
+    async def Query(self, request: pb.QueryRequest, context: Any) -> bytes:
         """Every user may read the configurations, so this process requests them in its own name."""
         call_seconds = context.time_remaining() or OPTIONS.default_seconds
         timeout = TIME_SHARE * min(call_seconds, OPTIONS.default_seconds)
         try:
-            return pb.Config.FromString(await self._client.call("ctl.query", request, timeout))
+            return await self._client.call("ctl.query", request, timeout)
         except BadQuery as error:
             raise CallFailed(ErrorCode.NOT_FOUND, str(error)) from error
         except (AccessDenied, ControllerUnavailable) as error:

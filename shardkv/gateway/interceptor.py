@@ -126,7 +126,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _charged(self, caller: Caller, reply: Any) -> Any:
         if self._access.quotas.may_limit(caller.user):  # Measuring a message costs as much as serializing it.
-            self._access.charge_reply(caller, reply.ByteSize())
+            self._access.charge_reply(caller, len(reply) if isinstance(reply, bytes) else reply.ByteSize())
         return reply
 
     async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> Caller:

@@ -9,6 +9,7 @@ from typing import Any
 
 from shardkv.access.accounts import ACCOUNTS
 from shardkv.gateway.controller import ControllerService
+from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
 from shardkv.observe.backup_times import BackupTimes
 from shardkv.observe.metrics import placement_metrics
@@ -24,7 +25,6 @@ from shardkv.process.wiring import build_controller_server
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
@@ -88,7 +88,7 @@ class ControllerProcess(ServerProcess):
 
     def _add_grpc_services(self, grpc_server: Any) -> None:
         service = ControllerService(self.server, self._has_tls, self._resources.dial_as)
-        ctl_grpc.add_ControllerServicer_to_server(service, grpc_server)
+        ControllerHandlers(service, self._resources.interfaces.rng).add_to(grpc_server)
 
     async def _fetch_overview(self, with_sizes: bool = True) -> Overview:
         addresses = list(voters(self._replica))

@@ -7,6 +7,7 @@ from typing import Any
 
 from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.gateway.clerks import BorrowedDialer, Gateway
+from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.controller_proxy import ControllerProxy
 from shardkv.gateway.health import CONTROLLER, KV
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
@@ -21,7 +22,6 @@ from shardkv.process.users import GroupUsers
 from shardkv.process.wiring import build_group_server
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.server.group import GroupServer
-from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.server_stream import timed_batches
@@ -82,7 +82,7 @@ class GroupProcess(ServerProcess):
             resources, rng = self._resources, self._resources.interfaces.rng
             client = ControllerClient(self.server.controllers, resources.dialer, rng)
             proxy = ControllerProxy(client, resources.options.tls is not None, resources.dial_as, rng)
-            ctl_grpc.add_ControllerServicer_to_server(proxy, grpc_server)
+            ControllerHandlers(proxy, rng).add_to(grpc_server)
 
     def _dialer_of(self, login: Login | None) -> Dialer:
         """The dialer with which the gateway acts for a gRPC caller."""

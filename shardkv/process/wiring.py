@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import Protocol
@@ -44,6 +44,10 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.util.files import sync_directory
 
 Server = ControllerServer | GroupServer
+
+# A controller compacts its log at this size, which is about 10,000 commands. A restart applies them all again,
+# and every full garbage collection visits them.
+CONTROLLER_LOG_BYTES = 2 << 20
 
 
 class ReplicaTransport(Transport, Protocol):
@@ -90,12 +94,20 @@ async def open_replica(
         interfaces.store,
         interfaces.rng,
         interfaces.clock_ms,
-        settings.raft,
+        _with_short_log(settings.raft) if identity.gid == CONTROLLER_GROUP else settings.raft,
         disks,
     )
     interfaces.transport.on_unreachable = replica.node.report_unreachable
     monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
     return replica, asyncio.get_running_loop().create_task(monitor)
+
+
+def _with_short_log(options: ReplicaOptions) -> ReplicaOptions:
+    return replace(
+        options,
+        compact_bytes=min(options.compact_bytes, CONTROLLER_LOG_BYTES),
+        segment_bytes=min(options.segment_bytes, CONTROLLER_LOG_BYTES),
+    )
 
 
 def build_controller_server(

@@ -94,7 +94,7 @@ async def test_a_controller_waits_for_an_election_but_not_for_a_quorum(world: Wo
     service = controller_at(world, survivor.server)
     world.kill(old, power=False)
     assert not (await service.Admin(pin(survivor.server.replica.now_ms()), Context(30))).refusal
-    assert (await service.Query(ctl.QueryRequest(latest=True), Context(30))).shards
+    assert ctl.Config.FromString(await service.Query(ctl.QueryRequest(latest=True), Context(30))).shards
 
     world.kill(other, power=False)
     await asyncio.sleep(10)

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft import checked_file, reconfigure, replica, transport, wal
-from shardkv.raft.machine import InMemoryMachine
+from shardkv.raft.machine import InMemoryMachine, pack_state
 from shardkv.raft.protocol import elections, membership, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log
@@ -185,7 +185,7 @@ def the_applied_index_runs_ahead_of_the_data(patch: pytest.MonkeyPatch) -> None:
         async with self._writing:
             data = self.dump()
             await asyncio.sleep(0.01)
-            await self._make_durable(self._applied, lambda: data)
+            await self._make_durable(self._applied, pack_state(self._applied, data))
             return self._durable
 
     patch.setattr(InMemoryMachine, "flush", flush)
@@ -198,7 +198,7 @@ def the_data_runs_ahead_of_the_applied_index(patch: pytest.MonkeyPatch) -> None:
         async with self._writing:
             meta = self._applied
             await asyncio.sleep(0.01)
-            await self._make_durable(meta, self.dump)
+            await self._make_durable(meta, pack_state(meta, self.dump()))
             return self._durable
 
     patch.setattr(InMemoryMachine, "flush", flush)

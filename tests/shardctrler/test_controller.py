@@ -13,11 +13,12 @@ from shardkv import shardkv_pb2 as kv
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.sessions import DEFAULT_TTL_MS
-from shardkv.shardctrler import machine, planner
+from shardkv.shardctrler import history, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.codec import change_from_pb, change_to_pb, config_from_pb, config_to_pb
-from shardkv.shardctrler.machine import PAGE_BYTES, ControllerMachine
+from shardkv.shardctrler.history import PAGE_BYTES
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.planner import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
@@ -356,7 +357,7 @@ async def test_groups_learn_large_changes_page_by_page(world: World) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ShardMachine, "_learn", learn)
-        patch.setattr(machine, "PAGE_BYTES", page_bytes)
+        patch.setattr(history, "PAGE_BYTES", page_bytes)
         await world.start(process)
         async with asyncio.timeout(60):
             while process.server is None or process.group.machine.ownership.config_num < latest:

@@ -12,6 +12,7 @@ from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import NODES_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Config, Retention, summarize_change
+from shardkv.wire.util.steps import run_at_once
 from tests.shardctrler.test_controller import AppliedRequests
 from tests.shardctrler.test_revocations import request
 from tests.sim.lost_groups import rebuild_map
@@ -147,6 +148,8 @@ def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it
         await rebuild_map(world)
         assert server.machine.level >= POLICY_LEVEL
         assert (await world.config()).retention == (RULE if policy is retain else None)
-        assert bool(Accounts.decode(server.machine.export().accounts).revoked) == (policy is revoke)
+        assert bool(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == (
+            policy is revoke
+        )
 
     scenario()

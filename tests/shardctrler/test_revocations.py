@@ -15,6 +15,7 @@ from shardkv.shardctrler.machine import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.util.steps import run_at_once
 from tests.doubles import dialer_double
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
@@ -94,6 +95,6 @@ def test_a_backup_keeps_revocations_and_an_old_process_prevents_them() -> None:
         await world.controller.admin(pb.AdminRequest(revoke=request(2).SerializeToString()), 60.0)
         lines = await restore_revocations(world.controller, backup.SerializeToString(), None, 60.0)
         assert lines == ("restored 1 revocation", "") and server.machine.level == POLICY_LEVEL
-        assert len(Accounts.decode(server.machine.export().accounts).revoked) == 2
+        assert len(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == 2
 
     scenario()

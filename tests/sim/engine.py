@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
@@ -120,12 +120,11 @@ class SimEngine(MemoryEngine):
         self._rng.shuffle(pairs)
         return BytesSource(self.applied, pack_state(self.applied, pack_pairs(pairs)))
 
-    async def _make_durable(self, meta: SnapshotMeta, dump: Callable[[], bytes]) -> None:
+    async def _make_durable(self, meta: SnapshotMeta, packed: bytes) -> None:
         if meta.index > self._durable:
-            data = dump()
-            await super()._make_durable(meta, lambda: data)
+            await super()._make_durable(meta, packed)
             if meta.index > self._image[0].index:
-                self._image = meta, data
+                self._image = unpack_state(packed)
 
     def table_writer(self) -> SimTableWriter:
         return SimTableWriter()
