@@ -213,7 +213,7 @@ class NodeFile(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems")
+    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems", "timers")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -223,6 +223,7 @@ class Heartbeat(_message.Message):
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     NODES_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TLS_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    TIMERS_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     node: Node
@@ -232,7 +233,8 @@ class Heartbeat(_message.Message):
     failure: str
     nodes_checksum: int
     tls_problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    timers: Timers
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ..., timers: _Optional[_Union[Timers, _Mapping]] = ...) -> None: ...
 
 class LocalReplica(_message.Message):
     __slots__ = ("assignment", "is_missing", "failure", "bytes")
@@ -247,7 +249,7 @@ class LocalReplica(_message.Message):
     def __init__(self, assignment: _Optional[_Union[Assignment, _Mapping]] = ..., is_missing: bool = ..., failure: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class Orders(_message.Message):
-    __slots__ = ("founding", "generation", "cluster", "controllers", "settings", "replicas", "state", "nodes")
+    __slots__ = ("founding", "generation", "cluster", "controllers", "settings", "replicas", "state", "nodes", "timers")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
@@ -256,6 +258,7 @@ class Orders(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
+    TIMERS_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     cluster: str
@@ -264,7 +267,80 @@ class Orders(_message.Message):
     replicas: _containers.RepeatedCompositeFieldContainer[Assignment]
     state: Node.State
     nodes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
+    timers: Timers
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ..., timers: _Optional[_Union[Timers, _Mapping]] = ...) -> None: ...
+
+class Timers(_message.Message):
+    __slots__ = ("age_ms", "silent_seconds", "down", "lagging", "unanswered", "unarchived_seconds")
+    class SilentSecondsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class UnarchivedSecondsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    SILENT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    DOWN_FIELD_NUMBER: _ClassVar[int]
+    LAGGING_FIELD_NUMBER: _ClassVar[int]
+    UNANSWERED_FIELD_NUMBER: _ClassVar[int]
+    UNARCHIVED_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    age_ms: int
+    silent_seconds: _containers.ScalarMap[int, float]
+    down: _containers.RepeatedCompositeFieldContainer[DownTimer]
+    lagging: _containers.RepeatedCompositeFieldContainer[LagTimer]
+    unanswered: _containers.RepeatedCompositeFieldContainer[CallTimer]
+    unarchived_seconds: _containers.ScalarMap[int, float]
+    def __init__(self, age_ms: _Optional[int] = ..., silent_seconds: _Optional[_Mapping[int, float]] = ..., down: _Optional[_Iterable[_Union[DownTimer, _Mapping]]] = ..., lagging: _Optional[_Iterable[_Union[LagTimer, _Mapping]]] = ..., unanswered: _Optional[_Iterable[_Union[CallTimer, _Mapping]]] = ..., unarchived_seconds: _Optional[_Mapping[int, float]] = ...) -> None: ...
+
+class DownTimer(_message.Message):
+    __slots__ = ("gid", "replica", "seconds", "match_index")
+    GID_FIELD_NUMBER: _ClassVar[int]
+    REPLICA_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    gid: int
+    replica: int
+    seconds: float
+    match_index: int
+    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., seconds: _Optional[float] = ..., match_index: _Optional[int] = ...) -> None: ...
+
+class LagTimer(_message.Message):
+    __slots__ = ("gid", "replica", "seconds", "leader", "match_index", "attempt", "bytes_left")
+    GID_FIELD_NUMBER: _ClassVar[int]
+    REPLICA_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    BYTES_LEFT_FIELD_NUMBER: _ClassVar[int]
+    gid: int
+    replica: int
+    seconds: float
+    leader: int
+    match_index: int
+    attempt: int
+    bytes_left: float
+    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., seconds: _Optional[float] = ..., leader: _Optional[int] = ..., match_index: _Optional[int] = ..., attempt: _Optional[int] = ..., bytes_left: _Optional[float] = ...) -> None: ...
+
+class CallTimer(_message.Message):
+    __slots__ = ("node", "replica", "seconds", "has_replied")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    REPLICA_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    HAS_REPLIED_FIELD_NUMBER: _ClassVar[int]
+    node: int
+    replica: int
+    seconds: float
+    has_replied: bool
+    def __init__(self, node: _Optional[int] = ..., replica: _Optional[int] = ..., seconds: _Optional[float] = ..., has_replied: bool = ...) -> None: ...
 
 class GroupReport(_message.Message):
     __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index", "level")

@@ -1,7 +1,7 @@
 """The control loop at the controllers' leader: poll the groups, plan, commit the plan, and send its requests.
 
-The loop is level-triggered, and keeps no state that a new leader would need. Nodes get their orders from the
-committed state, in the replies to their heartbeats (`service.py`).
+The loop is level-triggered, so a new leader needs only its timers (`timers.py`). Nodes get their orders from
+the committed state, in the replies to their heartbeats (`service.py`).
 """
 
 from __future__ import annotations

@@ -1,27 +1,26 @@
 """The failure detector of the controllers' leader: turns heartbeats and reports into durations. Pure.
 
-All times are readings of this leader's monotonic clock. A new leader begins with a new monitor, so a change of
-leader can only delay a repair.
+All times are readings of this leader's monotonic clock. A new leader begins with a new monitor, which
+continues the timers of the previous one (`timers.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from math import inf
 from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.departures import Departure
+from shardkv.shardctrler.nodes.followers import LaggingFollowers
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.options import CONTROLLERS, NodeOptions
-from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, retention_reason
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
+from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.shardctrler.shard_map import Config, Gid
 
 WHOLE_GROUP = 0  # In place of a replica's number, this stands for a group that has no report.
 OWN_PORT = 0  # In place of a replica's number, this stands for its node's supervisor.
-# The first snapshots that fail may begin again from zero. A later one must get further than all before it.
-MAX_FRESH_SNAPSHOTS = 2
 
 
 class Callee(NamedTuple):
@@ -37,14 +36,6 @@ class _Call(NamedTuple):
     at: float  # When the last call began. If calls keep failing, it is when the first of them began.
     level: int | None  # The feature level that a replica supports. It is None if the call has failed.
     has_replied: bool  # This call or an earlier one has succeeded.
-
-
-class _Advance(NamedTuple):
-    """The last progress of a follower that lags."""
-
-    at: float
-    position: tuple[int, int, int]  # Its leader, its last entry, and the number of its snapshot.
-    bytes_left: float  # The smallest remainder of a snapshot at this position.
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +55,7 @@ class Observations:
     # node and replica. It is 0 before the first call.
     unanswered_seconds: Mapping[tuple[int, int], float] = field(default_factory=dict)
     levels: Mapping[int, int] = field(default_factory=dict)  # The levels that new replicas have replied with.
+    slow_copies: Collection[int] = ()  # These new replicas are not known to receive their data quickly.
 
 
 class Monitor:
@@ -76,18 +68,20 @@ class Monitor:
         self._heartbeats: dict[int, tuple[float, pb.Heartbeat]] = {}  # Each node's last one, and its time.
         self.reports: Mapping[Gid, pb.GroupReport] = {}  # Those of the last poll.
         self._down_since: dict[tuple[Gid, int], float] = {}  # The key is a group and a replica's number.
-        # For each departed group: since when nothing has used it, and its last entry at that time.
-        self._unused_since: dict[Gid, tuple[float, int]] = {}
-        self._departed: dict[Gid, PlannerLine] = {}  # See `Observations.departed`.
+        self._departures: dict[Gid, Departure] = {}
         self.transferred_at: dict[Gid, float] = {}  # When the executor last requested a transfer.
         self._calls: dict[Callee, _Call | None] = {}  # None stands for a process that has not been called yet.
-        self._advances: dict[int, _Advance] = {}  # The key is the number of a replica that lags.
-        self._stalled: set[int] = set()
+        self._followers = LaggingFollowers(options)
+        self._inherited = HeldTimers()  # The timers of an earlier leader.
+        self._has_resumed = False  # Whether those have been taken over, which the first complete round does.
+        self.published = HeldTimers()  # This leader's timers as of its last round, for the nodes to keep.
 
     def record_heartbeat(self, heartbeat: pb.Heartbeat, now: float) -> bool:
         """Record a heartbeat. Returns whether the node was unreachable, or now has other replicas."""
         at, last = self._heartbeats.get(heartbeat.node.id, (now, None))
         self._heartbeats[heartbeat.node.id] = now, heartbeat
+        if not self._has_resumed:
+            self._inherited.take_from(heartbeat, now)
         is_back = now - at >= self._options.unreachable_seconds
         return last is None or is_back or len(last.replicas) != len(heartbeat.replicas)
 
@@ -104,7 +98,8 @@ class Monitor:
         if now - self._began >= self._options.unreachable_seconds:
             return True
         expected = [node for node in table.nodes.values() if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)]
-        return all(node.id in self._heartbeats for node in expected)
+        already_silent = self._inherited_timers(table).silent_seconds
+        return all(node.id in self._heartbeats or node.id in already_silent for node in expected)
 
     def due_calls(
         self, table: NodeTable, known_groups: Collection[Gid], now: float
@@ -139,9 +134,15 @@ class Monitor:
         has_replied_before = last is not None and last.has_replied
         self._calls[callee] = _Call(began, level, has_replied=has_replied_before or level is not None)
         is_first_reply_after_failures = last is not None and not has_replied_before
-        if is_first_reply_after_failures and callee.replica != OWN_PORT:
-            # The replica has only just started, so its group gets the full time to elect a leader and to reach
-            # it. Later starts do not count, or a replica that keeps crashing would never be given up.
+        if is_first_reply_after_failures:
+            self._record_late_start(callee)
+
+    def _record_late_start(self, callee: Callee) -> None:
+        """Give the group of a replica that has only just started the full time to elect a leader and reach it.
+
+        Only the first start counts, or a replica that keeps crashing would never be given up.
+        """
+        if callee.replica != OWN_PORT:
             self._down_since.pop((callee.gid, callee.replica), None)
             self._down_since.pop((callee.gid, WHOLE_GROUP), None)
 
@@ -155,12 +156,19 @@ class Monitor:
     ) -> None:
         """Record the result of polling all groups."""
         self.reports = {gid: report for gid, report in polled.items() if report is not None}
-        self._find_stalled(now)
-        self._update_down_timers(polled.keys() - self.reports.keys(), table, now)
         departed = [gid for gid in polled if gid in known_groups and gid not in config.groups]
-        self._unused_since = {gid: since for gid, since in self._unused_since.items() if gid in departed}
+        self._departures = {gid: self._departures.get(gid) or Departure(gid, self._options) for gid in departed}
+        # The timers are resumed first, so that this poll ends those whose faults are over.
+        if not self._has_resumed and self.is_complete(table, now):
+            self._resume(self._inherited_timers(table), now)
+        self._followers.record(polled, now)
+        self._update_down_timers(polled.keys() - self.reports.keys(), table, now)
         known = {gid: report for gid, report in polled.items() if gid in known_groups}
-        self._departed = {gid: self._deletion_obstacle(gid, known, config.num, now) for gid in departed}
+        for departure in self._departures.values():
+            departure.record(known, config.num, now, elapsed=now - self._polled_at)
+        self._polled_at = now
+        if self._has_resumed:
+            self.published.keep(self._read_timers(table, now), now)
 
     def _update_down_timers(self, unreported: Collection[Gid], table: NodeTable, now: float) -> None:
         """Start the timers of the groups and replicas that are down, and drop those of all others."""
@@ -170,18 +178,12 @@ class Monitor:
             if replica != WHOLE_GROUP and gid in unreported:
                 down.add((gid, replica))
                 self._down_since[gid, replica] += now - self._polled_at
-        self._polled_at = now
         # A new replica counts as down until its group reaches it. A paused planner does not add it, though.
         if not table.settings.is_paused:
             for each in table.replicas.values():
                 if each.state == pb.Assignment.JOINING and each.gid in self.reports:
                     down.add((each.gid, each.replica))
-        failing = self._stalled | {
-            local.assignment.replica
-            for heartbeat in self.heartbeats(now).values()
-            for local in heartbeat.replicas
-            if local.failure or not heartbeat.spare_bytes
-        }
+        failing = self._followers.stalled | self._failing_replicas(now)
         for gid, report in self.reports.items():
             for member in report.members:
                 if member.is_reached and member.replica not in failing:
@@ -190,39 +192,20 @@ class Monitor:
                     down.add((gid, member.replica))
         self._down_since = {key: self._down_since.get(key, now) for key in down}
 
-    def _find_stalled(self, now: float) -> None:
-        """Find the followers that lag, and get neither further entries nor further in a snapshot."""
-        advances = {}
-        for report in self.reports.values():
-            for member in report.members:
-                if not member.is_reached or member.is_caught_up or not member.HasField("replication"):
-                    continue
-                sent = member.replication
-                position = report.replica, sent.match_index, min(sent.failed_snapshots, MAX_FRESH_SNAPSHOTS)
-                bytes_left = sent.snapshot_bytes_left if sent.HasField("snapshot_bytes_left") else inf
-                last = self._advances.get(member.replica)
-                if last is None or position != last.position or bytes_left < last.bytes_left:
-                    last = _Advance(now, position, bytes_left)
-                advances[member.replica] = last
-        self._advances = advances
-        oldest = now - self._options.unreachable_seconds
-        self._stalled = {replica for replica, advance in advances.items() if advance.at <= oldest}
+    def _failing_replicas(self, now: float) -> set[int]:
+        """The replicas that keep exiting or lack disk space, according to their nodes."""
+        return {
+            local.assignment.replica
+            for heartbeat in self.heartbeats(now).values()
+            for local in heartbeat.replicas
+            if local.failure or not heartbeat.spare_bytes
+        }
 
-    def _deletion_obstacle(
-        self, gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float
-    ) -> PlannerLine:
-        """Why a departed group cannot be deleted yet: it is needed, or has not been unused for long enough."""
-        own = reports[gid]
-        since, last_index = self._unused_since.pop(gid, (now, own.applied_index if own else 0))
-        is_overdue = now - since >= self._options.archiver_seconds
-        awaited_index = 0 if is_overdue else last_index  # An archiver that takes too long counts as gone.
-        reason = retention_reason(gid, reports, config_num, awaited_index)
-        # Any other reason is a use of the group, after which the timer begins again.
-        if reason in (NOT_NEEDED, UNARCHIVED):
-            self._unused_since[gid] = since, last_index
-        if not reason and now - since < self._options.departed_seconds:
-            return PlannerLine("an archiver may still read its log")
-        return reason
+    def _silent_seconds(self, table: NodeTable, now: float) -> dict[int, float]:
+        inherited = self._inherited_timers(table).silent_seconds
+        last_seen_at = {node: self._began - seconds for node, seconds in inherited.items()}
+        last_seen_at |= {node: at for node, (at, _) in self._heartbeats.items()}
+        return {node: now - last_seen_at.get(node, self._began) for node in table.nodes}
 
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds
@@ -242,14 +225,81 @@ class Monitor:
                 unanswered.pop(key, None)
             else:
                 levels[callee.replica] = call.level
+        joining = {number for number, each in table.replicas.items() if each.state == pb.Assignment.JOINING}
         return Observations(
             heartbeats=heartbeats,
             reports=self.reports,
-            silent_seconds={node: now - last_seen_at.get(node, self._began) for node in table.nodes},
+            silent_seconds=self._silent_seconds(table, now),
             down_seconds={key: now - since for key, since in self._down_since.items()},
-            departed=self._departed,
+            departed={gid: departure.obstacle for gid, departure in self._departures.items()},
             transferred=self.transferred_at,
-            stalled=self._stalled,
+            stalled=self._followers.stalled,
             unanswered_seconds=unanswered,
             levels=levels,
+            slow_copies=joining - self._followers.fast,
         )
+
+    # ---- The timers that pass from leader to leader
+
+    def _read_timers(self, table: NodeTable, now: float) -> pb.Timers:
+        timers = pb.Timers(lagging=self._followers.timers(now))
+        for node, seconds in self._silent_seconds(table, now).items():
+            if seconds >= self._options.unreachable_seconds and table.nodes[node].state != pb.Node.REMOVED:
+                timers.silent_seconds[node] = seconds
+        last_entries = self._last_entries_of_unreachable(now)
+        for (gid, replica), since in self._down_since.items():
+            timers.down.add(
+                gid=gid, replica=replica, seconds=now - since, match_index=last_entries.get(replica)
+            )
+        for callee, call in self._calls.items():
+            if call is not None and call.level is None:
+                timers.unanswered.add(
+                    node=callee.node,
+                    replica=callee.replica,
+                    seconds=now - call.at,
+                    has_replied=call.has_replied,
+                )
+        for gid, departure in self._departures.items():
+            timers.unarchived_seconds[gid] = departure.unarchived_seconds
+        return timers
+
+    def _last_entries_of_unreachable(self, now: float) -> dict[int, int]:
+        """The match index of each replica whose only known fault is that its leader does not reach it."""
+        failing = self._failing_replicas(now)
+        return {
+            member.replica: member.replication.match_index
+            for report in self.reports.values()
+            for member in report.members
+            if not member.is_reached and member.replica not in failing
+        }
+
+    def _inherited_timers(self, table: NodeTable) -> pb.Timers:
+        """The timers of an earlier leader. They are empty if they were too old when this term began."""
+        max_age = min(self._options.max_timer_age_seconds, table.settings.replace_after_ms / 1000)
+        age = self._began - self._inherited.read_at
+        return self._inherited.timers if age <= max_age else pb.Timers()
+
+    def _resume(self, timers: pb.Timers, now: float) -> None:
+        """Add the times that earlier leaders have observed to those of this term."""
+        self._has_resumed = True
+        self._followers.resume(timers.lagging, self._began)
+        self._resume_down_timers(timers, now)
+        unanswered = {(each.node, each.replica): each for each in timers.unanswered}
+        for callee, call in self._calls.items():
+            earlier = unanswered.get((callee.node, callee.replica))
+            if earlier is None or call is None:
+                continue
+            if not call.has_replied:
+                self._calls[callee] = _Call(call.at - earlier.seconds, None, earlier.has_replied)
+            elif not earlier.has_replied:
+                self._record_late_start(callee)
+        for gid, departure in self._departures.items():
+            departure.unarchived_seconds += timers.unarchived_seconds.get(gid, 0.0)
+
+    def _resume_down_timers(self, timers: pb.Timers, now: float) -> None:
+        last_entries = self._last_entries_of_unreachable(now)
+        for each in timers.down:
+            if each.HasField("match_index") and last_entries.get(each.replica, 0) > each.match_index:
+                continue  # It has worked between the two leaders' polls, so this is a new failure.
+            key = each.gid, each.replica
+            self._down_since[key] = self._down_since.get(key, self._polled_at) - each.seconds

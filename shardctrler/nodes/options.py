@@ -26,7 +26,14 @@ class NodeOptions:
     idle_round_seconds: float = 5.0
     seconds_per_group: float = 0.005  # The first interval grows with the cluster, to bound the rate of polls.
     max_concurrent_polls: int = 256
-    max_copies: int = 2  # The limit on the replicas that are being copied into a node, and on those out of it.
+    # A new leader drops timers that are older than this, or than the time after which a replica is replaced.
+    max_timer_age_seconds: float = 120.0
+    max_copies: int = 2  # Any node may receive this many replicas at once, and send as many.
+    # A large node may have one copy for this many slots, since a copy takes up to a core at each end.
+    slots_per_copy: int = 3
+    # It gets each copy beyond `max_copies` only while all its others have this rate. A copy has one chunk of
+    # 1 MiB in flight, so the rate shows that the queues of the link and the disks are shorter than 42 ms.
+    fast_copy_bytes_per_second: float = 25e6
     max_steps: int = 32  # One round begins at most this many changes, which bounds the size of a log entry.
     # A target needs this multiple of a replica's size, because compaction and new writes need space too.
     space_factor: float = 1.5

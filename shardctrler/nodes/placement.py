@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import ZONE, Domain, domains_of, enforced_kinds, vital_domains
+from shardkv.shardctrler.nodes.options import NodeOptions
 
 MAX_EXPLAINED_NODES = 3  # If no node can take a replica, the text gives the reasons of this many.
 UNREACHABLE = "is unreachable"
@@ -37,6 +38,7 @@ class Site:
     leaving: int = 0  # The group replicas that pending changes move away.
     copies_in: int = 0  # The new replicas on it that are being copied.
     copies_out: int = 0  # The new replicas that its leaders are copying to.
+    has_slow_copy: bool = False  # One of these copies, in or out, is not known to be fast.
     leaders: int = 0  # The groups that it leads.
     spare_bytes: float = 0.0
     ports: int = 0  # The number of ports for replicas.
@@ -56,6 +58,10 @@ class Site:
         return tuple(domain for domain in self.domains if domain.kind == ZONE)
 
     @property
+    def share(self) -> float:
+        return self.load / self.slots
+
+    @property
     def share_with_one_more(self) -> float:
         """The share of its slots that would be in use if it got a replica."""
         return (self.load + 1) / self.slots
@@ -70,6 +76,16 @@ class Site:
 
     def can_store(self, size: float) -> bool:
         return size < self.spare_bytes and len(self.used_addresses) < self.ports
+
+    def max_copies(self, options: NodeOptions) -> int:
+        """The present limit on `copies_in`, and on `copies_out`.
+
+        A new copy counts as slow until it is measured. So the copies of a large node increase one at a time,
+        and stop increasing when they slow each other down.
+        """
+        if self.has_slow_copy:
+            return options.max_copies
+        return max(options.max_copies, self.slots // options.slots_per_copy)
 
     def take_address(self, replica: int) -> str:
         """Reserve a free port. The choice rotates, so that a port that another program has is not retried."""
@@ -199,8 +215,13 @@ class Targets:
             if site.is_unusable or not site.obstacle:
                 usable = min(site.load, site.slots) if site.is_unusable else site.slots
                 slots[site.domain] = slots.get(site.domain, 0) + usable
-        # A domain holds at most one replica of each group, so the largest ones may have slots left over. If
-        # each group has a voter in each of the `large` largest domains, the others must hold its other voters.
-        # That gives one upper bound for each value of `large`, and the lowest of them can be reached.
-        ranked = sorted(slots.values(), reverse=True)
-        return min(sum(ranked[large:]) // (voters - large) for large in range(voters))
+        return groups_that_fit(slots.values(), voters)
+
+
+def groups_that_fit(slots_by_domain: Iterable[int], voters: int) -> int:
+    """The number of groups that fit into these slots, with each voter in another failure domain."""
+    # A domain holds at most one replica of each group, so the largest ones may have slots left over. If each
+    # group has a voter in each of the `large` largest domains, the others must hold its other voters. That
+    # gives one upper bound for each value of `large`, and the lowest of them can be reached.
+    ranked = sorted(slots_by_domain, reverse=True)
+    return min(sum(ranked[large:]) // (voters - large) for large in range(voters))

@@ -41,6 +41,7 @@ improves one of these measures, and worsens none above it:
 1. Fewer replicas beyond their nodes' slots. A move for evenness (`_even_out`) leaves its target no fuller than
    its source. So it takes a node's last free slot only to relieve an overcommitted node, which improves this.
 2. More domains with a free slot. A move for room (`_make_room`) adds one, and takes no domain's last slot.
+   While such moves are in progress, further ones do the same for the slots that the next groups will leave.
 3. More even nodes, as a lower sum of `load ** 2 / slots`. Every move for evenness improves this.
 """
 
@@ -55,7 +56,7 @@ from shardkv.shardctrler.nodes.domains import Domain
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
-from shardkv.shardctrler.nodes.placement import Site, conflict
+from shardkv.shardctrler.nodes.placement import Site, conflict, groups_that_fit
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off
 from shardkv.shardctrler.nodes.verdicts import cancel_reason, death, has_failed_to_start, hindrance, symptom
@@ -234,7 +235,7 @@ class _Round:
             reason = "an admin has declared its data lost"
         elif gid in survey.known_groups:
             # The group has left the map. `departed` has the reason why it must keep running, which is empty
-            # once it has been unneeded for `departed_seconds` (`monitor.py`). It is *needed* while it has
+            # once it has been unneeded for `departed_seconds` (`departures.py`). It is *needed* while it has
             # shards or snapshots, another group may ask it about a migration, an archiver has yet to read its
             # log, or it has no leader to tell (`retention.py`).
             needed = self._seen.departed.get(gid, JUST_LEFT)
@@ -506,14 +507,16 @@ class _Round:
         if not self._has_steps_left:
             return False
         sender = group.leader
-        limit = self._options.max_copies
-        if target.copies_in >= limit or (sender is not None and sender.copies_out >= limit):
+        can_send = sender is None or sender.copies_out < sender.max_copies(self._options)
+        if not can_send or not self._can_receive(target):
             self._wait("further moves wait for the copies in progress")
             return False
         self._steps += 1
         target.copies_in += 1
+        target.has_slow_copy = True
         if sender is not None:
             sender.copies_out += 1
+            sender.has_slow_copy = True
         source = group.voters.pop(number, None)
         if source is not None and group.slots_per_replica:
             source.leaving += 1
@@ -529,6 +532,9 @@ class _Round:
         self._edits.record(f"{describe_replica(replica)} {what}", reason)
         self._report_addition(replica)
         return True
+
+    def _can_receive(self, site: Site) -> bool:
+        return site.copies_in < site.max_copies(self._options)
 
     def _assign(self, gid: Gid, site: Site, size: float) -> pb.Assignment:
         """Create the assignment of a new replica that needs `size` bytes. Its state is the default, MEMBER."""
@@ -568,7 +574,7 @@ class _Round:
             count += 1
         lacks_groups = count < wanted
         if lacks_groups and self._has_steps_left:
-            self._make_room(joined)
+            self._make_room(joined, min(wanted, capacity) - count)
         # Missing groups come first: while there are any, evening out waits until no change is in progress.
         if not lacks_groups or not self._plan.doing:
             self._even_out(joined)
@@ -643,38 +649,50 @@ class _Round:
             for number, site in group.voters.items():
                 if site in on_site:
                     on_site[site].append((group, number))
-        for site in sorted(sources, key=lambda site: -site.load / site.slots):
+        for site in sorted(sources, key=lambda site: -site.share):
             for group, number in on_site[site]:
                 if not group.is_busy and self._has_steps_left:
                     yield group, number, site
 
-    def _make_room(self, joined: list[PlacedGroup]) -> None:
-        """Move replicas out of full domains into those with several free slots, until enough have one."""
-        free = self._free_by_domain()
-        # One move frees a slot only on a node that is exactly full. Overcommitted ones are left to `_even_out`.
-        sources = [site for site in self._targets.sites if not free[site.domain] and site.load == site.slots]
-        for group, number, source in self._movable(joined, sources):
-            domains_with_room = [domain for domain, slots in free.items() if slots]
-            if len(domains_with_room) >= REPLICAS:
+    def _make_room(self, joined: list[PlacedGroup], missing_groups: int) -> None:
+        """Spread the free slots over the domains, until the missing groups fit once all moves are done."""
+        while True:
+            free = self._free_by_domain()
+            fitting = groups_that_fit(free.values(), REPLICAS)
+            if fitting >= missing_groups:
                 return
-            if free[source.domain] or not self._is_calm(group):
-                continue
-            target = self._roomy_target(group, number, free)
+            if fitting and not any(site.leaving for site in self._targets.sites):
+                return  # A group fits already and was not created, so more room would not help.
+            if not self._move_for_room(joined, free, fitting + 1):
+                return
+
+    def _move_for_room(self, joined: list[PlacedGroup], free: dict[Domain, int], groups: int) -> bool:
+        """Begin one move towards room for this many new groups. Returns whether it did.
+
+        They can use one slot each in a domain. So a replica moves from a domain with fewer to one with more.
+        """
+        sites = self._targets.sites
+        # A move frees no slot on an overcommitted node. Those are left to `_even_out`.
+        sources = [site for site in sites if free[site.domain] < groups and site.load <= site.slots]
+        roomy = [site for site in sites if free[site.domain] > groups and site.free_slots]
+        roomy.sort(key=lambda site: not self._can_receive(site))
+        for group, number, source in self._movable(joined, sources):
+            target = self._first_legal(group, number, roomy) if self._is_calm(group) else None
             if target is None:
                 continue
-            if not self._move(group, number, target, f"node {source.address} makes room for a new group"):
-                return
-            free = self._free_by_domain()
+            if self._move(group, number, target, f"node {source.address} makes room for a new group"):
+                return True
+            if not self._can_receive(target):
+                break  # Otherwise only this group's leader is at its limit.
+        return False
 
-    def _roomy_target(self, group: PlacedGroup, number: int, free: dict[Domain, int]) -> Site | None:
-        """A legal node for a voter, whose domain still has a free slot afterwards."""
+    def _first_legal(self, group: PlacedGroup, number: int, sites: list[Site]) -> Site | None:
+        """The first of these nodes to which a voter may move."""
         others = group.others(number)
         avoid = self._survey.troubled_sites(group)
-        for site in self._targets.sites:
-            is_roomy = site.free_slots > 0 and free[site.domain] > 1
-            if is_roomy and site not in avoid and site.can_store(group.size):
-                if not conflict(site, others, group.wanted):
-                    return site
+        for site in sites:
+            if site not in avoid and site.can_store(group.size) and not conflict(site, others, group.wanted):
+                return site
         return None
 
     def _even_out(self, joined: list[PlacedGroup]) -> None:
@@ -684,14 +702,24 @@ class _Round:
         if lowest_share is None:
             return
         sources = [site for site in sites if site.share_with_one_less >= lowest_share]
+        # A node gives up one replica in a round, and none while a fuller one has more for the same zone.
+        # Otherwise it would give up too many, and later moves would have to fill it again.
+        relieved: set[Site] = set()
+        fullest_by_zone: dict[tuple[Domain, ...], float] = {}
         for group, number, source in self._movable(joined, sources):
+            if source in relieved:
+                continue
             avoid = self._survey.troubled_sites(group)
             target = self._targets.best(group.others(number), group.wanted, group.size, avoid)
             if target is None or target.share_with_one_more > source.share_with_one_less:
                 continue
-            if self._is_calm(group):
-                reason = f"node {source.address} has {source.load} replicas for {plural(source.slots, 'slot')}"
-                self._move(group, number, target, reason)
+            fullest = fullest_by_zone.get(target.zones, 0.0)
+            if source.share < fullest or not self._is_calm(group):
+                continue
+            reason = f"node {source.address} has {source.load} replicas for {plural(source.slots, 'slot')}"
+            if self._move(group, number, target, reason):
+                relieved.add(source)
+            fullest_by_zone[target.zones] = max(fullest, source.share)
 
     # ---- Priority 5: leaders
 

@@ -17,7 +17,7 @@ def retention_reason(
 ) -> PlannerLine:
     """Why a departed group may still be needed, or `NOT_NEEDED`, which is empty.
 
-    `reports` has all groups that should be running. One that has not learned the latest map may yet query the
+    `reports` has all groups that should be running. One that has not learned map `config_num` may yet query the
     departed one about an earlier migration. An archiver, if there is one, must have read up to `last_index`.
     """
     own = reports[gid]

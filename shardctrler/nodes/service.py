@@ -100,6 +100,7 @@ class NodeService:
         if heartbeat.founding:
             if monitor.record_heartbeat(heartbeat, self._clock()):
                 self.executor.wake()
+            monitor.published.add_to(orders, self._clock())
             if not table.is_recovering:
                 orders.settings.CopyFrom(table.settings)
                 orders.replicas.extend(map(as_order, table.replicas_on(node.id)))

@@ -199,11 +199,14 @@ class Survey:
     def _count_move(self, group: PlacedGroup, pending: pb.Assignment) -> None:
         """Count the copy to a new replica, and count the voter that it replaces as gone."""
         target = self.sites[pending.node]
+        is_slow = pending.replica in self.seen.slow_copies
         target.copies_in += 1
+        target.has_slow_copy |= is_slow
         target.spare_bytes -= group.size
         # A replica that cannot receive a copy must not keep the leader's node from sending others.
         if group.leader is not None and not self.is_overdue(pending) and not self.is_too_old(pending, group):
             group.leader.copies_out += 1
+            group.leader.has_slow_copy |= is_slow
         source = group.voters.pop(pending.replaces, None)
         if source is not None:
             source.load -= group.slots_per_replica

@@ -43,6 +43,7 @@ from shardkv.shardctrler.client import (
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
+from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.status import NodeReport
 from shardkv.wire.util.backoff import delay_after
@@ -126,6 +127,7 @@ class NodeAgent:
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
         self._processes: dict[int, asyncio.Task[None]] = {}  # The task that supervises each replica.
         self._failures: dict[int, str] = {}  # For each replica that keeps exiting, the last reason.
+        self._timers = HeldTimers()  # The node keeps them for the next leader of the controllers.
 
     @classmethod
     async def open(
@@ -317,6 +319,8 @@ class NodeAgent:
         self._machine.check_path()
         heartbeat = self._heartbeat()
         await self._stop([local.assignment.replica for local in heartbeat.replicas if local.is_missing])
+        clock = asyncio.get_running_loop().time
+        self._timers.add_to(heartbeat, clock())
         try:
             body = await self._client.call("ctl.heartbeat", heartbeat, self._options.call_seconds)
             orders = pb.Orders.FromString(body)
@@ -336,6 +340,7 @@ class NodeAgent:
                     self._has_controllers = False
                     return "the node ignores orders from the controllers of another cluster"
                 self._has_controllers = True
+                self._timers.take_from(orders, clock())
                 self._is_recovering = bool(heartbeat.founding) and not orders.HasField("settings")
                 if (own.id, own.generation) != (orders.founding, orders.generation):
                     stored = changed(self._stored)

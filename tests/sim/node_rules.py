@@ -155,8 +155,9 @@ class NodeRules:
         self.gids |= {number: replica.gid for number, replica in new.replicas.items()}
         joining = [each for each in new.replicas.values() if each.state == State.JOINING]
         check(1, max(Counter(each.gid for each in joining).values(), default=0) <= 1, "a group has two changes")
-        copies = max(Counter(each.node for each in joining).values(), default=0)
-        check(1, copies <= self._options.max_copies, "a node receives too many copies")
+        for node, copies in Counter(each.node for each in joining).items():
+            limit = max(self._options.max_copies, new.nodes[node].slots // self._options.slots_per_copy)
+            check(1, copies <= limit, "a node receives too many copies")
 
     def _check_backoff(self, replica):
         """A replica that had its full time to start is given up. Such attempts must become rarer."""

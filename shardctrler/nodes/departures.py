@@ -1,0 +1,47 @@
+"""The timers that decide when a departed group is deleted. `retention.py` says whether it is needed. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.lines import PlannerLine
+from shardkv.shardctrler.nodes.options import NodeOptions
+from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, retention_reason
+from shardkv.shardctrler.shard_map import Gid
+
+
+class Departure:
+    """A group that has left the map, and still runs."""
+
+    def __init__(self, gid: Gid, options: NodeOptions) -> None:
+        self._gid = gid
+        self._options = options
+        self.obstacle = NOT_NEEDED  # Why it cannot be deleted, as of the last call of `record`.
+        self.unarchived_seconds = 0.0  # For how long only an archiver has needed it.
+        self._unused: tuple[float, int] | None = None  # Since when nothing uses it, and its last entry then.
+        # The map's number when the group was first seen empty. No later change takes a shard from it, so the
+        # groups need to know only this map. While shards keep moving, they may never all have the latest.
+        self._emptied_num: int | None = None
+
+    def record(
+        self, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float, elapsed: float
+    ) -> None:
+        """Update `obstacle` from a poll of all groups. The previous poll was `elapsed` seconds ago."""
+        own = reports[self._gid]
+        if own is not None and own.is_in_use:
+            self._emptied_num = None
+            self.unarchived_seconds = 0.0
+        elif own is not None and self._emptied_num is None:
+            self._emptied_num = config_num
+        if self.obstacle == UNARCHIVED:
+            self.unarchived_seconds += elapsed
+
+        since, last_index = self._unused or (now, own.applied_index if own else 0)
+        is_overdue = self.unarchived_seconds >= self._options.archiver_seconds
+        awaited_index = 0 if is_overdue else last_index  # An archiver that takes too long counts as gone.
+        self.obstacle = retention_reason(self._gid, reports, self._emptied_num or config_num, awaited_index)
+        # Any other reason is a use of the group, after which the timer begins again.
+        self._unused = (since, last_index) if self.obstacle in (NOT_NEEDED, UNARCHIVED) else None
+        if not self.obstacle and now - since < self._options.departed_seconds:
+            self.obstacle = PlannerLine("an archiver may still read its log")
