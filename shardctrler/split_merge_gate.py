@@ -7,8 +7,8 @@ applied since, or is being proposed.
 
 Requests with `force` do not wait. The keys are then unavailable until the group has finished first the
 migration and then the split or merge, even if the shard is moved back. The balancer's operations need not wait
-either: they are decided while nothing moves, and are rejected if the map has changed since. But splits and
-merges wait for them, as for any change.
+either: the load reports show that their shards have arrived (`balance/view.py`), and they are rejected if the
+map has changed since. But splits and merges wait for them, as for any change.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.shardctrler.shard_map import Config, Group, Move, Shard
+from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, inside
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, busy_text
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
@@ -100,8 +100,9 @@ class SplitMergeGate:
         if not shard.epoch:
             return None
         for message in self._machine.changes_since(shard.epoch - 1, limit=1):
-            for move in change_from_pb(message).moves:
-                if move.contains(shard.start):
+            for encoded in message.moves:  # A join may have thousands, so only the match is decoded.
+                if inside(shard.start, encoded.start, encoded.end):
+                    (move,) = change_from_pb(pb.Change(moves=[encoded])).moves
                     return move if move.source is not None and move.source.gid != shard.gid else None
         return None
 

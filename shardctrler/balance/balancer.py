@@ -1,29 +1,31 @@
 """The control loop of automatic balancing. It runs at the controllers' leader, collects the groups' load
-reports, and proposes one operation at a time.
+reports, and proposes the operations that `rules.py` chooses.
 
-`rules.py` chooses the operation. An operation is an ordinary request in the Raft log, made by the user `auto`.
-So it is applied exactly once, is rejected if the shard map has changed meanwhile, and appears in the history
-with its reason. One operation at a time keeps mistakes small, but a new cluster of a thousand groups takes an
-hour to spread its load. In the mode `dry-run`, operations are reported but not proposed.
+An operation is an ordinary request in the Raft log, made by the user `auto`. So it is applied exactly once, is
+rejected if the shard map has changed meanwhile, and appears in the history with its reason. The operations of
+one decision form a chain: each names the configuration that the previous one has produced, so any other change
+of the map ends the chain. Their migrations run concurrently. In the mode `dry-run`, the first operation is
+reported, and none is proposed.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import rules
+from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.rules import BalanceOperation, ClusterStatistics, Decision
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
 from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
-from shardkv.shardctrler.shard_map import Config, Gid, quote_key
+from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
@@ -39,6 +41,7 @@ HEAT_ROWS = 32  # The approximate maximum number of key ranges in the heat map.
 MAX_REPORTED_SHARDS, MAX_SAMPLED_KEYS, MAX_KEY_BYTES = 256, 128, 4096
 MAX_PARTNERS = 4096  # The maximum number of groups that a report may name as migration partners.
 MAX_DISKS = 64  # A group has at most this many replicas.
+MAX_FOLLOWED_CHANGES = 512  # After more changes between two decisions, all groups count as changed.
 
 Propose = Callable[[pb.AdminRequest], Awaitable[bytes]]
 
@@ -54,7 +57,10 @@ class Balancer:
         self._term = 0  # The Raft term in which `_loads` and `_heat` were collected.
         self._decided_at = 0.0
         self._merge_cursor = b""
-        self._config_num = -1
+        self._config_num = -1  # The configuration of the last decision.
+        self._changed_in: dict[Gid, int] = {}  # The last configuration that changed each group's shards.
+        self._turn = 0  # The number of decisions so far.
+        self._seq = 0  # The sequence number of the last request.
         self._decision = Decision()
         # The last operation that a dry run has logged.
         self._dry_run_logged: tuple[str, int, int] | None = None
@@ -125,7 +131,7 @@ class Balancer:
             return
         self._decided_at = now
         if machine.config.num != self._config_num:
-            self._config_num = machine.config.num
+            self._follow_changes()
             loads.prune(machine.config.groups, machine.config.by_id, now_ms)
         excluded = loads.liveness.excluded(machine.known_groups, now_ms)
         self._log_exclusions(excluded.describe(machine.config.groups))
@@ -140,8 +146,12 @@ class Balancer:
                 self._merge_cursor,
                 excluded,
                 machine.level >= DRAIN_LEVEL,
+                self._changed_in,
+                self._turn,
+                self._decision.searched,
             )
         )
+        self._turn += 1
         self._merge_cursor = self._next_merge_cursor()
         self._decision = decision
         if decision.operation is None:
@@ -150,8 +160,20 @@ class Balancer:
             self._log_dry_run(decision.operation, now)
             return
         self._operation_task = asyncio.get_running_loop().create_task(
-            self._propose_operation(decision.operation, now_ms)
+            self._propose_chain(decision.operations, self._config_num)
         )
+
+    def _follow_changes(self) -> None:
+        """Record which groups' shards have changed since the last decision. In doubt, all of them have."""
+        config = self._machine.config
+        count = config.num - self._config_num
+        can_follow = self._config_num >= 0 and 0 < count <= MAX_FOLLOWED_CHANGES
+        changes = self._machine.changes_since(self._config_num, count) if can_follow else []
+        for change in changes:
+            self._changed_in |= dict.fromkeys(changed_groups(change, config), change.num)
+        if len(changes) != count:
+            self._changed_in = dict.fromkeys(config.groups, config.num)
+        self._config_num = config.num
 
     def _log_exclusions(self, lines: list[str]) -> None:
         """Log which groups are excluded, whenever that changes."""
@@ -181,26 +203,43 @@ class Balancer:
             last = shard.start
         return b""
 
-    async def _propose_operation(self, operation: BalanceOperation, now_ms: int) -> None:
-        """Propose an operation, and log the outcome."""
+    async def _propose_chain(self, operations: Sequence[BalanceOperation], num: int) -> None:
+        """Propose the operations that were decided on configuration `num`, until one of them fails."""
+        try:
+            for operation in operations:
+                produced = await self._propose_operation(operation, num)
+                if produced is None:
+                    return
+                num = produced
+        finally:
+            self._operation_task = None
+            # A manual split or merge needs a moment in which the map stands still, even if commits are slow.
+            half_a_window_ago = asyncio.get_running_loop().time() - self.window_ms / 2000
+            self._decided_at = max(self._decided_at, half_a_window_ago)
+
+    async def _propose_operation(self, operation: BalanceOperation, num: int) -> int | None:
+        """Propose an operation, and log the outcome. Returns the configuration that it has produced."""
+        now_ms = self._replica.now_ms()
+        # All leaders share one session, so the numbers follow the replicated clock.
+        self._seq = max(self._seq + 1, now_ms)
         request = pb.AdminRequest(
             session=BALANCER_SESSION,
-            seq=now_ms,
-            acked_below=now_ms,
+            seq=self._seq,
+            acked_below=self._seq,
             issued_ms=now_ms,
-            act=operation_to_pb(operation, self._config_num),
+            act=operation_to_pb(operation, num),
         )
         try:
             reply = pb.AdminReply.FromString(await self._propose(request))
-            if reply.refusal:
-                log.info("auto: did not %s. Rejected: %s", describe_operation(operation), reply.message)
-                self._decided_at += OPTIONS.rejection_backoff_seconds
-            else:
-                log.info("auto: configuration %d: %s", reply.num, describe_operation(operation))
         except RaftError as error:
             log.info("auto: the outcome is unknown (%s): %s", error, describe_operation(operation))
-        finally:
-            self._operation_task = None
+            return None
+        if reply.refusal:
+            log.info("auto: did not %s. Rejected: %s", describe_operation(operation), reply.message)
+            self._decided_at += OPTIONS.rejection_backoff_seconds
+            return None
+        log.info("auto: configuration %d: %s", reply.num, describe_operation(operation))
+        return reply.num
 
     def heat(self, visibility: KeyVisibility = ALL_KEYS) -> pb.HeatReply:
         """The heat map of the load since this replica became the leader. Raises NotLeader."""
@@ -223,7 +262,8 @@ class Balancer:
             current = self._decision
             if asyncio.get_running_loop().time() - self._last_report_at > OPTIONS.no_reports_seconds:
                 current = Decision(wait_reason="no group reports its load")
-        explained = [record for record in auto.operations if record.reason]
+        explained = (record for record in reversed(auto.operations) if record.reason)
+        latest = list(islice(explained, MAX_OPERATIONS_IN_STATUS))
         return BalancerStatus(
             mode=auto.mode,
             pinned=sorted(auto.pinned),
@@ -235,7 +275,7 @@ class Balancer:
                     shard=record.shard,
                     reason=record.reason,
                 )
-                for record in explained[-MAX_OPERATIONS_IN_STATUS:]
+                for record in reversed(latest)
             ],
             would=describe_operation(current.operation)
             if current.operation is not None and auto.mode == DRY_RUN
@@ -243,6 +283,14 @@ class Balancer:
             notes=list(current.notes),
             waits=current.wait_reason,
         )
+
+
+def changed_groups(change: pb.Change, config: Config) -> set[Gid]:
+    """The groups whose shards a change may concern. A redistribution is too large to be read move by move."""
+    if change.initial or change.joined or len(change.moves) > 1:
+        return set(config.groups)
+    migrating = {group.gid for move in change.moves for group in (move.source, move.target)}
+    return {change.split.holder, change.merge.holder, *migrating} - {NO_GROUP}
 
 
 def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Window:

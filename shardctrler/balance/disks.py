@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from shardkv.shardctrler.shard_map import Gid
 
@@ -46,22 +47,37 @@ class DiskUsage:
                 self._replicas[disk.id] += 1
                 self._data[disk.id] += sizes[gid]
 
-    def used_share(self, gid: Gid, arriving_bytes: int = 0) -> float | None:
-        """The group's used share once it has that many more bytes. From 1 on, a replica rejects writes."""
-        return max(self._shares(gid, arriving_bytes), default=None)
+    def add_bytes(self, gid: Gid, size: int) -> None:
+        """Account for data that is about to move to the group or, if `size` is negative, away from it."""
+        for disk in self._disks[gid]:
+            self._free[disk.id] -= size
+
+    def used_share(self, gid: Gid) -> float | None:
+        """The group's used share, if it is known. From 1 on, a replica rejects writes."""
+        return max(self._shares(gid), default=None)
+
+    def room_below(self, gid: Gid, share: float) -> float:
+        """The bytes that would bring the group to this used share. It is infinite if its disks are unknown."""
+        copies = Counter(disk.id for disk in self._disks[gid])
+
+        def room(disk: Disk) -> float:
+            used = disk.total_bytes - self._free[disk.id]
+            usable = disk.total_bytes - disk.reserve_bytes
+            return (share * usable - used) / copies[disk.id]
+
+        return min(map(room, self._disks[gid]), default=inf)
 
     def has_majority_with_space(self, gid: Gid) -> bool:
         """Whether more than half of the group's known disks have space, so that it accepts writes."""
-        shares = self._shares(gid, 0)
+        shares = self._shares(gid)
         with_space = [share for share in shares if share < 1]
         return 2 * len(with_space) > len(shares)
 
-    def _shares(self, gid: Gid, arriving_bytes: int) -> list[float]:
+    def _shares(self, gid: Gid) -> list[float]:
         """The used share of each of the group's replicas."""
-        copies = Counter(disk.id for disk in self._disks[gid])
 
         def share(disk: Disk) -> float:
-            used = disk.total_bytes - self._free[disk.id] + copies[disk.id] * arriving_bytes
+            used = disk.total_bytes - self._free[disk.id]
             usable = disk.total_bytes - disk.reserve_bytes
             return min(used / usable, MAX_SHARE) if usable > 0 else MAX_SHARE
 

@@ -2,17 +2,18 @@
 
 One group may be down for a day, and the others still split, merge and move their shards. A group can be:
 
-    late          It has not reported for twice its last window plus 5 s. Nothing is decided, because most
-                  groups are back soon.
+    late          It has not reported for twice its last window plus 5 s. It is left alone. If a tenth of the
+                  groups are late, no load is balanced, because most groups are back soon.
     unreachable   It has not reported for 2 minutes. It is neither source nor target, and its shards are not
                   split or merged. Means are taken over the groups that report. Its last known load would
                   distort them, because its clients are blocked now and do less everywhere.
     returning     It reports again, and takes part after another 2 minutes. At first it looks idle, because
                   its clients return one by one, so it would be filled with shards. Its shards are not merged
                   for half an hour, because their earlier load is unknown.
-    busy          It has had moves, splits, merges or a restore under way for half an hour, and is excluded
-                  until they end. Otherwise they would keep blocking all decisions, and some do not end
-                  without an operator, for example if the target has no space.
+    busy          It has had moves, splits, merges or a restore under way for half an hour. Some do not end
+                  without an operator, for example if the target has no space. So operators are notified, and
+                  the load is spread over the other groups. It is not excluded: a join may keep all groups busy
+                  for hours, while their shards grow and their disks fill.
 
 If half of the groups or more are excluded, nothing is decided, because the fault is then not that of one group.
 
@@ -49,7 +50,7 @@ class ExcludedGroups:
 
     def included(self, gids: Iterable[Gid]) -> list[Gid]:
         """The groups among `gids` that take part in balancing."""
-        return sorted(set(gids) - self.unreachable - self.returning - self.busy)
+        return sorted(set(gids) - self.unreachable - self.returning)
 
     def stuck_with(self, gid: Gid) -> Set[Gid]:
         """The groups whose migrations with this one make no progress: they are unreachable, or must finish
@@ -58,12 +59,19 @@ class ExcludedGroups:
         return self.unreachable | {other for other, waiting in self.waiting.items() if gid in waiting}
 
     def describe(self, gids: Collection[Gid]) -> list[str]:
-        """Lines for operators about the excluded groups among `gids`."""
-        unreachable, returning, busy = (
-            groups.intersection(gids)
-            for groups in (self.unreachable, self.returning, self.busy - self.returning)
-        )
-        count = len(unreachable | returning | busy)
+        """Lines for operators about the excluded and the busy groups among `gids`."""
+        lines = self._describe_excluded(gids)
+        busy = self.busy.intersection(gids) - self.returning
+        if busy:
+            lines.append(
+                f"{_groups_have(busy)} been busy with moves, splits, merges or a restore for half an hour: no "
+                "load is balanced there until they end"
+            )
+        return lines
+
+    def _describe_excluded(self, gids: Collection[Gid]) -> list[str]:
+        unreachable, returning = self.unreachable.intersection(gids), self.returning.intersection(gids)
+        count = len(unreachable | returning)
         if not count:
             return []
         whose = "its" if count == 1 else "their"
@@ -74,11 +82,6 @@ class ExcludedGroups:
         )
         clauses = [f"{_groups_have(unreachable)} not reported any load for 2 minutes"] if unreachable else []
         clauses += [f"{_groups_have(returning)} only just begun to report again"] if returning else []
-        clauses += (
-            [f"{_groups_have(busy)} been busy with moves, splits, merges or a restore for half an hour"]
-            if busy
-            else []
-        )
         return [f"{', and '.join(clauses)}: {consequence}"]
 
 

@@ -38,14 +38,15 @@ class BalancerOptions:
 
     # ---- Liveness of groups
 
-    # A report is late once two windows and this much more time have passed. A late report suspends all
-    # decisions.
+    # A report is late once two windows and this much more time have passed.
     late_report_ms: int = 5_000
+    # If this fraction of the groups is late, the mean load is unknown, and the rules that need it wait.
+    late_groups_fraction: float = 0.1
     # A group that has not reported for this long is unreachable, and the others are balanced without it.
     unreachable_after_ms: int = 120_000
     # A group that reports again stays excluded for this long, because it looks idle until its clients are back.
     rejoin_after_ms: int = 120_000
-    # A group with moves, splits, merges or a restore under way for this long is excluded until they end.
+    # A group with moves, splits, merges or a restore under way for this long is no longer waited for.
     max_busy_ms: int = 30 * 60_000
     # After an outage, a group's peak loads are unknown for this long, so its shards are not merged.
     peaks_unknown_ms: int = 30 * 60_000
@@ -58,12 +59,19 @@ class BalancerOptions:
     # An overload lasts while each single window exceeds this multiple of the mean. It is lower because loads
     # vary.
     lasting_overload_ratio: float = 1.1
-    # After an operation, the busier of source and target may have at most this fraction of the source's former
-    # load.
-    max_load_after_ratio: float = 0.9
+    # An overloaded group is relieved down to this multiple of the mean, and no target is filled beyond it.
+    relieved_ratio: float = 1.15
+    # A group that stays below this multiple of the mean load gets more, even if no group is overloaded.
+    underused_ratio: float = 0.25
+    # Moves are worthwhile if together they remove this fraction of the source's load, or end its overload.
+    min_gain_fraction: float = 0.1
+    # A shard whose move alone gains less than that needs this multiple of its group's load per byte.
+    min_density_ratio: float = 0.75
+    # A split adds a shard, so its gain is multiplied by this factor when it is compared with that of a move.
+    split_discount: float = 0.5
     # In each single window, the target would have had at most this fraction of the source's load.
     max_target_load_ratio: float = 0.97
-    # Below this load per group, nothing needs balancing.
+    # A load is not spread more thinly than this per group.
     min_load: float = 300.0
     # How long an imbalance must have lasted before an empty shard is moved.
     min_imbalance_seconds: float = 2.5
@@ -74,10 +82,25 @@ class BalancerOptions:
     bytes_per_imbalance_second: int = 8 << 20
     # Groups whose sizes differ by less than this count as equal. This much data also justifies one more shard.
     min_size_difference_bytes: int = 64 << 20
-    # A decision considers only this many of the busiest or largest groups as sources.
+    # In one decision, each rule examines only this many groups as sources, which bounds its CPU time.
     max_sources: int = 8
     # A decision considers only this many of the idlest or smallest groups as targets.
     max_targets: int = 4
+
+    # ---- Concurrency
+
+    # A group sends this many shards at a time. One move is slower than the writes that a group can take.
+    max_moves_per_source: int = 4
+    # A machine takes part in one move at a time for this many of its processors or groups.
+    processors_per_move: int = 3
+    # A small machine takes part in this many moves at a time, so that one slow move does not block it.
+    min_moves_per_machine: int = 2
+    # One decision makes this many splits by size, and as many merges. That keeps up with writes of 2 GB/s.
+    max_splits_or_merges: int = 32
+    # One group gets this many of those splits, because it copies the sessions of each shard.
+    max_splits_per_group: int = 8
+    # One decision searches this many shards for a split key. The next decision continues with the others.
+    max_split_searches: int = 4
 
     # ---- Full disks
 
@@ -165,7 +188,8 @@ class BalancerOptions:
     very_slow_fraction: float = 0.8
     # The time between two moves away from a very slow group.
     drain_interval_ms: int = 30_000
-    # Above this load, high latency is queueing, so the group is not drained as slow.
+    # Above this load, high latency is queueing, so the group is not drained as slow. A cluster with this much
+    # load in all is balanced, however low its mean is.
     queueing_load: float = 3000.0
 
     # ---- Logs and status

@@ -65,13 +65,18 @@ def hot_key(windows: Samples) -> bytes | None:
     return key if count > OPTIONS.hot_key_fraction * keys.total() else None
 
 
+def is_one_spot(windows: Samples) -> bool:
+    """Whether most of the load is on one key, or at the end of sequential keys, so that no split divides it."""
+    return has_sequential_keys(windows) or hot_key(windows) is not None
+
+
 def find_split_key(shard: Shard, windows: Samples, wanted: float) -> tuple[bytes, float] | None:
     """A split key that has about the `wanted` fraction of the load above it, and the actual fraction.
 
     Returns None if no key would keep dividing the load.
     """
     keys = sorted(key for window in windows for key in window)
-    if len(keys) < OPTIONS.min_sampled_keys or has_sequential_keys(windows) or hot_key(windows) is not None:
+    if len(keys) < OPTIONS.min_sampled_keys or is_one_spot(windows):
         return None
     sorted_windows = [sorted(window) for window in windows]
     bounds = _scan_bounds(shard, keys)

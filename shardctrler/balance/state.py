@@ -7,6 +7,7 @@ merged away.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -35,6 +36,11 @@ class OperationRecord:
     source: Gid = 0  # The group that gave up a shard, or 0.
     reason: str = ""
     size: int = 0  # The bytes that moved, at least 1. It is 0 if unknown.
+
+    @property
+    def moved_shard(self) -> ShardId:
+        """The shard that has the keys which left `source`."""
+        return self.other if self.kind == "split" else self.shard
 
 
 @dataclass(slots=True)
@@ -114,6 +120,7 @@ class BalancerState:
 
     def record(self, operation: OperationRecord) -> None:
         """Append a record, and drop those that are more than an hour older."""
-        self.operations = [
-            earlier for earlier in self.operations if earlier.at_ms + HOUR_MS > operation.at_ms
-        ] + [operation]
+        # The replicated clock never goes back, so the records are sorted by time.
+        expired = bisect_right(self.operations, operation.at_ms - HOUR_MS, key=lambda earlier: earlier.at_ms)
+        del self.operations[:expired]
+        self.operations.append(operation)

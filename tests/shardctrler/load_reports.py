@@ -79,6 +79,7 @@ def balancer_of(config: Config, mode: str) -> tuple[Balancer, Leader, Any]:
         known_groups=config.groups,
         level=LEVEL,
         joined_since=lambda at_ms: set(),
+        changes_since=lambda num, limit: [],
     )
     replica: Any = leader
     made: Any = machine

@@ -14,10 +14,11 @@ from random import Random
 import pytest
 
 from shardkv.shardctrler import planner
-from shardkv.shardctrler.balance import rules
+from shardkv.shardctrler.balance import load_rules, rules
 from shardkv.shardctrler.balance.loads import Peak
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import find_split_key
+from shardkv.shardctrler.balance.view import ClusterView
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Group, Shard
 from shardkv.state import shard_load as measured
@@ -147,7 +148,7 @@ def test_a_group_that_joins_is_filled_by_load() -> None:
     model.run(load, 90)
     before = len(model.acts)
     change = planner.join(model.config, [Group(4, ("g4:1",))])
-    model.config.apply(change)
+    model.change_map(change)
     model.auto.record_manual_change("join", change, model.now_ms)
     model.left.clear()
     model.run(load, 240)
@@ -176,35 +177,35 @@ def test_a_hot_range_walks_through_the_key_space_for_hours(hours: int) -> None:
 
 
 def no_hysteresis(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rules._View, "has_lasting_overload", lambda self, gid, size: True)
+    patch.setattr(ClusterView, "has_lasting_overload", lambda self, gid, size: True)
 
 
 def counts_instead_of_load(patch: pytest.MonkeyPatch) -> None:
-    original = rules._View.__init__
+    original = ClusterView.__init__
 
-    def init(self: rules._View, *arguments: object) -> None:
+    def init(self: ClusterView, *arguments: object) -> None:
         original(self, *arguments)  # type: ignore[arg-type]
         counts = self.config.counts()
         self.work = {gid: 1000.0 * counts[gid] for gid in self.gids}
         self.mean_work = sum(self.work.values()) / len(self.gids)
 
-    patch.setattr(rules._View, "__init__", init)
+    patch.setattr(ClusterView, "__init__", init)
 
 
 def split_at_a_boundary(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rules, "find_split_key", lambda shard, windows, wanted: (shard.start, wanted))
+    patch.setattr(load_rules, "find_split_key", lambda shard, windows, wanted: (shard.start, wanted))
 
 
 def merge_of_the_hot(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Peak, "work", property(lambda self: self.works[0]))
 
 
-def two_operations_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rules, "_usable_windows", lambda windows, num, absent: list(reversed(windows)))
+def no_wait_for_a_group_to_settle(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ClusterView, "_is_settled", lambda self, gid: len(self.windows[gid]) == 3)
 
 
 def a_balancer_without_memory(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rules._View, "may_move", lambda self, shard, to: True)
+    patch.setattr(ClusterView, "may_move", lambda self, shard, to: True)
     patch.setitem(vars(OPTIONS), "move_cooldown_ms", 0)
 
 
@@ -234,7 +235,7 @@ MUTANTS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[], None]] = {
     counts_instead_of_load: a_new_cluster_spreads_its_load,
     split_at_a_boundary: a_new_cluster_spreads_its_load,
     merge_of_the_hot: a_pause_merges_nothing,
-    two_operations_at_once: a_new_cluster_spreads_its_load,
+    no_wait_for_a_group_to_settle: a_new_cluster_spreads_its_load,
     a_balancer_without_memory: lambda: a_hot_range_walks(6, 3.0),
     scans_load_their_first_key: scans_of_all_keys_can_be_cut,
 }

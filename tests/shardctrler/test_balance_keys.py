@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.load.workload import SHAPES, SPREAD
-from shardkv.shardctrler.balance import rules
+from shardkv.shardctrler.balance.view import ClusterView
 from tests.cases import examples
 from tests.sim.balance_keys import KeyModel
 
@@ -49,7 +49,7 @@ def test_a_sweep_through_all_keys_moves_nothing() -> None:
 
 
 def test_shards_chase_a_sweep_without_the_per_window_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules._View, "helps", lambda *_: True)
+    monkeypatch.setattr(ClusterView, "helps", lambda *_: True)
     with pytest.raises(AssertionError):
         loaded_used_and_swept("big-endian", seed=1, seconds=6)
 

@@ -50,7 +50,7 @@ from shardkv.wire.kv.frames import (
     pack_range,
     pack_tally,
 )
-from tests.shardctrler.load_reports import MB, statistics_of, two_groups, windows_of
+from tests.shardctrler.load_reports import MB, Leader, statistics_of, two_groups, windows_of
 from tests.sim.balance_model import START_MS, BalanceModel, Load
 from tests.sim.disk import SimDisk
 
@@ -171,10 +171,9 @@ def test_a_rejected_operation_is_not_retried_at_once() -> None:
         return pb.AdminReply(refusal="TheRefusal", message="why").SerializeToString()
 
     async def act() -> float:
-        replica: Any = None
+        replica: Any = Leader()
         balancer = Balancer(replica, ControllerMachine(SimDisk(Random(1)).open()), propose)
-        balancer._config_num = 1
-        await balancer._propose_operation(BalanceOperation("move", 1, "", to=2), START_MS)
+        await balancer._propose_operation(BalanceOperation("move", 1, "", to=2), 1)
         return balancer._decided_at
 
     assert asyncio.run(act()) == OPTIONS.rejection_backoff_seconds

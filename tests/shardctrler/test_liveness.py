@@ -124,14 +124,14 @@ def any_statistics(draw: st.DrawFn) -> ClusterStatistics:
 @given(any_statistics())
 def test_no_operation_involves_an_excluded_group(picture: ClusterStatistics) -> None:
     verdict, config = decide(picture), picture.config
-    away = picture.excluded.unreachable | picture.excluded.returning | picture.excluded.busy
+    away = picture.excluded.unreachable | picture.excluded.returning
     assert all(str(gid) in verdict.notes[0] for gid in away)
     if 2 * len(away) >= len(config.groups):
         assert verdict.operation is None and "are left out" in verdict.wait_reason
-    if verdict.operation is not None:
-        shard = config.by_id[verdict.operation.shard]
-        right = config.right_neighbour(shard) if verdict.operation.kind == "merge" else None
-        assert away.isdisjoint({shard.gid, verdict.operation.to, right.gid if right else shard.gid})
+    for operation in verdict.operations:
+        shard = config.by_id[operation.shard]
+        right = config.right_neighbour(shard) if operation.kind == "merge" else None
+        assert away.isdisjoint({shard.gid, operation.to, right.gid if right else shard.gid})
 
 
 @given(any_statistics())
@@ -252,7 +252,9 @@ def test_the_limit_of_moves_does_not_depend_on_who_reports() -> None:
     config = three_groups()
     windows = {gid: windows_of(gid, config, UNEVEN) for gid in (1, 2)}
     for count, moves in ((rules.max_moves_per_hour(3) - 1, True), (rules.max_moves_per_hour(3), False)):
-        auto = BalancerState(ON, operations=[OperationRecord(START_MS, 2, "move", 77, source=2)] * count)
+        auto = BalancerState(
+            ON, operations=[OperationRecord(START_MS, 2, "move", 77 + n, source=2) for n in range(count)]
+        )
         act = decide(ClusterStatistics(START_MS, config, auto, windows, excluded=silent(3))).operation
         assert (act is not None) == moves
 
@@ -328,8 +330,8 @@ def test_a_stuck_migration_blocks_only_its_two_groups() -> None:
     model = BalanceModel(6, 6, seconds=10, sampled=96)
     model.stuck = {5, 6}
     load = Load(lambda rng: 0.3 * rng.random())
-    model.run(load, HOUR / 2 - 60)
-    assert not model.acts
+    model.run(load, 120)
+    assert min(model.shares(load)[:4]) > 0.5
     model.run(load, HOUR / 2)
     own = {shard.id for shard in model.config.by_id.values() if shard.gid in model.stuck}
     assert model.acts and own == {5, 6}
@@ -429,7 +431,7 @@ def test_an_unreachable_group_that_has_left_does_not_block_the_balancer() -> Non
                         steady_ms=3_600_000,
                     )
                 )
-            assert ("load reports from group 1" in str(made.status().waits)) == (
+            assert ("load reports from group" in str(made.status().waits)) == (
                 number <= OPTIONS.unreachable_after_ms // 1000 + 1
             )
         await made.stop()

@@ -114,9 +114,8 @@ async def test_a_split_waits_for_a_move_that_the_cluster_has_just_begun_by_itsel
 
     server.replica.propose = noted
     leader.disk.faults.sync_seconds = (0.3, 0.3)
-    server._balancer._config_num = server.machine.config.num
     move = BalanceOperation("move", shard.id, "why", to=3 - shard.gid)
-    acting = asyncio.ensure_future(server._balancer._propose_operation(move, server.replica.now_ms()))
+    acting = asyncio.ensure_future(server._balancer._propose_operation(move, server.machine.config.num))
     await world.split(shard.id, shard.start + b"!")
     await acting
     assert known["split"] > known["act"]

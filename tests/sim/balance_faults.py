@@ -38,6 +38,7 @@ class GroupFaults:
     term: int = 1  # The term of the group's leader.
     number: int = 0  # The number of the group's last report.
     learns_map_ms: int = 0  # The group learns of the newest configuration at this time.
+    known_num: int = 0  # Until then, it knows this configuration.
     busy_ms: int = 0  # Its migrations last until this time.
     partners: frozenset[Gid] = frozenset()  # The other groups in this group's migrations.
     silent_ms: int = 0
@@ -69,8 +70,9 @@ class FaultyModel(BalanceModel):
         self.places: defaultdict[Gid, GroupFaults] = defaultdict(GroupFaults)
         # These reports are in flight, each with its arrival time.
         self.reports_in_flight: list[tuple[int, Gid, Window]] = []
-        # An operation in the log, with the time when it is applied and the map that it is for.
-        self.proposed: tuple[int, BalanceOperation, int] | None = None
+        self.arriving: set[int] = set()  # These shards are still migrating to their groups.
+        # A chain of operations, with the time when it is applied and the map that it is for.
+        self.proposed: tuple[int, tuple[BalanceOperation, ...], int] | None = None
         self.cooldown_until_ms = 0  # The controller decides nothing until this time.
         self.grown = [0] * BUCKETS  # The bytes inserted into each bucket.
         self.below = [0] * (BUCKETS + 1)  # The prefix sums of `grown`.
@@ -83,6 +85,10 @@ class FaultyModel(BalanceModel):
         # This includes groups that have left.
         absent = self.loads.liveness.excluded(list(self.places), self.now_ms)
         return replace(super().statistics(), excluded=absent)
+
+    def change_map(self, change: Change) -> None:
+        super().change_map(change)
+        self.arriving.update(move.shard for move in change.moves)
 
     # ---- Data
 
@@ -189,17 +195,21 @@ class FaultyModel(BalanceModel):
     def _window(self, gid: Gid, shards: dict[int, ShardLoad], mean: float, began_ms: int) -> Window:
         place = self.places[gid]
         place.number += 1
+        if place.learns_map_ms <= began_ms:
+            place.known_num = self.config.num
+        if place.busy_ms <= began_ms:
+            self.arriving -= shards.keys()
         is_sick = place.sick_ms > began_ms
         if is_sick:
             shards = {id: replace(load, work=load.work / 50) for id, load in shards.items()}
         work, size = sum(load.work for load in shards.values()), sum(load.size for load in shards.values())
         is_slow = place.slow_ms > began_ms or (place.weak_ms > began_ms and work > 1.1 * mean)
         return Window(
-            self.config.num - (place.learns_map_ms > began_ms),
+            place.known_num,
             self.seconds,
             work,
             size,
-            shards,
+            {id: load for id, load in shards.items() if id not in self.arriving},
             place.busy_ms <= began_ms,
             place.full_ms > began_ms,
             write_seconds=(0.5 if is_sick else 0.02 if is_slow else 0.002) if work else 0.0,
@@ -221,15 +231,24 @@ class FaultyModel(BalanceModel):
             return
         self.loads.prune(self.config.groups, self.config.by_id, self.now_ms)
         self.verdict = rules.decide(self.statistics())
-        act = self.verdict.operation
-        if act is None:
+        acts = self.verdict.operations
+        if not acts:
             return
+        for act in acts:
+            self._check(act)
+        wait_ms = self.faults.choice([0, 0, 0, 0, self.faults.randrange(5 * MINUTE)])
+        self.proposed = self.real_ms + wait_ms, acts, self.config.num
+        self._finish_act()
+
+    def _check(self, act: BalanceOperation) -> None:
         just_back = {
             gid for gid in self.places if self.places[gid].silent_ms > max(0, self.real_ms - 2 * MINUTE)
         }
-        takes_part = self.statistics().excluded.included(self.config.groups.keys() - just_back)
-        busy = [gid for gid in takes_part if self.is_busy(gid, just_back)]
-        assert not busy, f"while another act is under way at {busy}: {act}"
+        busy = {gid for gid in self.config.groups.keys() - just_back if self.is_busy(gid, just_back)}
+        self.counts["acts beside a migration"] += bool(busy)
+        is_urgent = "too large" in act.reason or "of its disk space" in act.reason
+        assert is_urgent or busy.isdisjoint(self.groups_of(act)), f"while {busy} are migrating: {act}"
+        assert act.shard not in self.arriving, f"the shard is migrating: {act}"
         gives = self.config.by_id[act.shard]
         neighbour = self.config.right_neighbour(gives)
         involved = {gives.gid, act.to} | ({neighbour.gid} if act.kind == "merge" and neighbour else set())
@@ -245,14 +264,17 @@ class FaultyModel(BalanceModel):
         assert target.full_ms <= self.real_ms or target.full_since_ms > self.real_ms - 5 * MINUTE, (
             f"no space: {act}"
         )
-        wait_ms = self.faults.choice([0, 0, 0, 0, self.faults.randrange(5 * MINUTE)])
-        self.proposed = self.real_ms + wait_ms, act, self.config.num
-        self._finish_act()
 
     def _finish_act(self) -> None:
         if self.proposed is None or self.proposed[0] > self.real_ms:
             return
-        (_, act, num), self.proposed = self.proposed, None
+        (_, acts, num), self.proposed = self.proposed, None
+        for act in acts:
+            if not self._try_act(act, num):
+                return
+            num = self.config.num
+
+    def _try_act(self, act: BalanceOperation, num: int) -> bool:
         source = self.config.by_id[act.shard].gid if act.shard in self.config.by_id else 0
         try:
             moved = self.apply(act, num)
@@ -261,11 +283,12 @@ class FaultyModel(BalanceModel):
             if num == self.config.num:
                 raise AssertionError(f"{act} cannot be done: {refused}") from None
             self.cooldown_until_ms = self.real_ms + int(OPTIONS.rejection_backoff_seconds * 1000)
-            return
+            return False
         self.counts[act.kind] += 1
         self.stamped_ms = self.now_ms
         groups = {source, act.to} if act.kind != "merge" else set(self.config.groups)
         self._start_migrations(groups if moved else set(), moved)
+        return True
 
     def _start_migrations(self, gids: set[Gid], moved: int) -> None:
         """Start migrations. Groups learn of the new map, some late, and sources and targets stay busy while the
@@ -378,7 +401,7 @@ class FaultyModel(BalanceModel):
     def _by_hand(self, kind: str, change: Change) -> None:
         moved = sum(self.size(move.start, move.end) for move in change.moves)
         gids = {group.gid for move in change.moves for group in (move.source, move.target) if group is not None}
-        self.config.apply(change)
+        self.change_map(change)
         self.config.check()
         self.stamped_ms = self.now_ms
         self.auto.record_manual_change(kind, change, self.now_ms)

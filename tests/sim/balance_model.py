@@ -16,13 +16,14 @@ from random import Random
 
 from shardkv.shardctrler import planner
 from shardkv.shardctrler.balance import rules
-from shardkv.shardctrler.balance.balancer import operation_to_pb
+from shardkv.shardctrler.balance.balancer import changed_groups, operation_to_pb
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import BalanceOperation, ClusterStatistics, Decision
 from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import plan_operation
-from shardkv.shardctrler.shard_map import Config, Gid, Group
+from shardkv.shardctrler.shard_map import Change, Config, Gid, Group
 
 START_MS = 1_000_000_000
 KEYS = 1000  # A load consists of this many keys.
@@ -84,7 +85,9 @@ class BalanceModel:
         self.next_shard = self.shards + 1
         self.now_ms = START_MS
         self.loads = LoadStatistics(self.now_ms)
-        self.busy_until_ms = 0
+        self.busy_until_ms: Counter[Gid] = Counter()
+        self.move_times: defaultdict[Gid, list[int]] = defaultdict(list)  # The moves from and to each group.
+        self.changed_in: dict[Gid, int] = {}
         self.inserted: Counter[int] = Counter()  # This counts the bytes in each thousandth of the key space.
         # This records when each position last left each group.
         self.left: defaultdict[int, dict[Gid, int]] = defaultdict(dict)
@@ -130,13 +133,22 @@ class BalanceModel:
             shards = by_group[gid]
             total = sum(each.work for each in shards.values())
             size = sum(each.size for each in shards.values())
-            settled = began_ms >= self.busy_until_ms and gid not in self.stuck
+            settled = began_ms >= self.busy_until_ms[gid] and gid not in self.stuck
             took = self.write_seconds_of(gid, total)
             window = Window(num, self.seconds, total, size, shards, settled, False, self.now_ms, took)
             self.loads.add_report(gid, window, self.now_ms)
         self.verdict = rules.decide(self.statistics())
-        if self.verdict.operation is not None:
-            self.carry_out(self.verdict.operation)
+        busy = self.stuck | {gid for gid, until_ms in self.busy_until_ms.items() if until_ms > began_ms}
+        for act in self.verdict.operations:
+            assert busy.isdisjoint(self.groups_of(act)), f"while another act is under way there: {act}"
+            self.carry_out(act)
+
+    def groups_of(self, act: BalanceOperation) -> set[Gid]:
+        return {self.config.by_id[act.shard].gid, act.to} - {0}
+
+    def change_map(self, change: Change) -> None:
+        self.config.apply(change)
+        self.changed_in |= dict.fromkeys(changed_groups(change_to_pb(change), self.config), change.num)
 
     def write_seconds_of(self, gid: Gid, work: float) -> float:
         return self.write_seconds if work else 0.0
@@ -145,16 +157,25 @@ class BalanceModel:
         loads = self.loads
         absent = loads.liveness.excluded(range(1, self.groups + 1), self.now_ms)
         return ClusterStatistics(
-            self.now_ms, self.config, self.auto, loads.windows, loads.peaks, loads.since_ms, excluded=absent
+            self.now_ms,
+            self.config,
+            self.auto,
+            loads.windows,
+            loads.peaks,
+            loads.since_ms,
+            excluded=absent,
+            changed_in=self.changed_in,
+            turn=int(self.now_ms / 1000 / self.seconds),
+            searched=self.verdict.searched,
         )
 
     def carry_out(self, act: BalanceOperation) -> None:
         """Apply a balancer operation as the controller's log does."""
-        assert self.now_ms - int(self.seconds * 1000) >= self.busy_until_ms, (
-            f"while another act is under way: {act}"
-        )
+        gids = self.groups_of(act)
         moved = self.apply(act, self.config.num)
-        self.busy_until_ms = self.now_ms + 100 + 1000 * moved // COPY_BYTES_A_SECOND
+        end_ms = self.now_ms + 100 + 1000 * moved // COPY_BYTES_A_SECOND
+        for gid in gids:
+            self.busy_until_ms[gid] = max(self.busy_until_ms[gid], end_ms)
 
     def apply(self, act: BalanceOperation, num: int) -> int:
         """Apply an operation to the map, and return the bytes that move. Raises the controller's rejection."""
@@ -162,12 +183,14 @@ class BalanceModel:
             self.config.lookup(key_at((at + 0.5) / TRACKED_POSITIONS)).gid for at in range(TRACKED_POSITIONS)
         ]
         plan = plan_operation(self.config, operation_to_pb(act, num), self.auto, self.next_shard, self.now_ms)
+        for gid in self.groups_of(act) if plan.record.source and "of its disk space" not in act.reason else ():
+            self.move_times[gid].append(self.now_ms)
         moved = 0
         for step in plan.steps:
             change = step(self.config)
             for move in change.moves:
                 moved += self.size(move.start, move.end)
-            self.config.apply(change)
+            self.change_map(change)
             self.auto.forget_merged(change)
         if act.kind in ("split", "tail"):
             self.next_shard += 1

@@ -7,7 +7,7 @@ These invariants must always hold:
   migration is running, so what is inserted then and in the next ten minutes is allowed on top. So is, for an
   hour, what an admin unpins.
 - There are only as many shards as the groups and their data require.
-- The moves and the merges per hour are bounded, and every split is justified by inserted bytes.
+- Each group's moves and all merges per hour are bounded, and every split is justified by inserted bytes.
 - No keys return within half an hour to a group that they left, unless groups join or leave
   (`BalanceModel.apply`).
 
@@ -69,14 +69,10 @@ def check_sizes(model: FaultyModel) -> None:
 
 
 def check_acts(model: FaultyModel) -> None:
-    max_moves = rules.max_moves_per_hour(MAX_GROUPS)
-    done = [
-        (at_ms, "merge" if act.kind == "merge" else "move")
-        for at_ms, act in model.acts
-        if act.to or act.kind == "move"
-    ]
-    for kind in ("move", "merge"):
-        times = [at_ms for at_ms, each in done if each == kind]
+    max_moves = rules.max_moves_per_hour(MAX_GROUPS, model.size(b"", b""))
+    done = {f"a move of group {gid}": times for gid, times in model.move_times.items()}
+    done["a merge"] = [at_ms for at_ms, act in model.acts if act.kind == "merge"]
+    for kind, times in done.items():
         for first, at_ms in enumerate(times):
             count = bisect_left(times, at_ms + HOUR_MS) - first
             assert count <= max_moves, f"{count} times {kind} within an hour"
