@@ -216,6 +216,19 @@ def test_a_transaction_with_an_unresponsive_host_locks_no_keys(timeout: float, p
     scenario()
 
 
+@with_unresponsive_host
+async def test_a_transaction_that_only_probes_an_unresponsive_host_ends_at_its_deadline(
+    clerk: AsyncShardClerk, tcp: TcpDialer
+) -> None:
+    now = asyncio.get_running_loop().time
+    for _ in range(2):  # The first transaction finds that the group is unreachable.
+        began = now()
+        with pytest.raises(DeadlineExceeded) as error:
+            await clerk.atomic().put("a", "never").put("x", "never").commit(timeout=1.01)
+    assert "group 2 does not answer" in str(error.value) and not isinstance(error.value, OutcomeUnknown)
+    assert now() - began == pytest.approx(1.01)
+
+
 def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
     """A write whose outcome is unknown may have been applied, so it must not be reported as rejected."""
 
