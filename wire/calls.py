@@ -131,6 +131,9 @@ OVERLOADED = "overloaded: "
 
 # A payload of `kv.status` that makes the group skip measuring its shards. Older groups ignore it.
 WITHOUT_SIZES = b"without sizes"
+# A payload of `kv.status`, alone or after WITHOUT_SIZES, that requests a brief status (`brief_status.py`).
+# Groups before 0.10 read it as an empty list of key prefixes, and send the full status.
+BRIEF = b"[]"
 
 
 def ok_reply(body: bytes) -> bytes:

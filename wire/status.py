@@ -92,6 +92,21 @@ class ShardStatus(Document):
         return {key: value for key, value in vars(self).items() if key in wanted}
 
 
+class BriefShards(Document):
+    """The sums that a brief status has in place of most of its shards (`brief_status.py`)."""
+
+    omitted: int = 0  # The number of shards that are not listed.
+    omitted_size: ShardStatus = ShardStatus()  # Their size, as if they were one shard.
+    # These count the operations of all shards, including the listed ones.
+    reads: int = 0
+    writes: int = 0
+
+    @property
+    def sizes(self) -> list[ShardStatus]:
+        """What a sum over the sizes of the listed shards must also include."""
+        return [self.omitted_size] if self.omitted else []
+
+
 class Members(Document):
     """A Raft membership. Each field maps replica numbers to addresses, or to "" if unknown."""
 
@@ -445,6 +460,7 @@ class ReplicaStatus(Document):
     limits: SizeLimits = SizeLimits()  # Releases before 0.4 send none.
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
+    brief: BriefShards = BriefShards()  # It is empty in a full status.
     scrub: ScrubProgress = ScrubProgress()
     undecided: Undecided = Undecided()
     locks: int = 0

@@ -46,6 +46,7 @@ from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.shardctrler.visibility import REDACTED_CALLS, KeyVisibility
 from shardkv.wire.calls import (
+    BRIEF,
     CALLS,
     GRPC_PERMISSIONS,
     NOT_CONFIRMED,
@@ -332,7 +333,8 @@ class AccessControl:
         """The request for a status, with the caller's visibility in place of any that the client supplied."""
         if self._is_node(caller):
             return payload
-        flags = WITHOUT_SIZES if (method, payload) == ("kv.status", WITHOUT_SIZES) else b""
+        has_flags = method == "kv.status" and payload in (WITHOUT_SIZES, BRIEF, WITHOUT_SIZES + BRIEF)
+        flags = payload if has_flags else b""
         if self._sees_users(caller) and self.quotas.throttling.status():
             return flags + KeyVisibility(sees_throttling=True).pack()
         return flags + self.visibility(caller).pack()

@@ -26,13 +26,15 @@ class Session:
         self.addresses, self.dialer = addresses, dialer
         self.controller = ControllerClient(self.addresses, self.dialer, Random())
 
-    async def overview(self, timeout: float = 10.0, with_sizes: bool = True) -> Overview:
+    async def overview(
+        self, timeout: float = 10.0, with_sizes: bool = True, may_be_brief: bool = False
+    ) -> Overview:
         """Collect the shard map and every replica's status. `with_sizes` also requests the shards' sizes."""
         status_timeout = min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
         current = self.controller.addresses
         addresses = [address for address in self.addresses if address in current] or current
         return await fetch_overview(
-            self.controller, self.dialer, addresses, timeout, status_timeout, with_sizes
+            self.controller, self.dialer, addresses, timeout, status_timeout, with_sizes, may_be_brief
         )
 
     async def controller_statuses(self, timeout: float) -> Statuses:
@@ -45,10 +47,10 @@ class Session:
         # The given addresses may be the only names of the controllers that work from here.
         return await fetch_controller_statuses(self.dialer, self.addresses)
 
-    async def diagnosis(self, timeout: float) -> Overview:
+    async def diagnosis(self, timeout: float, may_be_brief: bool = False) -> Overview:
         """Like `overview`, but if the controllers fail, returns what the other processes report."""
         status_timeout = min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
-        fetching = self.overview(timeout)
+        fetching = self.overview(timeout, may_be_brief=may_be_brief)
         return await overview_or_outage(fetching, self.controller, self.dialer, timeout, status_timeout)
 
     async def departed(self, gids: Collection[int], timeout: float) -> list[DepartedGroup]:

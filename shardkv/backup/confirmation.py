@@ -14,7 +14,9 @@ from dataclasses import dataclass, field
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.source import SourceLost
 from shardkv.observe.consistency_check import GroupCheck
+from shardkv.observe.folding import MAX_SIMILAR
 from shardkv.state.digests import Digest, ShardRange
+from shardkv.wire.util.text import format_ranges
 
 Digests = Mapping[ShardRange | None, Digest]
 
@@ -80,6 +82,21 @@ def confirm(gid: int, source: str, written: Digests, check: GroupCheck) -> Confi
         f"{_describe_difference(gid, address, digests, written)}: no majority of "
         f"{', '.join(sorted(by_replica))} agrees, so no backup was made; `shardkv admin check` shows more"
     )
+
+
+def describe_unconfirmed(confirmations: Mapping[int, Confirmation]) -> list[str]:
+    """The warnings about the groups that no second replica confirmed. Many with one reason share a line."""
+    by_reason: dict[str, list[int]] = {}
+    for gid, confirmation in sorted(confirmations.items()):
+        if confirmation.unconfirmed_reason:
+            by_reason.setdefault(confirmation.unconfirmed_reason, []).append(gid)
+    lines = []
+    for reason, gids in by_reason.items():
+        if len(gids) <= MAX_SIMILAR:
+            lines += [f"group {gid}: {reason}" for gid in gids]
+        else:
+            lines.append(f"each of the groups {format_ranges(gids)}: {reason}")
+    return lines
 
 
 def _unconfirmed_reason(check: GroupCheck) -> str:

@@ -26,7 +26,7 @@ from random import Random
 from shardkv.backup import gc_lock
 from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.chunk_writer import ChunkWriter
-from shardkv.backup.confirmation import Confirmation, SourceDiffers
+from shardkv.backup.confirmation import Confirmation, SourceDiffers, describe_unconfirmed
 from shardkv.backup.confirmation import confirm as confirm  # Release 0.9 had it here.
 from shardkv.backup.copy_set import CopySet, group_name
 from shardkv.backup.cut import Cut, NoCut, choose_cut
@@ -161,13 +161,10 @@ class Backup:
 
     def _record_confirmations(self, copy_set: CopySet) -> None:
         diverged = dict(copy_set.diverged)
-        unconfirmed = []
         for name, copy in sorted(copy_set.copies.items()):
             self.confirmed[name.gid] = copy.confirmation
             diverged |= copy.confirmation.differing
-            if copy.confirmation.unconfirmed_reason:
-                unconfirmed.append(f"group {name.gid}: {copy.confirmation.unconfirmed_reason}")
-        self._replica_warnings = [*diverged.values(), *unconfirmed]
+        self._replica_warnings = [*diverged.values(), *describe_unconfirmed(self.confirmed)]
 
     async def _copy_groups(self, copy_set: CopySet) -> tuple[Config, Cut]:
         """Copy the groups until all views of a cut are stored. Returns that cut, and the map before it."""

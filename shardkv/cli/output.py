@@ -115,7 +115,7 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
     header, *body = lay_out_table(cells, console().width, may_split=console().is_terminal)
     console().print(Text("\n".join(header), style="bold"), soft_wrap=True)
     if body:
-        console().print(Text("\n".join(line for lines in body for line in lines)), soft_wrap=True)
+        click.echo("\n".join(line for lines in body for line in lines))  # rich is slow for a long table.
 
 
 def format_bytes(data: bytes) -> str:

@@ -11,6 +11,7 @@ from shardkv.cli.options import find_controllers, find_login, find_tls, run_asyn
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
 from shardkv.wire.security.client_contexts import ClientContexts, RefreshingContexts
+from shardkv.wire.util.platform import IS_POSIX, raise_open_file_limit
 
 T = TypeVar("T")
 
@@ -37,6 +38,8 @@ async def in_session(
     tls: Callable[[], RefreshingContexts | None] = load_tls,
 ) -> T:
     """Like `with_session`, on the running event loop."""
+    if IS_POSIX:
+        raise_open_file_limit()  # A session may connect to every replica.
     who = login()
     session = Session(find_controllers(controllers), TcpDialer(tls=tls(), login=who))
     following = asyncio.create_task(session.follow_controllers())

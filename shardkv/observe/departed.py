@@ -150,7 +150,7 @@ def _report(replicas: Statuses, config_num: int) -> GroupReport | None:
     """The facts that `retention_reason` needs. Without a leader, a replica that has the latest map will do."""
     statuses = reachable(replicas).values()
     status = leader_among(statuses) or next((each for each in statuses if each.config_num >= config_num), None)
-    if status is None:
+    if status is None or (status.brief and not status.is_leader):  # That does not list the moving shards.
         return None
     return GroupReport(
         config_num=status.config_num,

@@ -6,6 +6,7 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
+from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
@@ -75,7 +76,12 @@ def headline(overview: Overview) -> str:
     if overview.failure is not None:
         return "the controllers do not serve the map, so this is only what the nodes and their replicas report"
     serving, total = overview.served_counts()
-    return f"configuration {overview.config.num}: {serving} of {total} shards serve"
+    available, moving = count_available(overview), count_moving(overview)
+    if available == serving:
+        return f"configuration {overview.config.num}: {serving} of {total} shards serve"
+    # The words differ, because a script may wait until all "shards serve" to know that the moves have ended.
+    text = f"configuration {overview.config.num}: {available} of {total} shards are available"
+    return f"{text}, {moving} moving" if moving else text
 
 
 def status_json(overview: Overview) -> dict[str, object]:
@@ -204,7 +210,9 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
             own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
         else:
             own = _member_problems(overview, gid, address, has_nodes)
-        found += [problem.with_prefix(f"{name}: {address}") for problem in own]
+        found += [Problem(problem.kind, f"{name}: {address}{problem}", address) for problem in own]
+    for problem in found:
+        problem.gid = gid
     return found
 
 

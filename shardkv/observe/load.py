@@ -20,6 +20,7 @@ from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 
 KINDS = ("reads", "writes")
 OPERATIONS = -1  # In `Counts`, this pseudo-bucket holds the number of operations.
+ALL_SHARDS = -2  # This one holds the sum from a brief status. Those of single shards lie below it.
 
 Counts = Counter[tuple[str, int]]  # The key is a kind and a bucket of the latency histogram.
 
@@ -88,9 +89,13 @@ class LoadTracker:
             cluster_delta.update(delta)
             leader = overview.leader(gid)
             shards = [shard for shard in overview.shards(gid).values() if shard.state != "PULLING"]
-            loads[gid] = _load(shards, delta, seconds, leader.locks if leader else 0, leader is None)
             if leader is None:  # The shards still belong to the group, although their sizes are unknown.
-                loads[gid] = replace(loads[gid], shards=owned.get(gid, 0))
+                count = owned.get(gid, 0)
+            else:
+                count = len(shards) + leader.brief.omitted
+                shards += leader.brief.sizes
+            load = _load(shards, delta, seconds, leader.locks if leader else 0, leader is None)
+            loads[gid] = replace(load, shards=count)
             cluster_shards += shards
         locks = sum(load.locks for load in loads.values())
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
@@ -103,14 +108,17 @@ def _counts_of(status: ReplicaStatus) -> Counts:
     """The counters of one replica. Writes count only at the leader, because every replica applies them.
 
     Each served shard has its own pseudo-bucket below `OPERATIONS`. A sum over the shards would shrink when one
-    of them leaves, which would look like a restart.
+    of them leaves, which would look like a restart. The sums in a brief status do not shrink.
     """
     counts = Counts()
     for kind in KINDS if status.is_leader else ("reads",):
+        if status.brief:
+            counts[kind, ALL_SHARDS] = getattr(status.brief, kind)
+            continue
         counts[kind, OPERATIONS] = 0  # The rate of a replica without shards is 0, and not unknown.
         for shard, shard_status in status.shards.items():
             if shard_status.state not in ("PULLING", "FROZEN"):
-                counts[kind, OPERATIONS - 1 - shard] = getattr(shard_status, kind)
+                counts[kind, ALL_SHARDS - shard] = getattr(shard_status, kind)
     for kind in KINDS:
         for bucket, count in enumerate(status.latency.get(kind, ())):
             counts[kind, bucket] = count
@@ -131,7 +139,6 @@ def _increase(old: Counts, new: Counts) -> Counts:
 def _load(shards: Sequence[ShardStatus], delta: Counts, seconds: float, locks: int, lacks_group: bool) -> Load:
     is_partial = lacks_group or any(shard.is_size_partial for shard in shards)
     return Load(
-        shards=len(shards),
         keys=sum(shard.keys for shard in shards),
         size=sum(shard.bytes for shard in shards),
         reads=_rate(delta, "reads", seconds),

@@ -320,7 +320,7 @@ def _unreported_node_problem(overview: Overview, address: str, is_running: bool,
         text = f"node {address} does not answer, although it still runs. {running_node_advice(pod)}"
     else:
         text = f"node {address} does not answer: {silent_node_advice(old_disk, pod, START_NODE)}"
-    return Problem(ProblemKind.NODE, text)
+    return Problem(ProblemKind.NODE, text, address)
 
 
 def _is_controller_starting(overview: Overview) -> bool:

@@ -178,12 +178,12 @@ def node_problems(
     `running` has the addresses of the replicas that are known to run, and `abandoned` the numbers of those that
     `recover` has given up.
     """
-    texts: list[str] = []
+    found: list[Problem] = []
     explained: set[str] = set()  # The controllers' own texts for which a more helpful one is shown.
     successors = _successors(listed)
     for status in _present(listed):
         node = status.node
-        texts += status.problems
+        found += [Problem(ProblemKind.NODE, text) for text in status.problems]
         disk = listed_disk(listed, status, abandoned, leaderless)
         pod = pod_of(node.address)
         successor = successors.get(node.address)
@@ -205,8 +205,10 @@ def node_problems(
         is_stuck = listed.is_recovering or any(
             each.gid in leaderless and each.state in RUNNING for each in status.replicas
         )
-        texts.append(text if is_stuck or node.state == pb.Node.DRAINING else f"{text}. {remedy}")
-    return [Problem(ProblemKind.NODE, text) for text in texts if text not in explained]
+        if not is_stuck and node.state != pb.Node.DRAINING:
+            text += f". {remedy}"
+        found.append(Problem(ProblemKind.NODE, text, node.address))
+    return [problem for problem in found if problem not in explained]
 
 
 def _describe_silence(status: pb.NodeStatus, running: Collection[str], disk: OldDisk, pod: Pod | None) -> str:

@@ -17,12 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
+from shardkv.observe.fan_out import FanOut
 from shardkv.observe.node_reports import fetch_node_report
 from shardkv.observe.overview import Overview, drop_non_members, subtract_median_clock
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, SUPERVISORS
 from shardkv.shardctrler.shard_map import Config, Gid
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Reason, Rejection
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Reason, Rejection
 from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import NodeReport, reachable
@@ -36,6 +37,7 @@ async def overview_or_outage(
     dialer: Dialer,
     timeout: float,
     status_timeout: float,
+    is_brief: bool = False,
 ) -> Overview:
     """The result of `fetching` or, if `controller` gets it no map within `timeout`, what the crawl finds.
 
@@ -43,7 +45,7 @@ async def overview_or_outage(
     """
 
     def crawl() -> Awaitable[Overview]:
-        return _Crawl(dialer, status_timeout).run(controller.address_list.with_fallbacks())
+        return _Crawl(dialer, status_timeout, is_brief).run(controller.address_list.with_fallbacks())
 
     async def crawl_early() -> Overview | None:
         two_attempts = min(timeout, 2 * ATTEMPT_SECONDS)  # Before that, a failure means little.
@@ -65,10 +67,12 @@ async def overview_or_outage(
 class _Crawl:
     """One crawl. Each visit is a task, which adds what it learns to the overview, and begins further visits."""
 
-    def __init__(self, dialer: Dialer, timeout: float) -> None:
+    def __init__(self, dialer: Dialer, timeout: float, is_brief: bool = False) -> None:
         self._dialer = dialer
         self._timeout = timeout
-        self._overview = Overview(Config())
+        self._overview = Overview(Config(), is_brief=is_brief)
+        self._payload = WITHOUT_SIZES + BRIEF if is_brief else WITHOUT_SIZES
+        self._fan_out = FanOut(dialer)
         self._tasks = asyncio.TaskGroup()
         # An address may be visited twice: under `SUPERVISORS` to learn what it is, and then under its group.
         self._visited: set[tuple[Gid, str]] = set()
@@ -122,7 +126,8 @@ class _Crawl:
         """Start a task that calls `visit` for each address that was not yet visited under `gid`."""
 
         async def run(address: str) -> None:
-            await visit(gid, address)
+            async with self._fan_out.admit([address]):
+                await visit(gid, address)
 
         for address in addresses:
             if address and (gid, address) not in self._visited and len(self._visited) < MAX_CALLS:
@@ -159,7 +164,7 @@ class _Crawl:
     async def _visit_replica(self, gid: Gid, address: str) -> None:
         """Record a replica's status, and visit its group's members and the nodes that it names."""
         overview = self._overview
-        method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
+        method, payload = ("kv.status", self._payload) if gid else ("ctl.status", b"")
         status = await fetch_status(self._dialer, address, method, self._timeout, payload, overview.rejections)
         replicas = overview.groups.setdefault(gid, {}) if gid else overview.controllers
         if status and any(each.replica == status.replica for each in reachable(replicas).values()):

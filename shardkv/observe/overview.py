@@ -7,10 +7,11 @@ load.py derive their reports from an overview.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from shardkv.observe.fan_out import FanOut
 from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
 from shardkv.observe.node_reports import NodeReports, fetch_node_report
@@ -20,10 +21,10 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Rejection
 from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
-from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
+from shardkv.wire.status import NodeReport, ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
 
 # The timeout of a status request when another process waits for the overview.
 STATUS_TIMEOUT_SECONDS = 1.0
@@ -31,6 +32,8 @@ STATUS_TIMEOUT_SECONDS = 1.0
 POLL_INTERVAL_SECONDS = 0.1, 1.0
 # Between those bounds, the interval is this fraction of the elapsed time, so it prolongs a wait only slightly.
 POLL_FRACTION = 0.1
+# With more shards, the views for people and the metrics use brief statuses (`wire/brief_status.py`).
+MAX_LISTED_SHARDS = 1000
 
 
 @dataclass
@@ -50,6 +53,7 @@ class Overview:
     reports: NodeReports = field(default_factory=dict)
     # Why the controllers did not serve the map. The overview then has neither a map nor `nodes` (outage.py).
     failure: ControllerUnavailable | None = None
+    is_brief: bool = False  # The statuses of the groups omit most shards.
 
     @property
     def has_nodes(self) -> bool:
@@ -68,16 +72,20 @@ class Overview:
         """The status of the group's leader, or None if no leader replied."""
         return leader_among(self.replicas(gid).values())
 
+    def leaders(self) -> dict[Gid, ReplicaStatus]:
+        """The statuses of the groups' leaders, as far as they replied."""
+        return {gid: leader for gid in self.groups if (leader := self.leader(gid))}
+
     def shards(self, gid: Gid) -> dict[ShardId, ShardStatus]:
         """The shards that the group's leader reports. Empty if no leader replied."""
         leader = self.leader(gid)
         return leader.shards if leader else {}
 
-    def all_shards(self) -> list[tuple[Gid, ShardId, ShardStatus]]:
+    def all_shards(self) -> Iterator[tuple[Gid, ShardId, ShardStatus]]:
         """The shards that the leaders report, by group. A migrating shard appears in both of its groups."""
-        return [
-            (gid, shard, status) for gid in sorted(self.groups) for shard, status in self.shards(gid).items()
-        ]
+        for gid in sorted(self.groups):
+            for shard, status in self.shards(gid).items():
+                yield gid, shard, status
 
     def login_problems(self, gid: Gid) -> dict[str, str]:
         """Describe the login problems of a group's replicas, by address."""
@@ -123,15 +131,13 @@ class Overview:
 
     def unserved(self) -> list[Shard]:
         """The shards that their owners do not serve yet under the latest configuration."""
-        return [shard for shard in self.config.by_id.values() if not self._is_served(shard)]
-
-    def _is_served(self, shard: Shard) -> bool:
-        leader = self.leader(shard.gid)
-        status = leader.shards.get(shard.id) if leader else None
-        if not leader or not status or not leader.knows_users:
-            return False  # A replica rejects every client until it has the users.
-        is_current = status.epoch == shard.epoch and leader.config_num >= self.config.num
-        return status.state == "SERVING" and is_current and not status.waiting
+        # A replica rejects every client until it has the users.
+        ready = {
+            gid: leader
+            for gid, leader in self.leaders().items()
+            if leader.knows_users and leader.config_num >= self.config.num
+        }
+        return [shard for shard in self.config.by_id.values() if not _is_served(shard, ready.get(shard.gid))]
 
     def is_migrating(self) -> bool:
         """Whether any group is copying a shard from another group."""
@@ -140,6 +146,20 @@ class Overview:
     def replicas_know_users(self) -> bool:
         """Whether all reachable replicas have the users. A replica without them rejects every client."""
         return all(status.knows_users for group in self.groups.values() for status in reachable(group).values())
+
+
+def _is_served(shard: Shard, leader: ReplicaStatus | None) -> bool:
+    """Whether a shard is served by the leader of its owner, which has the latest configuration."""
+    if leader is None:
+        return False
+    status = leader.shards.get(shard.id)
+    if status is None:
+        return leader.brief.omitted > 0  # A leader omits only shards that it serves.
+    return status.state == "SERVING" and status.epoch == shard.epoch and not status.waiting
+
+
+def has_many_shards(config: Config) -> bool:
+    return len(config.by_id) > MAX_LISTED_SHARDS
 
 
 def format_role(status: ReplicaStatus | None) -> str:
@@ -167,28 +187,39 @@ async def fetch_overview(
     timeout: float,
     status_timeout: float = STATUS_TIMEOUT_SECONDS,
     with_sizes: bool = True,
+    may_be_brief: bool = False,
+    config: Config | None = None,
 ) -> Overview:
     """Fetch the shard map and the status of every process. Raises ControllerUnavailable within `timeout`.
 
     `status_timeout` limits each status request. With `with_sizes=False`, the groups do not measure the sizes
-    of their shards, which a caller that polls does not need.
+    of their shards, which a caller that polls does not need. With `may_be_brief`, a cluster with many shards
+    sends brief statuses. A caller that has the latest map passes it as `config`.
     """
-    overview = Overview(await controller.query(None, timeout))
+    overview = Overview(config or await controller.query(None, timeout))
+    overview.is_brief = may_be_brief and has_many_shards(overview.config)
     if controllers and controller.last_address not in controllers:
         # The addresses may be those of nodes. Calling the controllers instead saves a wait for a silent one.
         status = await fetch_status(dialer, controller.last_address, "ctl.status", status_timeout)
         if status and status.has_nodes:
             controllers = [address for _, address in status.members.everyone()] or controllers
     payload = b"" if with_sizes else WITHOUT_SIZES
+    if overview.is_brief:
+        payload += BRIEF
+    fan_out = FanOut(dialer)
     redirects: dict[str, str] = {}
 
     async def fetch_replica(address: str) -> ReplicaStatus | None:
         return await fetch_status(dialer, address, "kv.status", status_timeout, payload, overview.rejections)
 
+    async def fetch_group(addresses: Sequence[str]) -> Statuses:
+        async with fan_out.admit(addresses):
+            return await gather_statuses(addresses, fetch_replica)
+
     groups = overview.config.groups
     overview.controllers, *replicas = await asyncio.gather(
         _fetch_controllers(dialer, controllers, status_timeout, overview.rejections, redirects),
-        *(gather_statuses(group.addresses, fetch_replica) for group in groups.values()),
+        *(fetch_group(group.addresses) for group in groups.values()),
     )
     overview.groups = dict(zip(groups, replicas, strict=True))
     if not reachable(overview.controllers):  # The addresses may be those of nodes, which can be down or stale.
@@ -196,7 +227,7 @@ async def fetch_overview(
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
     if overview.has_nodes:
         overview.nodes = await list_nodes(controller, timeout)
-        await _add_node_reports(overview, dialer, status_timeout)
+        await _add_node_reports(overview, dialer, fan_out, status_timeout)
     subtract_median_clock(overview)
     await _add_newcomers(overview, dialer, status_timeout)
     return overview
@@ -269,8 +300,17 @@ def drop_non_members(replicas: Statuses, rejections: dict[str, Rejection]) -> No
             rejections.pop(address, None)
 
 
-async def _add_node_reports(overview: Overview, dialer: Dialer, timeout: float) -> None:
+async def _add_node_reports(overview: Overview, dialer: Dialer, fan_out: FanOut, timeout: float) -> None:
     """If a replica or the map is missing, ask the nodes, which know why and where the data is."""
+
+    async def fetch_report(address: str) -> NodeReport | None:
+        async with fan_out.admit([address]):
+            return await fetch_node_report(dialer, address, timeout)
+
+    async def fetch_replica(address: str) -> ReplicaStatus | None:
+        async with fan_out.admit([address]):
+            return await fetch_status(dialer, address, "kv.status", timeout, WITHOUT_SIZES)
+
     listed = overview.nodes
     groups = (overview.controllers, *overview.groups.values())
     all_have_replied = all(status for replicas in groups for status in replicas.values())
@@ -279,14 +319,12 @@ async def _add_node_reports(overview: Overview, dialer: Dialer, timeout: float) 
     present = [status for status in listed.nodes if status.node.state != Node.REMOVED]
     # A node whose heartbeats have stopped would only cost another timeout.
     heard = sorted({each.node.address for each in present if each.silent_ms < 1000 * OPTIONS.call_seconds})
-    reports = await asyncio.gather(*(fetch_node_report(dialer, address, timeout) for address in heard))
+    reports = await asyncio.gather(*map(fetch_report, heard))
     overview.reports = dict.fromkeys(each.node.address for each in present)
     overview.reports.update(zip(heard, reports, strict=True))
     if listed.is_recovering and not overview.config.groups:  # A rebuild needs the groups' leaders.
         hosted = [each for report in reports if report for each in report.replicas if each.gid]
-        statuses = await asyncio.gather(
-            *(fetch_status(dialer, each.address, "kv.status", timeout, WITHOUT_SIZES) for each in hosted)
-        )
+        statuses = await asyncio.gather(*(fetch_replica(each.address) for each in hosted))
         for replica, status in zip(hosted, statuses, strict=True):
             overview.groups.setdefault(replica.gid, {})[replica.address] = status
 

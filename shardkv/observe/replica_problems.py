@@ -84,10 +84,13 @@ class Problem(str):
     """A message that says what is wrong and what to do, tagged with its kind."""
 
     kind: ProblemKind
+    gid: int | None = None  # The affected group, if there is exactly one.
+    address: str = ""  # The affected replica or node, if there is exactly one.
 
-    def __new__(cls, kind: ProblemKind, text: str) -> Self:
+    def __new__(cls, kind: ProblemKind, text: str, address: str = "") -> Self:
         problem = super().__new__(cls, text)
         problem.kind = kind
+        problem.address = address
         return problem
 
     def with_prefix(self, prefix: str) -> Problem:

@@ -12,8 +12,8 @@ from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
 from shardkv.observe.backup_times import BackupTimes
+from shardkv.observe.controller_view import ControllerView
 from shardkv.observe.metrics import placement_metrics
-from shardkv.observe.overview import Overview, fetch_overview
 from shardkv.process.frontend import Frontend, GrpcServices
 from shardkv.process.preflight import PreflightChecks
 from shardkv.process.problem_metrics import ProblemExporter
@@ -31,8 +31,6 @@ from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
-
-OVERVIEW_SECONDS = 2.0  # The timeout of the cluster overview, for a preflight check or for the metrics.
 
 
 class ControllerProcess(ServerProcess):
@@ -65,7 +63,10 @@ class ControllerProcess(ServerProcess):
 
         self._backups = BackupTimes(options.data)
         self._client = ControllerClient(server.controllers, resources.dialer, interfaces.rng)
-        self._preflight = PreflightChecks(server, resources.dialer, self._fetch_overview)
+        self._view = ControllerView(
+            self._client, resources.dialer, lambda: server.machine.config, partial(voters, replica)
+        )
+        self._preflight = PreflightChecks(server, resources.dialer, self._view.overview)
         self._export_metrics()
 
         self._frontend = Frontend(
@@ -82,19 +83,13 @@ class ControllerProcess(ServerProcess):
         metrics, replica, nodes = self._resources.metrics, self._replica, self.server.nodes
         metrics.export_backups(self._backups)
         metrics.export(lambda: placement_metrics(replica, nodes.node_list()) if replica.is_leader else ())
-        problems = ProblemExporter(replica, partial(self._fetch_overview, with_sizes=False))
+        problems = ProblemExporter(replica, partial(self._view.overview, with_sizes=False))
         metrics.export(problems.gather)
         self._tasks.append(asyncio.create_task(problems.diagnose_on_demand()))
 
     def _add_grpc_services(self, grpc_server: Any) -> None:
         service = ControllerService(self.server, self._has_tls, self._resources.dial_as)
         ControllerHandlers(service, self._resources.interfaces.rng).add_to(grpc_server)
-
-    async def _fetch_overview(self, with_sizes: bool = True) -> Overview:
-        addresses = list(voters(self._replica))
-        return await fetch_overview(
-            self._client, self._resources.dialer, addresses, OVERVIEW_SECONDS, with_sizes=with_sizes
-        )
 
     def _status_of_kind(self) -> ReplicaStatus:
         return ReplicaStatus(backup_ms=self._backups.until_ms["backup"], backups=self._backups.status())

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from random import Random
 
 from shardkv.access.authorizer import AccessControl
+from shardkv.observe.controller_view import ControllerView
 from shardkv.observe.http import serve_http
 from shardkv.observe.metrics import Metrics, MetricsServer
-from shardkv.observe.outage import overview_or_outage
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview, fetch_overview
+from shardkv.observe.overview import Overview
 from shardkv.process.child import HANDOFF_VARIABLE
 from shardkv.process.identity import CannotStart
 from shardkv.process.options import ProcessOptions
@@ -24,6 +24,7 @@ from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler.client import (
     ControllerClient,
 )
+from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handoff import HandoffReceiver
@@ -40,7 +41,7 @@ from shardkv.wire.util.loggers import logger_with_aliases
 log = logger_with_aliases(__name__, "shardkv.process.callers", "shardkv.process")
 
 USERS_POLL_SECONDS = 0.5  # The interval of polling whether the users are known yet.
-OVERVIEW_SECONDS = 2.0  # The timeout for getting the configuration that the web page shows.
+HEAT_SECONDS = 2.0  # The timeout for getting the heat map that the web page shows.
 
 Stop = Callable[[], Awaitable[None]]
 # Returns the TLS context for the next connection. It is None without TLS.
@@ -125,6 +126,8 @@ class Listeners:
                 options.web,
             )
         client = ControllerClient(server.controllers, dialer, rng)
+        assert isinstance(server, ControllerServer), "only `serve controller` has --web"
+        view = ControllerView(client, dialer, lambda: server.machine.config, lambda: voters(server.replica))
 
         def denial_for(address: str) -> str:
             if options.tls is None or options.web_open or not authorizer.is_open:
@@ -133,11 +136,9 @@ class Listeners:
 
         async def fetch(with_sizes: bool) -> Overview:
             """For a browser, a cluster of nodes is also diagnosed while the controllers have no majority."""
-            addresses = list(voters(server.replica))
-            fetching = fetch_overview(client, dialer, addresses, OVERVIEW_SECONDS, with_sizes=with_sizes)
-            if not (with_sizes and controls_nodes()):
-                return await fetching
-            return await overview_or_outage(fetching, client, dialer, OVERVIEW_SECONDS, STATUS_TIMEOUT_SECONDS)
+            if with_sizes and controls_nodes():
+                return await view.diagnosis()
+            return await view.overview(with_sizes)
 
         names = {
             socket.gethostname(),
@@ -150,8 +151,9 @@ class Listeners:
             authorizer.page_rejection,
             names,
             denial_for,
-            lambda: client.heat(OVERVIEW_SECONDS),
+            lambda: client.heat(HEAT_SECONDS),
             authorizer.page_visibility,
+            view.shard_counters,
         )
         try:
             stop = await open_page(page, host, port, context, self._descriptors.pages, self._audit)

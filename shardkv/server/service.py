@@ -19,6 +19,7 @@ class StatusRequest:
 
     with_sizes: bool  # Whether to include the figures that a leader must read its engine for.
     visibility: KeyVisibility  # Which keys the status may show to this caller.
+    is_brief: bool = False  # Whether to sum up most shards instead of listing them.
 
 
 class Service:

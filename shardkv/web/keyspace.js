@@ -5,6 +5,7 @@ const GROUP_COLOURS = ["#2f6fde", "#8a4fd0", "#0c7fa8", "#33418f", "#a647b0", "#
 const NO_GROUP_COLOUR = "#70747c";
 // These are the widths in pixels that a label or a gap needs.
 const FULL_LABEL = 62, SHORT_LABEL = 24, BOUNDARY_LABEL = 76, SEPARATOR = 8;
+const MAX_SEGMENTS = 400;  // With more shards, each segment stands for several neighbours.
 let pointedShard = null;
 
 const colour = gid => gid ? GROUP_COLOURS[(gid - 1) % GROUP_COLOURS.length] : NO_GROUP_COLOUR;
@@ -36,12 +37,21 @@ function segment(shard, width, isFaded) {
   return node;
 }
 
+// Returns one shard for each segment: among its shards, the one that most needs to be seen.
+function representatives(shards, found) {
+  const segments = Math.min(shards.length, MAX_SEGMENTS), startOf = at => Math.floor(at * shards.length / segments);
+  const weight = shard => 4 * found.has(shard) + 2 * shard.unavailable + shard.moving;
+  return Array.from({length: segments}, (_, at) =>
+    shards.slice(startOf(at), startOf(at + 1)).reduce((best, shard) => weight(shard) > weight(best) ? shard : best));
+}
+
 // `found` is the set of shards that match the filter.
 function drawKeySpace(data, found) {
   byId("bar").hidden = byId("boundaries").hidden = !data.hasMap;
   const {shards} = data, width = byId("bar").clientWidth / shards.length;
   byId("bar").className = width >= SEPARATOR ? "separated" : "";
-  update(byId("bar"), shards.map(shard => segment(shard, width, !found.has(shard))));
+  const drawn = representatives(shards, found);
+  update(byId("bar"), drawn.map(shard => segment(shard, width, !found.has(shard))));
 
   const stride = Math.ceil(BOUNDARY_LABEL / Math.max(width, 0.01)), labels = [];
   const prefix = commonPrefix(shards.slice(1).map(shard => shard.start));
@@ -53,6 +63,7 @@ function drawKeySpace(data, found) {
   }
   update(byId("boundaries"), labels);
 
+  byId("legend").hidden = Boolean(data.folded);  // Many groups share each colour.
   const counts = new Map();
   for (const shard of shards) counts.set(shard.gid, (counts.get(shard.gid) || 0) + 1);
   update(byId("legend"), [...counts].sort((a, b) => a[0] - b[0]).map(([gid, number]) =>
@@ -62,5 +73,6 @@ function drawKeySpace(data, found) {
   setText("range", !data.hasMap ? "The shards are unknown until the controllers serve the map again."
     : pointed ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
       + `${measured(size, pointed.bytes, pointed)}, ${count(pointed.speed.reads)} reads/s, ${count(pointed.speed.writes)} writes/s`
-    : `Each shard begins at the key below its left edge${prefix && `, where … stands for ${prefix}`}. Point at a shard for details.`);
+    : `${drawn.length < shards.length ? "Each stripe shows one of several shards. The keys are below" : "Each shard begins at the key below its left edge"}`
+      + `${prefix && `, where … stands for ${prefix}`}. Point at a shard for details.`);
 }

@@ -1,6 +1,7 @@
-// The overview page. It polls /api/cluster, and redraws each section from the reply.
+// The overview page. It polls /api/summary, and redraws each section from the reply.
 "use strict";
 const PERIOD_MS = 500, FEW_ROWS = 20, MAX_ROWS = 2000;
+const LIST_PERIOD_MS = 20000;  // A summary omits the shards if there are many. They are then fetched at this interval.
 const MAX_LAG_ENTRIES = 10000;  // From this lag on, `shardkv status` reports a problem too.
 // The sign is an SVG path. It differs for each verdict, so that colour is not the only cue.
 const VERDICTS = {
@@ -12,6 +13,8 @@ const VERDICTS = {
 let counters = new Map();  // This maps each shard to its previous counters and their time, for computing rates.
 let firstSeen = new Map();  // This maps each step of a migration to the time when it was first seen.
 let last = null, showAll = false;
+let list = {shards: [], seconds: 0}, listRequestedAt = -Infinity;  // The last reply from /api/cluster.
+let chosenGroup = null;  // Among many groups, only this one has a card.
 
 // ---- Deriving the state of shards
 
@@ -22,11 +25,22 @@ function sample(shard, now) {
   return seconds < 1 ? old : {gid, reads, writes, now, speed: {reads: (reads - old.reads) / seconds, writes: (writes - old.writes) / seconds}};
 }
 
+async function refreshList() {
+  if (performance.now() - listRequestedAt < LIST_PERIOD_MS) return;
+  listRequestedAt = performance.now();
+  // After a failure, the old list stays. The poll of the summary reports the failure if it lasts.
+  list = await fetchJson("api/cluster").catch(() => list);
+}
+
 function annotate(data) {
+  data.isSummary = data.shards === null;
+  const {shards, seconds} = data.isSummary ? list : data;
+  data.shards = shards;
+  data.named = new Set(data.problems.flatMap(problem => problem.split(/[:,.]? /)));  // This includes their addresses.
   data.receivedAt = Date.now();
   data.hasMap = data.total !== null;
   data.moves = data.moves.filter(move => move.state !== "RESTORING");  // The verdict reports a restore.
-  counters = new Map(data.shards.map(shard => [shard.id, sample(shard, data.seconds)]));
+  counters = new Map(data.shards.map(shard => [shard.id, sample(shard, seconds)]));
   const unavailable = new Set(data.health.unavailable_shards), moving = new Set(data.moves.map(move => move.shard));
   const sources = new Map(data.moves.filter(move => move.state !== "PULLING").map(move => [move.shard, move.gid]));
   for (const shard of data.shards) {
@@ -64,7 +78,7 @@ function problemItem({kind, critical, text}) {
 }
 
 function drawHealth(data) {
-  const {verdict, problems, unavailable_shards: unavailable, replicas, replicas_up: up} = data.health;
+  const {verdict, unavailable_shards: unavailable, replicas, replicas_up: up} = data.health, {problems} = data.folded ?? data.health;
   const moving = new Set(data.moves.map(move => move.shard)).size;
   const facts = [
     !data.hasMap ? data.outage || "the shard map is unknown"
@@ -114,7 +128,7 @@ function drawTotals(data) {
 function drawMoves(data) {
   const keyOf = move => `${move.shard} ${move.gid} ${move.state}`;
   firstSeen = new Map(data.moves.map(move => [keyOf(move), firstSeen.get(keyOf(move)) ?? data.seconds]));
-  const items = data.moves.toSorted((a, b) => a.shard - b.shard).map(move => {
+  const items = data.moves.toSorted((a, b) => a.shard - b.shard).slice(0, MAX_ROWS).map(move => {
     const item = element("li", [swatch(move.gid),
       `shard ${move.shard}: ${move.state.toLowerCase()}${move.copying ? " " + move.copying : ""} at group ${move.gid} for `
       + `${Math.round(data.seconds - firstSeen.get(keyOf(move)))} s${move.why ? ": " + move.why : ""}`]);
@@ -127,7 +141,8 @@ function drawMoves(data) {
     : [element("li", data.hasMap ? "no changes in the last hour" : "unknown", "quiet")]);
 }
 
-function drawNodes({nodes, node_notes: notes, outage}) {
+function drawNodes(data) {
+  const {nodes, outage} = data, {node_notes: notes} = data.folded ?? data;
   byId("machines").hidden = !nodes.length;
   update(byId("nodes"), nodes.map(node => element("tr", [
     element("td", [element("span", [], `light ${!node.is_reachable ? "bad" : node.problems.length ? "warn" : "good"}`), node.address]),
@@ -142,10 +157,14 @@ function drawNodes({nodes, node_notes: notes, outage}) {
   update(byId("planner"), notes.length ? notes.map(line => element("li", line)) : [element("li", idle, "quiet")]);
 }
 
-function replicaRow(replica) {
+function replicaHealth(replica) {
   const isDown = replica.term === undefined, isShort = !isDown && replica.space !== "ENOUGH", lags = replica.behind > MAX_LAG_ENTRIES;
-  const isNamed = last.problems.some(problem => problem.split(/[:,.]? /).includes(replica.address));
-  const state = isDown || replica.read_only ? "bad" : isShort || lags || isNamed ? "warn" : "good";
+  const state = isDown || replica.read_only ? "bad" : isShort || lags || last.named.has(replica.address) ? "warn" : "good";
+  return {state, isShort, lags};
+}
+
+function replicaRow(replica) {
+  const {state, isShort, lags} = replicaHealth(replica);
   const row = element("tr", [
     element("td", [element("span", [], `light ${state}`), replica.address]),
     element("td", replica.role + (replica.read_only ? ", read-only" : ""), state === "bad" ? "bad" : replica.role === "leader" ? "leader" : ""),
@@ -179,9 +198,24 @@ function groupCard({gid, replicas, notes}, load) {
   return card;
 }
 
+function groupTile({gid, replicas}, load, isChosen) {
+  const hasLeader = replicas.some(replica => replica.role === "leader");
+  const states = replicas.map(replica => replicaHealth(replica).state), isWell = states.every(state => state === "good");
+  const rate = load.reads === null ? "–" : `${short(load.reads + load.writes)}/s`;
+  const tile = element("button", [element("b", gid), ...states.map(state => element("span", [], `light ${state}`)),
+    element("div", hasLeader ? rate : "no leader", "quiet")], !hasLeader ? "bad" : isWell ? "" : "warn");
+  tile.dataset.gid = gid;
+  tile.setAttribute("aria-pressed", isChosen);
+  return tile;
+}
+
 function drawGroups(data) {
   const [controllers, ...groups] = data.groups;
-  update(byId("groups"), [...groups, controllers].map(group => groupCard(group, data.loads[group.gid])));
+  const chosen = groups.find(group => group.gid === chosenGroup) ?? groups[0];
+  const [tiles, cards] = data.folded ? [groups, [chosen]] : [[], groups];
+  byId("many-groups").hidden = !tiles.length;
+  update(byId("tiles"), tiles.map(group => groupTile(group, data.loads[group.gid], group === chosen)));
+  update(byId("groups"), [...cards, controllers].map(group => groupCard(group, data.loads[group.gid])));
 }
 
 // ---- Shards
@@ -189,6 +223,7 @@ function drawGroups(data) {
 // Returns the shards that match all words of the filter, or else the shard that contains the text as a key.
 function filtered(data) {
   const text = byId("filter").value.trim(), words = text.toLowerCase().split(/\s+/);
+  if (!text) return new Set(data.shards);
   const found = data.shards.filter(shard => {
     const facts = ` shard ${shard.id} group ${shard.gid} ${stateOf(shard)} ${shard.state} ${shard.start} ${shard.end} `.toLowerCase();
     return /^(shard|group) \d+$/.test(text) ? facts.includes(` ${text} `) : words.every(word => facts.includes(word));
@@ -230,11 +265,17 @@ function drawInteractive() {
 }
 
 function draw(data) {
+  if (data.shards === null) {
+    refreshList();
+    // The server caches the summary of a large cluster for several polls, and drawing it is costly.
+    if (data.seconds === last?.seconds && last.shards === list.shards && !last.isStale) return;
+  }
   annotate(data);
   last = data;
   setText("cluster", `cluster ${data.cluster}`);
   setText("caption", !data.hasMap ? "unknown"
-    : `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`);
+    : `configuration ${data.config_num}: ${data.serving} of ${data.total} shards serve at their assigned group`
+      + (data.isSummary ? `. This list is updated every ${LIST_PERIOD_MS / 1000} s` : ""));
   drawHealth(data);
   drawTotals(data);
   drawMoves(data);
@@ -252,8 +293,17 @@ function onPointer(id, point) {
   });
 }
 for (const chart of CHARTS) onPointer(chart.id, x => { chart.pointedX = x; });
-onPointer("bar", x => { pointedShard = x === null ? null : last?.shards[Math.floor(x / byId("bar").clientWidth * last.shards.length)]?.id; });
+onPointer("bar", x => {
+  const {children, clientWidth} = byId("bar");
+  pointedShard = x === null ? null : Number(children[Math.floor(x / clientWidth * children.length)]?.dataset.shard);
+});
+byId("tiles").addEventListener("click", event => {
+  const tile = event.target.closest("button");
+  if (!tile) return;
+  chosenGroup = Number(tile.dataset.gid);
+  drawGroups(last);
+});
 byId("filter").addEventListener("input", drawInteractive);
 byId("all").addEventListener("click", () => { showAll = !showAll; drawInteractive(); });
 addEventListener("resize", drawInteractive);
-poll("api/cluster", PERIOD_MS, draw, drawFailure);
+poll("api/summary", PERIOD_MS, draw, drawFailure);

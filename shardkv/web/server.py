@@ -13,41 +13,36 @@ from __future__ import annotations
 import asyncio
 import base64
 import ipaddress
-import json
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import asdict, replace
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from shardkv.observe.backup_problems import backup_age_seconds
-from shardkv.observe.diagnosis import balancer_notes, headline, problems
-from shardkv.observe.load import Load
+from shardkv.observe.controller_view import ShardCounters
 from shardkv.observe.logs import TracebackToWarning
-from shardkv.observe.node_reports import NodeReports, report_rows
-from shardkv.observe.nodes import node_notes, node_rows
 from shardkv.observe.overview import Overview
-from shardkv.observe.slow_parts import slow_notes
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
+from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
-from shardkv.web.history import History, HistoryOptions, Point, visible_rate
-from shardkv.web.verdict import health_json, is_map_known
+from shardkv.web.document import encode_in_steps, filter_for_user, page_json, shard_rows
+from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
-from shardkv.wire.status import ReplicaStatus, Statuses
 
 log = logging.getLogger(__name__)
 
 # An overview is cached for this long.
 CACHE_SECONDS = 0.5
+# That time suits this many replicas or listed shards. With more, it grows in proportion, as the cost does.
+CACHE_REPLICAS, CACHE_SHARDS = 100, 4000
 # A rejected login is retried for this long, because it may only need a new connection.
 LOGIN_RETRY_SECONDS = 3.0
 HISTORY = HistoryOptions()
@@ -68,6 +63,21 @@ FetchOverview = Callable[[bool], Awaitable[Overview]]
 Authorize = Callable[[Login | None, str], Awaitable[str]]
 
 
+@dataclass
+class _Sample:
+    """An overview, and the page's JSON for each visibility that has requested it."""
+
+    overview: Overview
+    taken_at: float
+    counters: ShardCounters | None = None
+    bodies: dict[KeyVisibility, bytes] = field(default_factory=dict)
+
+    def is_expired(self, now: float) -> bool:
+        replicas = sum(map(len, self.overview.groups.values()))
+        shards = len(self.overview.config.by_id) if self.counters else 0
+        return now - self.taken_at >= CACHE_SECONDS * max(1, replicas / CACHE_REPLICAS, shards / CACHE_SHARDS)
+
+
 class Page:
     """The request handlers of the web page, with their authorization and cache."""
 
@@ -80,18 +90,20 @@ class Page:
         check_address: Callable[[str], str] = lambda address: "",
         heat: FetchHeat | None = None,
         visibility_of: Callable[[Login | None], KeyVisibility] = lambda login: ALL_KEYS,
+        fetch_counters: Callable[[Overview], Awaitable[ShardCounters]] | None = None,
     ) -> None:
         """`host_names` are accepted in the Host header, in addition to IP addresses and localhost.
-        `check_address` returns the reason to reject a client address, or "".
+        `check_address` returns the reason to reject a client address, or "". `fetch_counters` gets the shards
+        that a brief overview omits.
         """
         self._cluster, self._fetch_overview, self._authorize = cluster, fetch_overview, authorize
         self._host_names, self._check_address = frozenset(host_names), check_address
         self._heat = heat
         self._visibility_of = visibility_of  # This returns the keys that a user may see.
         self._history = History(HISTORY)
-        self._overview = Overview(Config())
-        self._cache: dict[KeyVisibility, bytes] = {}  # This caches the page's JSON for each visibility.
-        self._cached_at = -CACHE_SECONDS
+        self._fetch_counters = fetch_counters
+        self._latest: _Sample | None = None
+        self._with_counters: _Sample | None = None  # Only a cluster with many shards needs this second sample.
         self._fetch_lock = asyncio.Lock()
         self.inbounds: dict[Any, Inbound] = {}  # The inbound connections, by aiohttp's protocol object.
         self._html = bundle("page.html")
@@ -99,7 +111,8 @@ class Page:
     def application(self) -> Any:
         application = web.Application(client_max_size=1024, middlewares=[self._guard])
         application.router.add_get("/", self._serve_page)
-        application.router.add_get("/api/cluster", self._serve_data)
+        application.router.add_get("/api/cluster", partial(self._serve_data, True))
+        application.router.add_get("/api/summary", partial(self._serve_data, False))
         if self._heat is not None:
             application.router.add_routes(heat_routes(self._heat, self._visibility))
         return application
@@ -149,28 +162,50 @@ class Page:
     async def _serve_page(self, request: Any) -> Any:
         return web.Response(body=self._html, content_type="text/html", charset="utf-8")
 
-    async def _serve_data(self, request: Any) -> Any:
-        loop = asyncio.get_running_loop()
+    async def _serve_data(self, with_shards: bool, request: Any) -> Any:
         # Look this up before waiting, so that a user who is removed meanwhile does not see more.
         visibility = self._visibility(request)
         async with self._fetch_lock:  # Requests that arrive meanwhile share the result.
-            if loop.time() - self._cached_at >= CACHE_SECONDS:
-                try:
-                    self._overview = await self._fetch_with_retry()
-                    self._history.record(self._overview, loop.time())
-                except (ControllerUnavailable, AccessDenied) as error:
-                    return web.json_response({"error": str(error)}, status=503)
-                self._cache = {}
-                self._cached_at = loop.time()
-        failure = self._overview.failure
-        if visibility not in self._cache:
-            overview, loads = filter_for_user(self._overview, self._history.loads(self._overview), visibility)
-            history = self._history.points(visibility)
-            document = page_json(self._cluster, overview, self._cached_at, loads, history)
-            error_key = {"error": str(failure)} if failure else {}
-            self._cache[visibility] = json.dumps(document | error_key).encode()
-        body = self._cache[visibility]
-        return web.Response(body=body, status=503 if failure else 200, content_type="application/json")
+            try:
+                sample = await (self._sample_with_shards() if with_shards else self._sample())
+            except (ControllerUnavailable, AccessDenied) as error:
+                return web.json_response({"error": str(error)}, status=503)
+            if visibility not in sample.bodies:
+                sample.bodies[visibility] = await self._encode(sample, visibility)
+        status = 503 if sample.overview.failure else 200
+        return web.Response(body=sample.bodies[visibility], status=status, content_type="application/json")
+
+    async def _sample(self) -> _Sample:
+        """The cached sample, or a new one. Raises ControllerUnavailable, AccessDenied."""
+        clock = asyncio.get_running_loop().time
+        if self._latest is None or self._latest.is_expired(clock()):
+            self._latest = _Sample(await self._fetch_with_retry(), clock())
+            self._history.record(self._latest.overview, clock())
+        return self._latest
+
+    async def _sample_with_shards(self) -> _Sample:
+        """Like `_sample`, but adds the counters of all shards if the overview lacks them."""
+        clock = asyncio.get_running_loop().time
+        if self._with_counters is None or self._with_counters.is_expired(clock()):
+            self._with_counters = None
+            sample = await self._sample()
+            if not sample.overview.is_brief or self._fetch_counters is None or sample.overview.failure:
+                return sample
+            counters = await self._fetch_counters(sample.overview)
+            self._with_counters = _Sample(sample.overview, clock(), counters)
+        return self._with_counters
+
+    async def _encode(self, sample: _Sample, visibility: KeyVisibility) -> bytes:
+        # Each stage passes over all replicas or shards, so Raft gets a turn before it.
+        await asyncio.sleep(0)
+        overview, loads = filter_for_user(sample.overview, self._history.loads(sample.overview), visibility)
+        await asyncio.sleep(0)
+        document = page_json(self._cluster, overview, sample.taken_at, loads, self._history.points(visibility))
+        if sample.counters is not None:
+            document["shards"] = shard_rows(overview.config, sample.counters, visibility)
+        if overview.failure:
+            document["error"] = str(overview.failure)
+        return await encode_in_steps(document)
 
     def _visibility(self, request: Any) -> KeyVisibility:
         return self._visibility_of(_login_of(request))
@@ -230,160 +265,6 @@ def _parse_login(header: str) -> Login | None:
     except ValueError:  # The value is not ASCII, not base64, or not UTF-8.
         return None
     return UnvalidatedLogin(name, token)
-
-
-def filter_for_user(
-    overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
-) -> tuple[Overview, dict[int, Load]]:
-    """Reduce the overview and the loads to what a user may see."""
-    if not visibility.prefixes:
-        return overview, dict(loads)
-    shards = overview.config.by_id
-
-    def filter_group(status: ReplicaStatus) -> ReplicaStatus:
-        rows = {
-            id: visibility.redact_shard(shards[id].start, shards[id].end, row)
-            for id, row in status.shards.items()
-            if id in shards
-        }
-        return status | ReplicaStatus(shards=rows, undecided=visibility.redact_undecided(status.undecided))
-
-    def filter_controller(status: ReplicaStatus | None) -> ReplicaStatus | None:
-        if not status or not status.auto:
-            return status
-        return status | ReplicaStatus(auto=visibility.redact_balancer(status.auto))
-
-    def filter_load(load: Load) -> Load:
-        return replace(
-            load,
-            keys=round_up(load.keys),
-            size=round_up(load.size),
-            reads=visible_rate(load.reads, visibility),
-            writes=visible_rate(load.writes, visibility),
-        )
-
-    controllers = {address: filter_controller(status) for address, status in overview.controllers.items()}
-    groups = {
-        gid: {address: filter_group(status) if status else None for address, status in replicas.items()}
-        for gid, replicas in overview.groups.items()
-    }
-    visible_loads = {gid: filter_load(load) for gid, load in loads.items()}
-    return replace(overview, controllers=controllers, groups=groups), visible_loads
-
-
-def page_json(
-    cluster: str,
-    overview: Overview,
-    now: float,
-    loads: Mapping[int, Load],
-    history: Iterable[Point] = (),
-) -> dict[str, Any]:
-    """Build the page's JSON document. The shards' counters only grow, and the page computes their rates.
-
-    While the map is unknown, its numbers are null and no shards are listed.
-    """
-    found = problems(overview)
-    has_map = is_map_known(overview, found)
-    serving, total = overview.served_counts() if has_map else (None, None)
-    shards = list(overview.config.shards()) if has_map else []
-    owners = {shard.id: shard.gid for shard in shards}
-    return {
-        "cluster": cluster,
-        "config_num": overview.config.num if has_map else None,
-        "seconds": now,
-        "serving": serving,
-        "outage": headline(overview) if overview.failure is not None else "",
-        "problems": found,
-        "health": health_json(overview, found),
-        "automatic": balancer_notes(overview),
-        "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
-        "node_notes": node_notes(overview.nodes),
-        "shards": [
-            {
-                "id": shard.id,
-                "start": _key_text(shard.start),
-                "end": _key_text(shard.end),
-                "gid": shard.gid,
-                **_at_owner(overview.leader(shard.gid) if shard.gid else None, shard.id),
-            }
-            for shard in shards
-        ],
-        "moves": [
-            {
-                "shard": shard,
-                "gid": gid,
-                "state": row.state,
-                "copying": row.copying,
-                "why": row.why,
-            }
-            for gid, shard, row in overview.all_shards()
-            # A group that serves a shard of another owner has not applied the move yet. A shard that the map
-            # lacks is being split or merged, which is not a migration.
-            if row.state != "SERVING" or owners.get(shard, gid) != gid
-        ],
-        "groups": [
-            {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
-            for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
-        ],
-        "total": total,
-        "backup_age_seconds": backup_age_seconds(overview.controllers),
-        "loads": {str(gid): asdict(load) for gid, load in loads.items()},
-        "history": list(history),
-        "history_seconds": HISTORY.span_seconds,
-    }
-
-
-def _reported_nodes(reports: NodeReports) -> list[dict[str, Any]]:
-    """Rows like those of `node_rows`, from the nodes' own replies. What only the controllers know is null."""
-    unknown = dict.fromkeys(("id", "zone", "slots", "used_slots", "leaders", "has_controller", "spare_bytes"))
-    return [
-        {
-            **unknown,
-            "address": address,
-            "state": state,
-            "is_reachable": reports[address] is not None,
-            "replicas": [],
-            "problems": [],
-        }
-        for address, state, _ in report_rows(reports)
-    ]
-
-
-def _key_text(key: bytes) -> str:
-    return key.decode(errors="backslashreplace")
-
-
-def _at_owner(leader: ReplicaStatus | None, shard: int) -> dict[str, Any]:
-    """The state and counters of a shard, as its owner's leader reports them."""
-    if leader is None:
-        return {"state": "UNKNOWN"}
-    row = leader.shards.get(shard)
-    if row is None:  # The group has not applied that configuration yet.
-        return {"state": "AWAITED"}
-    return row.counters_json()
-
-
-def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
-    commit_index = max((status.commit_index for status in replicas.values() if status), default=0)
-    rows: list[dict[str, Any]] = []
-    for address, status in replicas.items():
-        if status is None:
-            rows.append({"address": address, "role": overview.role(address, None)})
-            continue
-        rows.append(
-            {
-                "address": address,
-                "role": status.role,
-                "term": status.term,
-                "behind": commit_index - status.applied_index,
-                "space": status.space,
-                "room": status.room,  # Scripts may still use this older name of `space`.
-                "read_only": status.read_only,
-                "free_bytes": status.free_bytes,
-                "watchers": status.watchers,
-            }
-        )
-    return rows
 
 
 logging.getLogger("aiohttp.server").addFilter(TracebackToWarning(HttpProcessingError))

@@ -8,9 +8,9 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from shardkv.cli import output
-from shardkv.cli.commands.admin import _size_cell
 from shardkv.cli.commands.top import Screen
 from shardkv.cli.layout import lay_out_table, wrap_advice
+from shardkv.cli.status_table import _size_cell
 from shardkv.observe.load import LoadTracker
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.sim.world import in_world

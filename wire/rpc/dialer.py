@@ -853,6 +853,14 @@ class TcpDialer:
         for connection in self._connections.values():
             connection.log_in_again()
 
+    async def disconnect_if_idle(self, address: str) -> None:
+        """Free the file descriptors for `address`, unless a call is using them. The next call dials again."""
+        await asyncio.sleep(0)  # A call that has just been cancelled ends in the next loop iteration.
+        connection = self._connections.get(address)
+        if connection is not None and not connection.has_calls:
+            del self._connections[address]
+            await connection.close()
+
     async def close(self) -> None:
         """Close all connections. If this is cancelled, another call closes the rest."""
         for address, connection in list(self._connections.items()):

@@ -130,6 +130,16 @@ def known_errnos(*names: str) -> frozenset[int]:
 MACOS_OPEN_MAX = 10_240  # The limit on open files that every version of macOS grants.
 
 
+def open_file_limit() -> int:
+    """The soft limit on open files, or `sys.maxsize` if there is none."""
+    if not IS_POSIX:
+        return sys.maxsize
+    import resource
+
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+
+
 def raise_open_file_limit() -> int | None:
     """Raise the soft limit on open files as far as possible. Return the new limit, or None if there is none.
 

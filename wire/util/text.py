@@ -1,5 +1,7 @@
 """Formatting of messages for people."""
 
+from collections.abc import Iterable
+
 
 def plural(number: int, singular: str, plural_form: str = "") -> str:
     """Return a number with a noun that agrees with it, such as "1 key" or "2,000 keys"."""
@@ -15,3 +17,12 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return plural(round(seconds / length), unit)
     return plural(round(seconds), "second") if seconds >= 1 else f"{seconds:g} seconds"
+
+
+def format_ranges(numbers: Iterable[int]) -> str:
+    """Return numbers in ascending order, with consecutive ones as a range, such as "1-4, 7"."""
+    present = set(numbers)
+    firsts = sorted(number for number in present if number - 1 not in present)
+    lasts = sorted(number for number in present if number + 1 not in present)
+    ranges = zip(firsts, lasts, strict=True)
+    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -32,6 +31,7 @@ from shardkv.cli.map_changes import changes_json, print_changes
 from shardkv.cli.node_table import print_nodes
 from shardkv.cli.options import controllers_option, find_local_cluster
 from shardkv.cli.output import (
+    console,
     format_boundary,
     json_bytes,
     print_fields,
@@ -43,6 +43,7 @@ from shardkv.cli.output import (
 )
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
+from shardkv.cli.status_table import print_groups, print_replicas
 from shardkv.observe.departed import DepartedGroup, find_departed
 from shardkv.observe.diagnosis import (
     diagnose_controllers,
@@ -52,12 +53,14 @@ from shardkv.observe.diagnosis import (
     status_json,
     unserved_reasons,
 )
+from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import MoveProgress, describe_migrations
 from shardkv.observe.node_reports import report_rows
 from shardkv.observe.overview import (
     POLL_INTERVAL_SECONDS,
     Overview,
+    has_many_shards,
     wait_until_served,
 )
 from shardkv.observe.replica_problems import format_local_time
@@ -69,7 +72,7 @@ from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Config, summarize_change
-from shardkv.wire.status import BalancerStatus, ReplicaStatus, Statuses, reachable
+from shardkv.wire.status import BalancerStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
 from shardkv.wire.util.text import plural
@@ -573,7 +576,8 @@ def query(num: int | None, controllers: str | None, timeout: float, output: str)
     """Show the map: configuration NUM, or the latest one.
 
     The table shortens long keys. With --escaped, the command prints only the shards, with tabs between the
-    columns, and each key exactly as other commands read it with that option.
+    columns, and each key exactly as other commands read it with that option. With over 1,000 shards, a terminal
+    shows only the groups in place of the table. A pipe gets every shard.
 
     \b
     Examples:
@@ -589,6 +593,9 @@ def query(num: int | None, controllers: str | None, timeout: float, output: str)
         for shard in config.shards():
             print_fields(shard.id, escape_key(shard.start), escape_key(shard.end), shard.gid)
         return
+    if console().is_terminal and has_many_shards(config):
+        _print_map_summary(config)
+        return
     click.echo(f"configuration {config.num}")
     print_table(
         ("shard", "from", "to", "group"),
@@ -601,6 +608,18 @@ def query(num: int | None, controllers: str | None, timeout: float, output: str)
         ("group", "addresses"),
         [(gid, " ".join(group.addresses)) for gid, group in sorted(config.groups.items())],
     )
+
+
+def _print_map_summary(config: Config) -> None:
+    counts = config.counts()
+    print_table(
+        ("group", "shards", "addresses"),
+        [(gid, counts[gid], " ".join(group.addresses)) for gid, group in sorted(config.groups.items())],
+    )
+    click.echo(
+        f"configuration {config.num}: {plural(len(config.by_id), 'shard')}, {plural(len(counts), 'group')}"
+    )
+    click.echo(f"`shardkv admin query {config.num} | less` lists every shard")
 
 
 def _redis_proxies(addresses: Iterable[str]) -> list[str]:
@@ -636,7 +655,7 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
     """
 
     async def run(session: Session) -> tuple[Overview, list[DepartedGroup]]:
-        overview = await session.diagnosis(timeout)
+        overview = await session.diagnosis(timeout, may_be_brief=output != "json")
         if overview.failure is None:
             return overview, await find_departed(overview, session.controller, session.dialer, timeout)
         if overview.has_nodes:
@@ -666,54 +685,34 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
 def _print_status(
     overview: Overview, departed: list[DepartedGroup], proxies: list[str], controllers: str | None
 ) -> None:
-    click.echo(headline(overview))
-    rows: list[tuple[object, ...]] = []
-    for address, replica_status in overview.controllers.items():
-        rows.append(
-            (
-                "controller",
-                address,
-                overview.role(address, replica_status),
-                *_raft_cells(replica_status, overview.controllers),
-                "",
-                "",
-            )
-        )
     groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
     groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
-    for name, replicas in groups:
-        for address, replica_status in replicas.items():
-            rows.append(
-                (
-                    name,
-                    address,
-                    overview.role(address, replica_status),
-                    *_raft_cells(replica_status, replicas),
-                    _shards_cell(replica_status),
-                    _size_cell(replica_status),
-                )
-            )
-    if rows:
-        print_table(("process", "address", "role", "term", "applied", "behind", "shards", "size"), rows)
-    for line in describe_change_logs(overview):
+    # A script gets the same table at any size.
+    if console().is_terminal and has_many_groups(overview):
+        print_groups(overview, groups)
+        click.echo("`shardkv status | less` lists every replica")
+        click.echo(headline(overview))  # Above the table, it would scroll off the screen.
+    else:
+        click.echo(headline(overview))
+        print_replicas(overview, groups)
+    for line in fold_lines(overview, describe_change_logs(overview)):
         print_line(line)
     print_nodes(overview.nodes)
     if overview.failure is not None:
         print_table(("node", "state", "replicas"), report_rows(overview.reports))
     if proxies:
         print_line(f"Redis clients: {' '.join(proxies)}")
-    for line in describe_migrations(overview):
+    for line in fold_lines(overview, describe_migrations(overview)):
         print_line(line)
     _print_departed(departed, controllers)
-    for name, replicas in groups:
-        line = _describe_read_snapshots(replicas)
-        if line:
-            print_line(f"{name}: {line}")
+    snapshots = [f"{name}: {line}" for name, replicas in groups if (line := _describe_read_snapshots(replicas))]
+    for line in fold_lines(overview, snapshots):
+        print_line(line)
     for entry in throttled_users(overview):
         print_line(describe_throttling(entry))
-    for note in notes(overview):
+    for note in fold_lines(overview, notes(overview)):
         print_line(note)
-    for problem in problems(overview):
+    for problem in fold_problems(overview, problems(overview)):
         print_line(f"! {problem}")
 
 
@@ -726,37 +725,6 @@ def _describe_read_snapshots(replicas: Statuses) -> str:
     seconds = max(report.oldest_seconds for report in reports)
     size = max(report.held_bytes for report in reports)
     return f"{plural(count, 'open snapshot')}, the oldest for {seconds} s, holding about {decimal(size)}"
-
-
-def _raft_cells(replica_status: ReplicaStatus | None, replicas: Statuses) -> tuple[object, ...]:
-    """Return a replica's term, its applied index, and its lag behind the highest commit index in its group."""
-    if replica_status is None:
-        return "-", "-", "-"
-    newest = max(other.commit_index for other in replicas.values() if other)
-    return replica_status.term, replica_status.applied_index, newest - replica_status.applied_index
-
-
-def _size_cell(replica_status: ReplicaStatus | None) -> str:
-    """Return the approximate size of a leader's shards. The leader measures them one by one, on request."""
-    if replica_status is None or not replica_status.is_leader:
-        return ""
-    shards = replica_status.shards.values()
-    known = [shard.bytes for shard in shards if shard.has_size]
-    is_partial = any(shard.is_size_partial for shard in shards)
-    if not known or (is_partial and not any(known)):
-        return "unknown" if is_partial else ""
-    text = decimal(sum(known))
-    if any(shard.estimated for shard in shards):
-        text = f"about {text}"
-    return f"at least {text}" if is_partial else text
-
-
-def _shards_cell(replica_status: ReplicaStatus | None) -> str:
-    """Return the number of a leader's shards in each state."""
-    if replica_status is None or not replica_status.is_leader:
-        return ""
-    by_state = Counter(shard.state for shard in replica_status.shards.values())
-    return ", ".join(f"{count} {state.lower()}" for state, count in sorted(by_state.items()))
 
 
 @admin.command("abort-restore")

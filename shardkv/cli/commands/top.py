@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count
+from math import inf
+from typing import NamedTuple
 
 import click
 from rich.console import Console, ConsoleOptions, Group, RenderResult
@@ -23,6 +26,7 @@ from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import with_session
 from shardkv.observe.diagnosis import headline, problems, status_json
+from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.load import Load, LoadTracker
 from shardkv.observe.nodes import node_rows, planner_lines
 from shardkv.observe.overview import Overview
@@ -31,6 +35,7 @@ from shardkv.wire.status import ReplicaStatus
 # These columns are left-aligned. All others hold numbers.
 TEXT_COLUMNS = ("group", "replica", "address", "role", "node", "state", "zone")
 UNITS = ("", "k", "M", "G", "T")
+MAX_ROWS = 10  # With many groups, a table on the screen has only this many rows, because it cannot scroll.
 
 
 def format_number(number: float | None) -> str:
@@ -53,7 +58,8 @@ def _format_ms(latency: float | None) -> str:
 class Screen:
     """Renders successive overviews. Rates and latencies come from the difference between two."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_full_screen: bool = False) -> None:
+        self._is_full_screen = is_full_screen
         self._loads = LoadTracker()
         # When each (shard, group, state) of a migration was first seen.
         self._since: dict[tuple[int, int, str], float] = {}
@@ -61,16 +67,17 @@ class Screen:
     def draw(self, overview: Overview, now: float) -> Group:
         """Render one update at monotonic time `now`. Problems come first, as the end may be off the screen."""
         loads = self._loads.update(overview, now)
+        max_rows = MAX_ROWS if self._is_full_screen and has_many_groups(overview) else None
         return Group(
             Text(headline(overview)),
-            *(_Advice(f"! {problem}", "bold red") for problem in problems(overview)),
-            *(Text(line) for line in self._migration_lines(overview, now)),
-            *(_Advice(line) for line in planner_lines(overview.nodes)),
+            *(_Advice(f"! {problem}", "bold red") for problem in fold_problems(overview, problems(overview))),
+            *(Text(line) for line in fold_lines(overview, self._migration_lines(overview, now))),
+            *(_Advice(line) for line in fold_lines(overview, planner_lines(overview.nodes))),
             "",
-            _groups_table(overview, loads),
-            *([Group("", _nodes_table(overview))] if overview.nodes.nodes else []),
+            _groups_table(overview, loads).shortened(max_rows),
+            *([Group("", _nodes_table(overview).shortened(max_rows))] if overview.nodes.nodes else []),
             "",
-            _replicas_table(overview),
+            _replicas_table(overview).shortened(max_rows),
         )
 
     def _migration_lines(self, overview: Overview, now: float) -> list[str]:
@@ -84,9 +91,12 @@ class Screen:
             if status.state != "SERVING"
         }
         self._since = {move: min(since, self._since.get(move, now)) for move, since in present.items()}
+        moves = sorted(self._since.items())
+        if has_many_groups(overview):  # The first line stands for the similar ones, so it must be the oldest.
+            moves.sort(key=lambda move: move[1])
         return [
             f"shard {shard}: {state.lower()} at group {gid} for {now - since:.0f} s"
-            for (shard, gid, state), since in sorted(self._since.items())
+            for (shard, gid, state), since in moves
         ]
 
 
@@ -101,22 +111,39 @@ class _Advice:
         yield Text("\n".join(wrap_advice(escaped(self.text), options.max_width)), style=self.style)
 
 
+class _Row(NamedTuple):
+    cells: tuple[str, ...]
+    style: str
+    weight: tuple[float, ...] = ()  # A shortened table keeps the rows with the highest weights.
+
+
 class _Table:
     """A table whose rows have styles. Unlike that of rich, it neither folds nor truncates a word."""
 
     def __init__(self, *headers: str) -> None:
-        self._rows, self._styles = [headers], ["bold"]
+        self._headers = headers
+        self._rows: list[_Row] = []
+        self._omitted = 0
 
-    def add_row(self, *cells: object, style: str = "") -> None:
-        self._rows.append(tuple(escaped(str(cell)) for cell in cells))
-        self._styles.append(style)
+    def add_row(self, *cells: object, style: str = "", weight: tuple[float, ...] = ()) -> None:
+        self._rows.append(_Row(tuple(escaped(str(cell)) for cell in cells), style, weight))
+
+    def shortened(self, max_rows: int | None) -> _Table:
+        if max_rows is None or len(self._rows) <= max_rows:
+            return self
+        table = _Table(*self._headers)
+        table._rows = heapq.nlargest(max_rows, self._rows, key=lambda row: row.weight)
+        table._omitted = len(self._rows) - max_rows
+        return table
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        numbers = [at for at, header in enumerate(self._rows[0]) if header not in TEXT_COLUMNS]
-        for lines, style in zip(
-            lay_out_table(self._rows, options.max_width, numbers), self._styles, strict=True
-        ):
-            yield Text("\n".join(lines), style=style)
+        numbers = [at for at, header in enumerate(self._headers) if header not in TEXT_COLUMNS]
+        rows = [_Row(self._headers, "bold"), *self._rows]
+        laid_out = lay_out_table([row.cells for row in rows], options.max_width, numbers)
+        for lines, row in zip(laid_out, rows, strict=True):
+            yield Text("\n".join(lines), style=row.style)
+        if self._omitted:
+            yield Text(f"and {self._omitted} more: `shardkv top --count 2 | less` lists all", style="dim")
 
 
 def _format_measured(number: int, load: Load) -> str:
@@ -141,8 +168,14 @@ def _groups_table(overview: Overview, loads: Mapping[int, Load]) -> _Table:
             _format_ms(load.read_ms),
             format_number(load.writes),
             _format_ms(load.write_ms),
+            weight=_group_weight(overview, gid, load),
         )
     return table
+
+
+def _group_weight(overview: Overview, gid: int, load: Load) -> tuple[float, ...]:
+    """The totals come first, then the groups without a leader, and then the busiest."""
+    return not gid, not overview.leader(gid), (load.reads or 0) + (load.writes or 0)
 
 
 def _nodes_table(overview: Overview) -> _Table:
@@ -155,7 +188,8 @@ def _nodes_table(overview: Overview) -> _Table:
             f"{row['used_slots']}/{row['slots']}",
             row["leaders"],
         )
-        table.add_row(*cells, style="" if row["is_reachable"] else "red")
+        weight = row["state"] != "active", row["leaders"]
+        table.add_row(*cells, style="" if row["is_reachable"] else "red", weight=weight)
     return table
 
 
@@ -174,6 +208,7 @@ def _replicas_table(overview: Overview) -> _Table:
                 overview.role(address, status),
                 *_raft_cells(status, newest),
                 style="red" if status is None else "",
+                weight=(newest - status.applied_index if status else inf,),
             )
     return table
 
@@ -187,7 +222,7 @@ def _raft_cells(status: ReplicaStatus | None, newest: int) -> tuple[str, str, st
 
 async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool) -> Group | _Advice:
     """Only the first update fails without the controllers. Later ones go on, because those may come back."""
-    overview = await session.diagnosis(timeout)
+    overview = await session.diagnosis(timeout, may_be_brief=True)
     if overview.failure is not None and not overview.has_nodes:
         if is_first:
             raise overview.failure
@@ -227,7 +262,7 @@ def top(interval: float, max_updates: int | None, controllers: str | None, timeo
     is_full_screen = console().is_terminal and output != "json"
 
     async def show(session: Session, has_keyboard: bool) -> None:
-        screen = Screen()
+        screen = Screen(is_full_screen)
         live = Live(console=console(), auto_refresh=False, screen=True) if is_full_screen else None
         hint = [Text("q quits", style="dim")] if has_keyboard else []
         if live is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 
 from shardkv.raft.replica import Replica
 from shardkv.server.migration.tasks import LeaderTasks
@@ -11,6 +11,8 @@ from shardkv.server.service import Service, StatusRequest
 from shardkv.shardctrler.visibility import KeyVisibility
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.state.shard_load import ShardWork
+from shardkv.wire.brief_status import abbreviate
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 
 # The status text for each phase of a migration's copy.
@@ -22,14 +24,38 @@ class ShardStatusService(Service):
 
     def __init__(self, replica: Replica, machine: ShardMachine, tasks: LeaderTasks, sizes: ShardSizes) -> None:
         self._replica, self._machine, self._tasks, self._sizes = replica, machine, tasks, sizes
+        self._totals = OperationTotals()
 
     def status(self, request: StatusRequest) -> ReplicaStatus:
         may_measure = self._replica.is_leader and request.with_sizes
         sizes = self._sizes.all() if may_measure else self._sizes.outgoing()
-        return ReplicaStatus(shards=shard_statuses(self._machine, self._tasks, sizes, request.visibility))
+        status = ReplicaStatus(shards=shard_statuses(self._machine, self._tasks, sizes, request.visibility))
+        if request.is_brief:
+            status = abbreviate(status, self._replica.is_leader)
+            reads, writes = self._totals.update(self._machine.loads.values())
+            status.brief.reads = request.visibility.round_counter(reads)
+            status.brief.writes = request.visibility.round_counter(writes)
+        return status
 
     async def stop(self) -> None:
         await self._sizes.stop()
+
+
+class OperationTotals:
+    """Sums up the counters of all shards. The sums never shrink, because that would look like a restart."""
+
+    def __init__(self) -> None:
+        self._present: set[ShardWork] = set()
+        self._departed = ShardWork()  # The sums of the shards that have left or were merged.
+
+    def update(self, loads: Iterable[ShardWork]) -> tuple[int, int]:
+        """Return the reads and the writes, given the counters of the present shards."""
+        previous, self._present = self._present, set(loads)
+        for load in previous - self._present:
+            self._departed.reads += load.reads
+            self._departed.writes += load.writes
+        counted = [self._departed, *self._present]
+        return sum(load.reads for load in counted), sum(load.writes for load in counted)
 
 
 def shard_statuses(

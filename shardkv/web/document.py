@@ -1,0 +1,215 @@
+"""Builds the JSON document of the web page from an overview, reduced to what a user may see."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict, replace
+from itertools import islice
+from typing import Any
+
+from shardkv.observe.backup_problems import backup_age_seconds
+from shardkv.observe.controller_view import ShardCounters
+from shardkv.observe.diagnosis import balancer_notes, headline, problems
+from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
+from shardkv.observe.load import Load
+from shardkv.observe.node_reports import NodeReports, report_rows
+from shardkv.observe.nodes import node_notes, node_rows
+from shardkv.observe.overview import Overview
+from shardkv.observe.replica_problems import Problem
+from shardkv.observe.slow_parts import slow_notes
+from shardkv.shardctrler.shard_map import Config, Shard
+from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
+from shardkv.web.history import HistoryOptions, Point, visible_rate
+from shardkv.web.verdict import health_json, is_map_known, problems_json
+from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses
+from shardkv.wire.util.document import Json
+
+ROWS_PER_STEP = 1000  # One loop iteration builds and encodes this many items of a list, in a few milliseconds.
+
+
+def filter_for_user(
+    overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
+) -> tuple[Overview, dict[int, Load]]:
+    """Reduce the overview and the loads to what a user may see."""
+    if not visibility.prefixes:
+        return overview, dict(loads)
+    shards = overview.config.by_id
+
+    def filter_group(status: ReplicaStatus) -> ReplicaStatus:
+        rows = {
+            id: visibility.redact_shard(shards[id].start, shards[id].end, row)
+            for id, row in status.shards.items()
+            if id in shards
+        }
+        return status | ReplicaStatus(shards=rows, undecided=visibility.redact_undecided(status.undecided))
+
+    def filter_controller(status: ReplicaStatus | None) -> ReplicaStatus | None:
+        if not status or not status.auto:
+            return status
+        return status | ReplicaStatus(auto=visibility.redact_balancer(status.auto))
+
+    def filter_load(load: Load) -> Load:
+        return replace(
+            load,
+            keys=round_up(load.keys),
+            size=round_up(load.size),
+            reads=visible_rate(load.reads, visibility),
+            writes=visible_rate(load.writes, visibility),
+        )
+
+    controllers = {address: filter_controller(status) for address, status in overview.controllers.items()}
+    groups = {
+        gid: {address: filter_group(status) if status else None for address, status in replicas.items()}
+        for gid, replicas in overview.groups.items()
+    }
+    visible_loads = {gid: filter_load(load) for gid, load in loads.items()}
+    return replace(overview, controllers=controllers, groups=groups), visible_loads
+
+
+def page_json(
+    cluster: str,
+    overview: Overview,
+    now: float,
+    loads: Mapping[int, Load],
+    history: Iterable[Point] = (),
+) -> dict[str, Any]:
+    """Build the page's JSON document. The shards' counters only grow, and the page computes their rates.
+
+    While the map is unknown, its numbers are null and no shards are listed. With a brief overview, `shards`
+    is null.
+    """
+    found = problems(overview)
+    has_map = is_map_known(overview, found)
+    serving, total = overview.served_counts() if has_map else (None, None)
+    shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview)))
+    assigned = overview.config.by_id if has_map else {}
+    return {
+        "cluster": cluster,
+        "config_num": overview.config.num if has_map else None,
+        "seconds": now,
+        "serving": serving,
+        "outage": headline(overview) if overview.failure is not None else "",
+        "problems": found,
+        "health": health_json(overview, found),
+        "automatic": balancer_notes(overview),
+        "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
+        "node_notes": node_notes(overview.nodes),
+        "shards": shards if has_map else [],
+        "moves": [
+            {
+                "shard": shard,
+                "gid": gid,
+                "state": row.state,
+                "copying": row.copying,
+                "why": row.why,
+            }
+            for gid, shard, row in overview.all_shards()
+            # A group that serves a shard of another owner has not applied the move yet. A shard that the map
+            # lacks is being split or merged, which is not a migration.
+            if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)
+        ],
+        "groups": [
+            {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
+            for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
+        ],
+        "total": total,
+        "backup_age_seconds": backup_age_seconds(overview.controllers),
+        "loads": {str(gid): asdict(load) for gid, load in loads.items()},
+        "history": list(history),
+        "history_seconds": HistoryOptions.span_seconds,
+        "folded": _folded(overview, found) if has_many_groups(overview) else None,
+    }
+
+
+def _folded(overview: Overview, found: list[Problem]) -> Json:
+    """The shorter lists that the page shows for a cluster with many groups."""
+    return {
+        "problems": problems_json(fold_problems(overview, found)),
+        "node_notes": fold_lines(overview, node_notes(overview.nodes)),
+    }
+
+
+def _reported_nodes(reports: NodeReports) -> list[dict[str, Any]]:
+    """Rows like those of `node_rows`, from the nodes' own replies. What only the controllers know is null."""
+    unknown = dict.fromkeys(("id", "zone", "slots", "used_slots", "leaders", "has_controller", "spare_bytes"))
+    return [
+        {
+            **unknown,
+            "address": address,
+            "state": state,
+            "is_reachable": reports[address] is not None,
+            "replicas": [],
+            "problems": [],
+        }
+        for address, state, _ in report_rows(reports)
+    ]
+
+
+def _key_text(key: bytes) -> str:
+    return key.decode(errors="backslashreplace")
+
+
+def _counters_in(overview: Overview) -> ShardCounters:
+    return {
+        gid: {id: shard.counters_json() for id, shard in leader.shards.items()}
+        for gid, leader in overview.leaders().items()
+    }
+
+
+def shard_rows(config: Config, counters: ShardCounters, visibility: KeyVisibility = ALL_KEYS) -> Iterator[Json]:
+    """The items of `shards`, in key order."""
+    for shard in config.in_order:
+        row = {"id": shard.id, "start": _key_text(shard.start), "end": _key_text(shard.end), "gid": shard.gid}
+        yield row | _at_owner(shard, counters, visibility)
+
+
+def _at_owner(shard: Shard, counters: ShardCounters, visibility: KeyVisibility) -> Json:
+    """The state and counters of a shard, as its owner's leader reports them."""
+    if shard.gid not in counters:
+        return {"state": "UNKNOWN"}
+    row = counters[shard.gid].get(shard.id)
+    if row is None:  # The group has not applied that configuration yet.
+        return {"state": "AWAITED"}
+    return vars(visibility.redact_shard(shard.start, shard.end, ShardStatus(**row)))
+
+
+def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
+    commit_index = max((status.commit_index for status in replicas.values() if status), default=0)
+    rows: list[dict[str, Any]] = []
+    for address, status in replicas.items():
+        if status is None:
+            rows.append({"address": address, "role": overview.role(address, None)})
+            continue
+        rows.append(
+            {
+                "address": address,
+                "role": status.role,
+                "term": status.term,
+                "behind": commit_index - status.applied_index,
+                "space": status.space,
+                "room": status.room,  # Scripts may still use this older name of `space`.
+                "read_only": status.read_only,
+                "free_bytes": status.free_bytes,
+                "watchers": status.watchers,
+            }
+        )
+    return rows
+
+
+async def encode_in_steps(document: Json) -> bytes:
+    """Like `json.dumps`, but other tasks run in between. A value may be an iterator, which becomes a list."""
+    members = []
+    for key, value in document.items():
+        text = await _encode_list(iter(value)) if isinstance(value, list | Iterator) else json.dumps(value)
+        members.append(f"{json.dumps(key)}: {text}")
+    return ("{" + ", ".join(members) + "}").encode()
+
+
+async def _encode_list(items: Iterator[object]) -> str:
+    pieces = []
+    while batch := list(islice(items, ROWS_PER_STEP)):
+        await asyncio.sleep(0)
+        pieces.append(json.dumps(batch).removeprefix("[").removesuffix("]"))
+    return "[" + ", ".join(pieces) + "]"
