@@ -86,6 +86,8 @@ def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     """Give each column the width of its longest cell, or less if wrapping cells makes the table fit."""
     limit = _indented_width(width)  # Any column may end up on a continuation line.
     widths = [min(limit, max(map(cell_len, column))) for column in columns]
+    if _total(widths) <= width:
+        return widths
     min_widths = [min(limit, _longest_word(column)) for column in columns]
     if _total(min_widths) <= width:
         excess = _total(widths) - width

@@ -6,6 +6,9 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
+
 from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.logins import LOGIN_ADVICE
@@ -101,17 +104,35 @@ def status_json(overview: Overview) -> dict[str, object]:
 
 def problems(overview: Overview) -> list[Problem]:
     """List every problem that needs an operator. The list is empty for a healthy cluster."""
+    found: list[Problem] = []
+    for _ in _add_problems(overview, found):
+        pass
+    return found
+
+
+async def problems_in_steps(overview: Overview) -> list[Problem]:
+    """Like `problems`, but other tasks run in between, as a controller needs."""
+    found: list[Problem] = []
+    for _ in _add_problems(overview, found):
+        await asyncio.sleep(0)
+    return found
+
+
+def _add_problems(overview: Overview, found: list[Problem]) -> Iterator[None]:
+    """Fill the empty list `found`. This yields between steps that take long in a large cluster."""
     groups = _named_groups(overview)
-    found = rebuild_problems(overview) if overview.has_nodes else []
+    found += rebuild_problems(overview) if overview.has_nodes else []
     if not found:
-        found = map_problems(overview.controllers)
+        found += map_problems(overview.controllers)
     # An empty map that is about to be rebuilt needs no new groups.
     awaits_lost_map = bool(found) and not overview.config.groups
     if overview.failure is None and not awaits_lost_map:
         found += _unassigned_shards(overview)
+    yield
     found += [
         Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
     ]
+    yield
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
     found += _exposed_processes(overview)
     running = running_replicas(overview)
@@ -121,6 +142,7 @@ def problems(overview: Overview) -> list[Problem]:
     if overview.failure is None:
         found += placement_problems(overview.voters(), overview.nodes)
     for gid, name, replicas in groups:
+        yield
         if replicas or overview.failure is None:
             found += _group_problems(overview, gid, name)
     if overview.failure is not None and not found:
@@ -131,9 +153,9 @@ def problems(overview: Overview) -> list[Problem]:
     if overview.failure is None:
         found += restore_problems(overview) + stuck_migrations(overview)
         found += backup_problems(overview.controllers)
+    yield
     if overview.has_nodes:
         found += recovery_problems(overview)  # These may lose data, so they come last.
-    return found
 
 
 def unserved_reasons(overview: Overview) -> list[str]:

@@ -8,21 +8,19 @@ overview.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, zip_longest
+from operator import sub
+from typing import NamedTuple
 
 from shardkv.observe.overview import Overview
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 
 KINDS = ("reads", "writes")
-OPERATIONS = -1  # In `Counts`, this pseudo-bucket holds the number of operations.
-ALL_SHARDS = -2  # This one holds the sum from a brief status. Those of single shards lie below it.
-
-Counts = Counter[tuple[str, int]]  # The key is a kind and a bucket of the latency histogram.
+ALL_SHARDS = 0  # This stands for a shard in the counters of a brief status, which has only sums.
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,30 +61,47 @@ def percentile(counts: Sequence[int], quantile: float) -> float | None:
     return low + (BUCKETS[bucket] - low) * (total * quantile - below) / counts[bucket]
 
 
+class _Counters(NamedTuple):
+    """The counters of one replica, by kind."""
+
+    # Each served shard has its own count. A sum over the shards would shrink when one of them leaves, which
+    # would look like a restart. The sums in a brief status do not shrink.
+    operations: dict[str, dict[ShardId, int]]
+    latency: dict[str, list[int]]
+
+
+class _Increase(NamedTuple):
+    """What the counters of one replica have gained for one kind."""
+
+    kind: str
+    operations: int | None  # It is None unless both overviews have counted this kind at the replica.
+    latency: list[int]
+
+
 class LoadTracker:
     """Computes loads by comparing each overview with the previous one."""
 
     def __init__(self) -> None:
-        self._counts_by_address: dict[str, Counts] = {}
+        self._counters_by_address: dict[str, _Counters] = {}
         self._updated_at = 0.0
 
     def update(self, overview: Overview, now: float) -> dict[Gid, Load]:
         """Return the load of each group, and under 0 that of the cluster. `now` is monotonic, in seconds."""
         seconds = max(now - self._updated_at, 1e-3)
         self._updated_at = now
-        previous = self._counts_by_address
-        self._counts_by_address = {}
+        previous = self._counters_by_address
+        self._counters_by_address = {}
         loads: dict[Gid, Load] = {}
-        cluster_delta = Counts()
+        cluster_increases: list[_Increase] = []
         cluster_shards: list[ShardStatus] = []
         owned = overview.config.counts()
         for gid, replicas in overview.groups.items():
-            delta = Counts()
+            increases = []
             for address, status in reachable(replicas).items():
-                counts = _counts_of(status)
-                self._counts_by_address[address] = counts
-                delta.update(_increase(previous.get(address, Counts()), counts))
-            cluster_delta.update(delta)
+                counters = self._counters_by_address[address] = _counters_of(status)
+                if address in previous:
+                    increases += _increases(previous[address], counters)
+            cluster_increases += increases
             leader = overview.leader(gid)
             shards = [shard for shard in overview.shards(gid).values() if shard.state != "PULLING"]
             if leader is None:  # The shards still belong to the group, although their sizes are unknown.
@@ -94,57 +109,50 @@ class LoadTracker:
             else:
                 count = len(shards) + leader.brief.omitted
                 shards += leader.brief.sizes
-            load = _load(shards, delta, seconds, leader.locks if leader else 0, leader is None)
+            load = _load(shards, increases, seconds, leader.locks if leader else 0, leader is None)
             loads[gid] = replace(load, shards=count)
             cluster_shards += shards
         locks = sum(load.locks for load in loads.values())
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
         lacks_group |= overview.failure is not None  # Without the map, whole groups may be unknown.
-        total = _load(cluster_shards, cluster_delta, seconds, locks, lacks_group)
+        total = _load(cluster_shards, cluster_increases, seconds, locks, lacks_group)
         return loads | {0: replace(total, shards=sum(load.shards for load in loads.values()))}
 
 
-def _counts_of(status: ReplicaStatus) -> Counts:
-    """The counters of one replica. Writes count only at the leader, because every replica applies them.
+def _counters_of(status: ReplicaStatus) -> _Counters:
+    """Writes count only at the leader, because every replica applies them."""
+    kinds = KINDS if status.is_leader else ("reads",)
+    if status.brief:
+        return _Counters({kind: {ALL_SHARDS: getattr(status.brief, kind)} for kind in kinds}, status.latency)
+    served = {id: shard for id, shard in status.shards.items() if shard.state not in ("PULLING", "FROZEN")}
+    operations = {kind: {id: getattr(shard, kind) for id, shard in served.items()} for kind in kinds}
+    return _Counters(operations, status.latency)
 
-    Each served shard has its own pseudo-bucket below `OPERATIONS`. A sum over the shards would shrink when one
-    of them leaves, which would look like a restart. The sums in a brief status do not shrink.
-    """
-    counts = Counts()
-    for kind in KINDS if status.is_leader else ("reads",):
-        if status.brief:
-            counts[kind, ALL_SHARDS] = getattr(status.brief, kind)
-            continue
-        counts[kind, OPERATIONS] = 0  # The rate of a replica without shards is 0, and not unknown.
-        for shard, shard_status in status.shards.items():
-            if shard_status.state not in ("PULLING", "FROZEN"):
-                counts[kind, ALL_SHARDS - shard] = getattr(shard_status, kind)
+
+def _increases(old: _Counters, new: _Counters) -> list[_Increase]:
+    increases = []
     for kind in KINDS:
-        for bucket, count in enumerate(status.latency.get(kind, ())):
-            counts[kind, bucket] = count
-    return counts
+        before, after = old.operations.get(kind, {}), new.operations.get(kind, {})
+        operations = [after[shard] - before[shard] for shard in before.keys() & after.keys()]
+        latency = list(map(sub, new.latency.get(kind, ()), old.latency.get(kind, ())))
+        if min(operations + latency, default=0) < 0:
+            return []  # The replica has restarted.
+        is_counted = kind in old.operations and kind in new.operations
+        increases.append(_Increase(kind, sum(operations) if is_counted else None, latency))
+    return increases
 
 
-def _increase(old: Counts, new: Counts) -> Counts:
-    """What a replica's counters have gained, with the operations of all shards added up under `OPERATIONS`."""
-    common = old.keys() & new.keys()
-    increase = Counts()
-    if any(new[key] < old[key] for key in common):
-        return increase  # The replica has restarted.
-    for kind, index in common:
-        increase[kind, max(index, OPERATIONS)] += new[kind, index] - old[kind, index]
-    return increase
-
-
-def _load(shards: Sequence[ShardStatus], delta: Counts, seconds: float, locks: int, lacks_group: bool) -> Load:
+def _load(
+    shards: Sequence[ShardStatus], increases: Sequence[_Increase], seconds: float, locks: int, lacks_group: bool
+) -> Load:
     is_partial = lacks_group or any(shard.is_size_partial for shard in shards)
     return Load(
         keys=sum(shard.keys for shard in shards),
         size=sum(shard.bytes for shard in shards),
-        reads=_rate(delta, "reads", seconds),
-        writes=_rate(delta, "writes", seconds),
-        read_ms=_p99_ms(delta, "reads"),
-        write_ms=_p99_ms(delta, "writes"),
+        reads=_rate(increases, "reads", seconds),
+        writes=_rate(increases, "writes", seconds),
+        read_ms=_p99_ms(increases, "reads"),
+        write_ms=_p99_ms(increases, "writes"),
         partial=is_partial,
         locks=locks,
         estimated=any(shard.estimated for shard in shards),
@@ -152,11 +160,13 @@ def _load(shards: Sequence[ShardStatus], delta: Counts, seconds: float, locks: i
     )
 
 
-def _rate(delta: Counts, kind: str, seconds: float) -> float | None:
-    return delta[kind, OPERATIONS] / seconds if (kind, OPERATIONS) in delta else None
+def _rate(increases: Sequence[_Increase], kind: str, seconds: float) -> float | None:
+    counts = [each.operations for each in increases if each.kind == kind and each.operations is not None]
+    return sum(counts) / seconds if counts else None
 
 
-def _p99_ms(delta: Counts, kind: str) -> float | None:
-    histogram = [delta[kind, bucket] for bucket in range(len(BUCKETS) + 1)]
-    seconds = percentile(histogram, 0.99)
+def _p99_ms(increases: Sequence[_Increase], kind: str) -> float | None:
+    histograms = [each.latency for each in increases if each.kind == kind]
+    total = [sum(bucket) for bucket in zip_longest(*histograms, fillvalue=0)]
+    seconds = percentile(total, 0.99)
     return None if seconds is None else seconds * 1000

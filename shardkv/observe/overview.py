@@ -60,6 +60,11 @@ class Overview:
         statuses = reachable(self.controllers).values()
         return bool(self.nodes.nodes or self.reports) or any(status.has_nodes for status in statuses)
 
+    @property
+    def replica_count(self) -> int:
+        """The number of the groups' replicas, which determines the cost of an overview."""
+        return sum(map(len, self.groups.values()))
+
     def role(self, address: str, status: ReplicaStatus | None) -> str:
         """Like `format_role`, but distinguishes a process that rejects our login from a dead one."""
         return role_if_rejected(self.rejections[address]) if address in self.rejections else format_role(status)

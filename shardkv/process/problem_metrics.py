@@ -14,7 +14,7 @@ from typing import Any
 
 from prometheus_client.core import Metric
 
-from shardkv.observe.diagnosis import problems
+from shardkv.observe.diagnosis import problems_in_steps
 from shardkv.observe.metrics import problem_metrics
 from shardkv.observe.overview import Overview
 from shardkv.raft.replica import Replica, raft_stats
@@ -53,7 +53,7 @@ class ProblemExporter:
             health = None
             try:
                 overview = await self._fetch_overview()
-                health = health_json(overview, problems(overview))
+                health = health_json(overview, await problems_in_steps(overview))
             except (ControllerUnavailable, AccessDenied) as error:
                 log.debug("the metrics lack the cluster's problems: %s", error)
             except Exception:

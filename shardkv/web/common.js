@@ -58,8 +58,8 @@ function commonPrefix(keys) {
 // Labels the boundary at which a range begins. `prefix` is the common prefix of all boundaries.
 const boundaryLabel = (key, prefix) => key ? (prefix && "…") + key.slice(prefix.length) : "first key";
 
-async function fetchJson(path) {
-  const response = await fetch(path, {signal: AbortSignal.timeout(FETCH_TIMEOUT_MS)}), body = await response.json();
+async function fetchJson(path, timeoutMs = FETCH_TIMEOUT_MS) {
+  const response = await fetch(path, {signal: AbortSignal.timeout(timeoutMs)}), body = await response.json();
   if (!response.ok && !body.outage) throw new Error(body.error || response.statusText);
   return body;
 }

@@ -80,19 +80,33 @@ def page_json(
     While the map is unknown, its numbers are null and no shards are listed. With a brief overview, `shards`
     is null.
     """
-    found = problems(overview)
+    parts = page_parts(cluster, overview, problems(overview), now, loads, history)
+    return {key: value for part in parts for key, value in part.items()}
+
+
+def page_parts(
+    cluster: str,
+    overview: Overview,
+    found: list[Problem],
+    now: float,
+    loads: Mapping[int, Load],
+    history: Iterable[Point],
+) -> Iterator[Json]:
+    """Build the document in parts, each of which passes over all shards or replicas about once."""
     has_map = is_map_known(overview, found)
     serving, total = overview.served_counts() if has_map else (None, None)
     shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview)))
     assigned = overview.config.by_id if has_map else {}
-    return {
+    yield {
         "cluster": cluster,
         "config_num": overview.config.num if has_map else None,
         "seconds": now,
         "serving": serving,
         "outage": headline(overview) if overview.failure is not None else "",
         "problems": found,
-        "health": health_json(overview, found),
+    }
+    yield {"health": health_json(overview, found)}
+    yield {
         "automatic": balancer_notes(overview),
         "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
         "node_notes": node_notes(overview.nodes),
@@ -110,6 +124,8 @@ def page_json(
             # lacks is being split or merged, which is not a migration.
             if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)
         ],
+    }
+    yield {
         "groups": [
             {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
@@ -119,8 +135,8 @@ def page_json(
         "loads": {str(gid): asdict(load) for gid, load in loads.items()},
         "history": list(history),
         "history_seconds": HistoryOptions.span_seconds,
-        "folded": _folded(overview, found) if has_many_groups(overview) else None,
     }
+    yield {"folded": _folded(overview, found) if has_many_groups(overview) else None}
 
 
 def _folded(overview: Overview, found: list[Problem]) -> Json:
@@ -172,6 +188,8 @@ def _at_owner(shard: Shard, counters: ShardCounters, visibility: KeyVisibility) 
     row = counters[shard.gid].get(shard.id)
     if row is None:  # The group has not applied that configuration yet.
         return {"state": "AWAITED"}
+    if not visibility.prefixes:
+        return row
     return vars(visibility.redact_shard(shard.start, shard.end, ShardStatus(**row)))
 
 

@@ -26,6 +26,8 @@ class HistoryOptions:
     idle_interval_seconds: float = 5.0
     # No rate is computed over a longer gap, as after an outage, because that average would pass for current.
     max_interval_seconds: float = 15.0
+    # The last two intervals suit this many replicas. With more, they grow in proportion, as a sample's cost does.
+    replicas: int = 150
 
 
 class Point(NamedTuple):
@@ -46,14 +48,16 @@ class History:
         self._tracker = LoadTracker()
         self._latest: dict[Gid, Load] = {}  # The loads of the last point. Key 0 has the whole cluster's.
         self._points: deque[Point] = deque()
+        self._stretch = 1.0  # The factor by which the cluster's size prolongs the intervals.
 
     def record(self, overview: Overview, now: float) -> None:
         """Add a point, unless the last one is too recent. The overview does not need sizes."""
         interval = now - self._points[-1].seconds if self._points else inf
         if interval < self._options.min_interval_seconds:
             return
-        if interval > self._options.max_interval_seconds:
+        if interval > self._stretch * self._options.max_interval_seconds:
             self._tracker = LoadTracker()
+        self._stretch = max(1.0, overview.replica_count / self._options.replicas)
         self._latest = self._tracker.update(overview, now)
         total = self._latest[0]
         self._points.append(Point(now, total.reads, total.writes, total.read_ms, total.write_ms))
@@ -64,7 +68,7 @@ class History:
         """The time until the next background sample, unless a browser's request causes an earlier one."""
         if not self._points:
             return 0.0
-        return self._points[-1].seconds + self._options.idle_interval_seconds - now
+        return self._points[-1].seconds + self._stretch * self._options.idle_interval_seconds - now
 
     def loads(self, overview: Overview) -> dict[Gid, Load]:
         """The sizes in this overview, with the rates and latencies of the latest point."""

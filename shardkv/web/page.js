@@ -1,7 +1,7 @@
 // The overview page. It polls /api/summary, and redraws each section from the reply.
 "use strict";
 const PERIOD_MS = 500, FEW_ROWS = 20, MAX_ROWS = 2000;
-const LIST_PERIOD_MS = 20000;  // A summary omits the shards if there are many. They are then fetched at this interval.
+const LIST_PERIOD_MS = 30000;  // A summary omits the shards if there are many. They are then fetched at this interval.
 const MAX_LAG_ENTRIES = 10000;  // From this lag on, `shardkv status` reports a problem too.
 // The sign is an SVG path. It differs for each verdict, so that colour is not the only cue.
 const VERDICTS = {
@@ -29,7 +29,7 @@ async function refreshList() {
   if (performance.now() - listRequestedAt < LIST_PERIOD_MS) return;
   listRequestedAt = performance.now();
   // After a failure, the old list stays. The poll of the summary reports the failure if it lasts.
-  list = await fetchJson("api/cluster").catch(() => list);
+  list = await fetchJson("api/cluster", LIST_PERIOD_MS).catch(() => list);
 }
 
 function annotate(data) {

@@ -24,25 +24,28 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from shardkv.observe.controller_view import ShardCounters
+from shardkv.observe.diagnosis import problems_in_steps
 from shardkv.observe.logs import TracebackToWarning
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
-from shardkv.web.document import encode_in_steps, filter_for_user, page_json, shard_rows
+from shardkv.web.document import encode_in_steps, filter_for_user, page_parts, shard_rows
+from shardkv.web.document import page_json as page_json  # Release 0.9 had it here.
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
+from shardkv.wire.util.document import Json
 
 log = logging.getLogger(__name__)
 
 # An overview is cached for this long.
 CACHE_SECONDS = 0.5
 # That time suits this many replicas or listed shards. With more, it grows in proportion, as the cost does.
-CACHE_REPLICAS, CACHE_SHARDS = 100, 4000
+CACHE_REPLICAS, CACHE_SHARDS = 50, 2000
 # A rejected login is retried for this long, because it may only need a new connection.
 LOGIN_RETRY_SECONDS = 3.0
 HISTORY = HistoryOptions()
@@ -73,7 +76,7 @@ class _Sample:
     bodies: dict[KeyVisibility, bytes] = field(default_factory=dict)
 
     def is_expired(self, now: float) -> bool:
-        replicas = sum(map(len, self.overview.groups.values()))
+        replicas = self.overview.replica_count
         shards = len(self.overview.config.by_id) if self.counters else 0
         return now - self.taken_at >= CACHE_SECONDS * max(1, replicas / CACHE_REPLICAS, shards / CACHE_SHARDS)
 
@@ -105,6 +108,8 @@ class Page:
         self._latest: _Sample | None = None
         self._with_counters: _Sample | None = None  # Only a cluster with many shards needs this second sample.
         self._fetch_lock = asyncio.Lock()
+        # The key is `with_shards`. A summary does not wait while all shards are being listed.
+        self._route_locks = {False: asyncio.Lock(), True: asyncio.Lock()}
         self.inbounds: dict[Any, Inbound] = {}  # The inbound connections, by aiohttp's protocol object.
         self._html = bundle("page.html")
 
@@ -165,7 +170,7 @@ class Page:
     async def _serve_data(self, with_shards: bool, request: Any) -> Any:
         # Look this up before waiting, so that a user who is removed meanwhile does not see more.
         visibility = self._visibility(request)
-        async with self._fetch_lock:  # Requests that arrive meanwhile share the result.
+        async with self._route_locks[with_shards]:  # Requests that arrive meanwhile share the result.
             try:
                 sample = await (self._sample_with_shards() if with_shards else self._sample())
             except (ControllerUnavailable, AccessDenied) as error:
@@ -178,10 +183,11 @@ class Page:
     async def _sample(self) -> _Sample:
         """The cached sample, or a new one. Raises ControllerUnavailable, AccessDenied."""
         clock = asyncio.get_running_loop().time
-        if self._latest is None or self._latest.is_expired(clock()):
-            self._latest = _Sample(await self._fetch_with_retry(), clock())
-            self._history.record(self._latest.overview, clock())
-        return self._latest
+        async with self._fetch_lock:
+            if self._latest is None or self._latest.is_expired(clock()):
+                self._latest = _Sample(await self._fetch_with_retry(), clock())
+                self._history.record(self._latest.overview, clock())
+            return self._latest
 
     async def _sample_with_shards(self) -> _Sample:
         """Like `_sample`, but adds the counters of all shards if the overview lacks them."""
@@ -200,7 +206,12 @@ class Page:
         await asyncio.sleep(0)
         overview, loads = filter_for_user(sample.overview, self._history.loads(sample.overview), visibility)
         await asyncio.sleep(0)
-        document = page_json(self._cluster, overview, sample.taken_at, loads, self._history.points(visibility))
+        found = await problems_in_steps(overview)
+        history = self._history.points(visibility)
+        document: Json = {}
+        for part in page_parts(self._cluster, overview, found, sample.taken_at, loads, history):
+            document |= part
+            await asyncio.sleep(0)
         if sample.counters is not None:
             document["shards"] = shard_rows(overview.config, sample.counters, visibility)
         if overview.failure:

@@ -11,6 +11,7 @@ from typing import Any
 
 MAX_BYTES = 64 << 20
 MAX_DEPTH = 32  # The limit for nested lists and objects. Our own documents have at most 6 levels.
+_CONTAINERS = (list, dict)
 
 
 def parse_json(data: bytes | str, max_size: int = MAX_BYTES) -> Any:
@@ -23,7 +24,7 @@ def parse_json(data: bytes | str, max_size: int = MAX_BYTES) -> Any:
         raise ValueError(f"the JSON is nested more than {MAX_DEPTH} deep") from None
     level = [document]
     for _ in range(MAX_DEPTH):
-        level = [child for node in level for child in _children(node) if isinstance(child, list | dict)]
+        level = [child for node in level for child in _children(node) if isinstance(child, _CONTAINERS)]
         if not level:
             return document
     raise ValueError(f"the JSON is nested more than {MAX_DEPTH} deep")

@@ -688,10 +688,10 @@ def _print_status(
     groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
     groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
     # A script gets the same table at any size.
-    if console().is_terminal and has_many_groups(overview):
+    is_compact = console().is_terminal and has_many_groups(overview)
+    if is_compact:
         print_groups(overview, groups)
         click.echo("`shardkv status | less` lists every replica")
-        click.echo(headline(overview))  # Above the table, it would scroll off the screen.
     else:
         click.echo(headline(overview))
         print_replicas(overview, groups)
@@ -700,6 +700,8 @@ def _print_status(
     print_nodes(overview.nodes)
     if overview.failure is not None:
         print_table(("node", "state", "replicas"), report_rows(overview.reports))
+    if is_compact:  # Above the tables, the headline would scroll off the screen.
+        click.echo(headline(overview))
     if proxies:
         print_line(f"Redis clients: {' '.join(proxies)}")
     for line in fold_lines(overview, describe_migrations(overview)):
