@@ -1,7 +1,6 @@
 // Line charts of the cluster's history, in SVG. A point is [seconds, reads, writes, read_ms, write_ms].
 "use strict";
 const MARGIN = {left: 46, right: 8, top: 8, bottom: 20};
-const MAX_GAP_SECONDS = 15;  // A line is interrupted where samples are missing for longer.
 const CHARTS = [
   {id: "load", columns: {reads: 1, writes: 2}, format: count, minTop: 4, pointedX: null},
   {id: "latency", columns: {reads: 3, writes: 4}, format: ms, minTop: 1, pointedX: null},
@@ -22,12 +21,13 @@ function ticks(max) {
 }
 const tickLabel = value => value.toLocaleString("en", {notation: value < 1e4 ? "standard" : "compact"}).replace("K", "k");
 
+// The first point after a gap in the history has no values, so it interrupts the line.
 function linePath(points, column, x, y) {
   let path = "", previous = null;
   for (const point of points) {
     if (point[column] !== null) {
       const at = `${x(point[0]).toFixed(1)} ${y(point[column]).toFixed(1)}`;
-      path += previous && point[0] - previous[0] <= MAX_GAP_SECONDS ? `L${at}` : `M${at}h.1`;  // "h" shows a single point.
+      path += previous ? `L${at}` : `M${at}h.1`;  // "h" shows a single point.
     }
     previous = point[column] === null ? null : point;
   }

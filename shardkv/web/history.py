@@ -26,7 +26,7 @@ class HistoryOptions:
     idle_interval_seconds: float = 5.0
     # No rate is computed over a longer gap, as after an outage, because that average would pass for current.
     max_interval_seconds: float = 15.0
-    # The last two intervals suit this many replicas. With more, they grow in proportion, as a sample's cost does.
+    # The last two intervals suit this many replicas. With more, they grow in proportion, as the cost does.
     replicas: int = 150
 
 

@@ -48,13 +48,11 @@ function representatives(shards, found) {
 // `found` is the set of shards that match the filter.
 function drawKeySpace(data, found) {
   byId("bar").hidden = byId("boundaries").hidden = !data.hasMap;
-  const {shards} = data, width = byId("bar").clientWidth / shards.length;
+  const {shards, prefix} = data, width = byId("bar").clientWidth / shards.length;
   byId("bar").className = width >= SEPARATOR ? "separated" : "";
-  const drawn = representatives(shards, found);
-  update(byId("bar"), drawn.map(shard => segment(shard, width, !found.has(shard))));
+  update(byId("bar"), representatives(shards, found).map(shard => segment(shard, width, !found.has(shard))));
 
   const stride = Math.ceil(BOUNDARY_LABEL / Math.max(width, 0.01)), labels = [];
-  const prefix = commonPrefix(shards.slice(1).map(shard => shard.start));
   for (let at = 0; at < shards.length; at += stride) {
     const label = element("span", boundaryLabel(shards[at].start, prefix), "key");
     label.style.flexGrow = Math.min(stride, shards.length - at);
@@ -68,11 +66,15 @@ function drawKeySpace(data, found) {
   for (const shard of shards) counts.set(shard.gid, (counts.get(shard.gid) || 0) + 1);
   update(byId("legend"), [...counts].sort((a, b) => a[0] - b[0]).map(([gid, number]) =>
     element("li", [swatch(gid), element("b", groupName(gid)), `: ${plural(number, "shard")}`])));
+  drawRange(data);
+}
 
-  const pointed = shards.find(shard => shard.id === pointedShard);
+// Draws the line below the bar, which describes the shard under the pointer.
+function drawRange(data) {
+  const {shards, prefix} = data, pointed = shards.find(shard => shard.id === pointedShard);
   setText("range", !data.hasMap ? "The shards are unknown until the controllers serve the map again."
     : pointed ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
       + `${measured(size, pointed.bytes, pointed)}, ${count(pointed.speed.reads)} reads/s, ${count(pointed.speed.writes)} writes/s`
-    : `${drawn.length < shards.length ? "Each stripe shows one of several shards. The keys are below" : "Each shard begins at the key below its left edge"}`
+    : `${shards.length > MAX_SEGMENTS ? "Each stripe shows one of several shards. The keys are below" : "Each shard begins at the key below its left edge"}`
       + `${prefix && `, where … stands for ${prefix}`}. Point at a shard for details.`);
 }

@@ -29,13 +29,15 @@ async function refreshList() {
   if (performance.now() - listRequestedAt < LIST_PERIOD_MS) return;
   listRequestedAt = performance.now();
   // After a failure, the old list stays. The poll of the summary reports the failure if it lasts.
-  list = await fetchJson("api/cluster", LIST_PERIOD_MS).catch(() => list);
+  const reply = await fetchJson("api/cluster", LIST_PERIOD_MS).catch(() => list);
+  if (reply.shards.length) list = reply;
 }
 
 function annotate(data) {
   data.isSummary = data.shards === null;
   const {shards, seconds} = data.isSummary ? list : data;
   data.shards = shards;
+  data.prefix = commonPrefix(shards.slice(1).map(shard => shard.start));
   data.named = new Set(data.problems.flatMap(problem => problem.split(/[:,.]? /)));  // This includes their addresses.
   data.receivedAt = Date.now();
   data.hasMap = data.total !== null;
@@ -255,7 +257,7 @@ function drawShards(data, found) {
 
 // ---- Updating
 
-// These sections also depend on the pointer, the filter and the width of the window.
+// These sections also depend on the filter and the width of the window.
 function drawInteractive() {
   if (!last) return;
   const found = filtered(last);
@@ -289,13 +291,16 @@ function onPointer(id, point) {
   for (const kind of ["pointermove", "pointerdown", "pointerleave"]) byId(id).addEventListener(kind, event => {
     if (kind === "pointerleave" && event.pointerType === "touch") return;  // The last touched place stays selected.
     point(kind === "pointerleave" ? null : event.clientX - byId(id).getBoundingClientRect().left);
-    drawInteractive();
   });
 }
-for (const chart of CHARTS) onPointer(chart.id, x => { chart.pointedX = x; });
+for (const chart of CHARTS) onPointer(chart.id, x => {
+  chart.pointedX = x;
+  if (last) drawChart(chart, last);
+});
 onPointer("bar", x => {
   const {children, clientWidth} = byId("bar");
   pointedShard = x === null ? null : Number(children[Math.floor(x / clientWidth * children.length)]?.dataset.shard);
+  if (last) drawRange(last);
 });
 byId("tiles").addEventListener("click", event => {
   const tile = event.target.closest("button");

@@ -244,6 +244,7 @@ class Page:
                 continue
             try:
                 async with self._fetch_lock:
+                    self._latest = self._with_counters = None  # No browser needs them, and they may be large.
                     self._history.record(await self._fetch_overview(False), loop.time())
                 continue
             except (ControllerUnavailable, AccessDenied) as error:

@@ -17,6 +17,7 @@ from shardkv.wire.brief_status import abbreviate
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
 from shardkv.wire.status import Members, NodeReport, ReplicaStatus, ShardStatus
 from shardkv.wire.util.address import host_of
+from tests.sim import loop
 
 
 class LargeCluster:
@@ -64,6 +65,14 @@ class LargeCluster:
 
     def view(self, local_map=None):
         return ControllerView(self.client(), self, lambda: local_map or self.config, lambda: self.members[0])
+
+    def overview(self, local_map=None):
+        """The overview that a controller collects."""
+
+        async def fetch():
+            return await self.view(local_map).overview()
+
+        return loop.run(fetch())
 
     async def full_overview(self):
         return await fetch_overview(self.client(), self, self.members[0], 2.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,11 +13,11 @@ from shardkv.raft.protocol.space import Space
 from shardkv.server.reports.shard_status import shard_statuses
 from shardkv.server.reports.sizes import ShardSize
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.visibility import ALL_KEYS
+from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.state import change_buffer
 from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
-from shardkv.wire.calls import parse_reply
-from shardkv.wire.status import ShardStatus
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
+from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.server.one_replica import OneReplica
 from tests.server.test_retained_changes import retain
 from tests.sim.loop import world_time
@@ -99,3 +100,30 @@ async def test_the_status_has_the_incarnation_and_a_watch_window_once_the_change
     assert group.status().watch_window_seconds is None
     with mock.patch.object(change_buffer, "MAX_BUFFER_BYTES", 1000):
         assert group.status().watch_window_seconds == 0
+
+
+@in_world(groups=(1,), replicas=2, controllers=1, shards=5)
+async def test_a_brief_status_has_sums_that_never_shrink_and_are_rounded_for_a_tenant(world):
+    async def request(process, payload):
+        _, body = parse_reply(await process.group._on_status(payload))
+        return ReplicaStatus.parse(json.loads(body))
+
+    clerk = world.clerk()
+    await clerk.put("key", "value")
+    await clerk.get("key")
+    await clerk.get("key")
+    await world.converge(10.0)
+    leader = await world.leader(1)
+    (follower,) = (process for process in world.of(1) if process is not leader)
+    for process, payload, listed in (
+        (leader, b"", 5),
+        (leader, BRIEF, 3),
+        (follower, WITHOUT_SIZES + BRIEF, 0),
+    ):
+        status = await request(process, payload)
+        assert (len(status.shards), status.brief.omitted) == (listed, 5 - listed)
+
+    leader.group.machine.loads.clear()  # This happens to the counters of a shard that has left.
+    for prefixes, counts in (((), (2, 1)), ((b"app/",), (0, 0)), ((), (2, 1))):
+        brief = (await request(leader, BRIEF + KeyVisibility(prefixes).pack())).brief
+        assert (brief.reads, brief.writes) == counts

@@ -16,7 +16,7 @@ from shardkv.shardctrler.codec import retention_in
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, REDACTED_CALLS, KeyVisibility
 from shardkv.web.server import filter_for_user
-from shardkv.wire.calls import parse_reply
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
@@ -44,6 +44,9 @@ def test_the_called_process_determines_what_its_caller_may_see():
         seen = {name: access.admit(Caller("?", user=name), method, everything) for name in users}
         assert KeyVisibility.unpack(seen["app"]) == KeyVisibility((b"app/", b"\xff"))
         assert KeyVisibility.unpack(seen["root"]) == KeyVisibility.unpack(seen["all"]) == ALL_KEYS
+    for flags in (WITHOUT_SIZES, BRIEF, WITHOUT_SIZES + BRIEF):
+        assert access.admit(Caller("?", user="app"), "kv.status", flags) == flags + seen["app"]
+        assert access.admit(Caller("?", user="app"), "ctl.status", flags) == seen["app"]
     accounts[0] = Accounts(users=users, enabled=False)
     assert access.admit(Caller("?", user="app"), "kv.status", APP.pack()) == everything
 
