@@ -26,7 +26,7 @@ def abbreviate(status: ReplicaStatus, is_leader: bool = False) -> ReplicaStatus:
     omitted = [shard for id, shard in shards.items() if id not in listed]
     brief = BriefShards(
         omitted=len(omitted),
-        omitted_size=_total_size(omitted),
+        omitted_size=total_size(omitted),
         reads=sum(shard.reads for shard in shards.values()),
         writes=sum(shard.writes for shard in shards.values()),
     )
@@ -38,12 +38,13 @@ def _is_settled(shard: ShardStatus) -> bool:
     return shard.state == "SERVING" and not (shard.waiting or shard.peer or shard.stuck_seconds)
 
 
-def _total_size(shards: Collection[ShardStatus]) -> ShardStatus:
-    if not any(shard.has_size for shard in shards):
-        return ShardStatus()
-    return ShardStatus(
-        bytes=sum(shard.bytes for shard in shards),
+def total_size(shards: Collection[ShardStatus]) -> ShardStatus:
+    """The size of these shards, as if they were one."""
+    total = ShardStatus(
         keys=sum(shard.keys for shard in shards),
         partial=any(shard.is_size_partial for shard in shards),
         estimated=any(shard.estimated for shard in shards),
     )
+    if not total.partial or any(shard.has_size for shard in shards):
+        total.bytes = sum(shard.bytes for shard in shards)
+    return total

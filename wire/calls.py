@@ -398,6 +398,7 @@ PAGES: dict[tuple[str, str], Permission | None] = {
     ("page", "/"): Permission.USER,
     ("page", "/api/cluster"): Permission.USER,
     ("page", "/heat"): Permission.USER,
+    ("page", "/api/summary"): Permission.USER,
     ("page", "/api/heat"): Permission.USER,
     ("metrics", "/metrics"): None,
     ("metrics", "/serving"): None,  # Only a node has it, for load balancers.

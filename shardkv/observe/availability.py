@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler.shard_map import ShardId
+from shardkv.wire.util.steps import Steps, run_at_once
 
 
-def unavailable_shards(overview: Overview) -> list[ShardId]:
+def unavailable_shards(overview: Overview) -> Steps[list[ShardId]]:
     """The shards that no leader serves, except for the short pause at the end of a migration.
 
     A shard that its owner does not report yet is not an outage: the owner is about to apply a split or a move.
@@ -20,14 +21,16 @@ def unavailable_shards(overview: Overview) -> list[ShardId]:
     working = {gid for gid, leader in leaders.items() if leader.knows_users}
     served: set[ShardId] = set()
     blocked: set[ShardId] = set()  # A group has these shards, but will not serve them within moments.
-    for gid, shard, row in overview.all_shards():
-        should_serve = row.state in ("SERVING", "LENDING")
-        if should_serve and gid in working:
-            served.add(shard)
-            continue
-        lacks_source = row.state == "PULLING" and row.peer in overview.groups and row.peer not in leaders
-        if should_serve or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
-            blocked.add(shard)
+    for gid, leader in leaders.items():
+        for shard, row in leader.shards.items():
+            should_serve = row.state in ("SERVING", "LENDING")
+            if should_serve and gid in working:
+                served.add(shard)
+                continue
+            lacks_source = row.state == "PULLING" and row.peer in overview.groups and row.peer not in leaders
+            if should_serve or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
+                blocked.add(shard)
+        yield
     return [
         shard.id
         for shard in overview.config.in_order
@@ -41,7 +44,7 @@ def count_available(overview: Overview) -> int:
     omitting = {gid for gid, leader in overview.leaders().items() if leader.brief.omitted}
     reported = {shard for _, shard, _ in overview.all_shards() if shard in shards}
     reported |= {shard.id for shard in shards.values() if shard.gid in omitting}
-    return len(reported.difference(unavailable_shards(overview)))
+    return len(reported.difference(run_at_once(unavailable_shards(overview))))
 
 
 def count_moving(overview: Overview) -> int:

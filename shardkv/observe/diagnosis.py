@@ -6,9 +6,6 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
-
 from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.logins import LOGIN_ADVICE
@@ -50,6 +47,7 @@ from shardkv.shardctrler.nodes.state import name_of
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Reason
 from shardkv.wire.status import Statuses, documents, reachable
+from shardkv.wire.util.steps import Steps, run_at_once
 
 MAX_BALANCER_CHANGES = 3  # Only this many of the balancer's latest changes are shown.
 
@@ -104,26 +102,14 @@ def status_json(overview: Overview) -> dict[str, object]:
 
 def problems(overview: Overview) -> list[Problem]:
     """List every problem that needs an operator. The list is empty for a healthy cluster."""
-    found: list[Problem] = []
-    for _ in _add_problems(overview, found):
-        pass
-    return found
+    return run_at_once(problem_steps(overview))
 
 
-async def problems_in_steps(overview: Overview) -> list[Problem]:
-    """Like `problems`, but other tasks run in between, as a controller needs."""
-    found: list[Problem] = []
-    for _ in _add_problems(overview, found):
-        await asyncio.sleep(0)
-    return found
-
-
-def _add_problems(overview: Overview, found: list[Problem]) -> Iterator[None]:
-    """Fill the empty list `found`. This yields between steps that take long in a large cluster."""
+def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     groups = _named_groups(overview)
-    found += rebuild_problems(overview) if overview.has_nodes else []
+    found = rebuild_problems(overview) if overview.has_nodes else []
     if not found:
-        found += map_problems(overview.controllers)
+        found = map_problems(overview.controllers)
     # An empty map that is about to be rebuilt needs no new groups.
     awaits_lost_map = bool(found) and not overview.config.groups
     if overview.failure is None and not awaits_lost_map:
@@ -151,11 +137,14 @@ def _add_problems(overview: Overview, found: list[Problem]) -> Iterator[None]:
     for gid in sorted(overview.groups):
         found += _wrong_incarnation(overview, gid) + _undecided_transactions(overview, gid)
     if overview.failure is None:
-        found += restore_problems(overview) + stuck_migrations(overview)
+        found += restore_problems(overview)
+        yield
+        found += stuck_migrations(overview)
         found += backup_problems(overview.controllers)
     yield
     if overview.has_nodes:
         found += recovery_problems(overview)  # These may lose data, so they come last.
+    return found
 
 
 def unserved_reasons(overview: Overview) -> list[str]:

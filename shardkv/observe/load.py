@@ -16,8 +16,10 @@ from typing import NamedTuple
 
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.brief_status import total_size
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
+from shardkv.wire.util.steps import Steps, run_at_once
 
 KINDS = ("reads", "writes")
 ALL_SHARDS = 0  # This stands for a shard in the counters of a brief status, which has only sums.
@@ -87,15 +89,19 @@ class LoadTracker:
 
     def update(self, overview: Overview, now: float) -> dict[Gid, Load]:
         """Return the load of each group, and under 0 that of the cluster. `now` is monotonic, in seconds."""
+        return run_at_once(self.update_steps(overview, now))
+
+    def update_steps(self, overview: Overview, now: float) -> Steps[dict[Gid, Load]]:
         seconds = max(now - self._updated_at, 1e-3)
         self._updated_at = now
         previous = self._counters_by_address
         self._counters_by_address = {}
         loads: dict[Gid, Load] = {}
         cluster_increases: list[_Increase] = []
-        cluster_shards: list[ShardStatus] = []
+        group_sizes: list[ShardStatus] = []
         owned = overview.config.counts()
         for gid, replicas in overview.groups.items():
+            yield
             increases = []
             for address, status in reachable(replicas).items():
                 counters = self._counters_by_address[address] = _counters_of(status)
@@ -111,11 +117,12 @@ class LoadTracker:
                 shards += leader.brief.sizes
             load = _load(shards, increases, seconds, leader.locks if leader else 0, leader is None)
             loads[gid] = replace(load, shards=count)
-            cluster_shards += shards
+            if shards:
+                group_sizes.append(total_size(shards))
         locks = sum(load.locks for load in loads.values())
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
         lacks_group |= overview.failure is not None  # Without the map, whole groups may be unknown.
-        total = _load(cluster_shards, cluster_increases, seconds, locks, lacks_group)
+        total = _load(group_sizes, cluster_increases, seconds, locks, lacks_group)
         return loads | {0: replace(total, shards=sum(load.shards for load in loads.values()))}
 
 

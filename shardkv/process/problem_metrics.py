@@ -14,12 +14,13 @@ from typing import Any
 
 from prometheus_client.core import Metric
 
-from shardkv.observe.diagnosis import problems_in_steps
+from shardkv.observe.diagnosis import problem_steps
 from shardkv.observe.metrics import problem_metrics
 from shardkv.observe.overview import Overview
 from shardkv.raft.replica import Replica, raft_stats
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
-from shardkv.web.verdict import health_json
+from shardkv.web.verdict import health_steps
+from shardkv.wire.util.steps import run_in_steps
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,8 @@ class ProblemExporter:
             health = None
             try:
                 overview = await self._fetch_overview()
-                health = health_json(overview, await problems_in_steps(overview))
+                problems = await run_in_steps(problem_steps(overview))
+                health = await run_in_steps(health_steps(overview, problems))
             except (ControllerUnavailable, AccessDenied) as error:
                 log.debug("the metrics lack the cluster's problems: %s", error)
             except Exception:

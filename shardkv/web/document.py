@@ -1,8 +1,10 @@
-"""Builds the JSON document of the web page from an overview, reduced to what a user may see."""
+"""Builds the JSON document of the web page from an overview, reduced to what a user may see.
+
+The server shares its event loop with Raft, so it uses the functions that work in steps (`wire/util/steps.py`).
+"""
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, replace
@@ -11,7 +13,7 @@ from typing import Any
 
 from shardkv.observe.backup_problems import backup_age_seconds
 from shardkv.observe.controller_view import ShardCounters
-from shardkv.observe.diagnosis import balancer_notes, headline, problems
+from shardkv.observe.diagnosis import balancer_notes, headline, problem_steps
 from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.load import Load
 from shardkv.observe.node_reports import NodeReports, report_rows
@@ -22,17 +24,22 @@ from shardkv.observe.slow_parts import slow_notes
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.web.history import HistoryOptions, Point, visible_rate
-from shardkv.web.verdict import health_json, is_map_known, problems_json
+from shardkv.web.verdict import health_steps, is_map_known, problems_json
 from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json
-
-ROWS_PER_STEP = 1000  # One loop iteration builds and encodes this many items of a list, in a few milliseconds.
+from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_at_once
 
 
 def filter_for_user(
     overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
 ) -> tuple[Overview, dict[int, Load]]:
     """Reduce the overview and the loads to what a user may see."""
+    return run_at_once(filter_steps(overview, loads, visibility))
+
+
+def filter_steps(
+    overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
+) -> Steps[tuple[Overview, dict[int, Load]]]:
     if not visibility.prefixes:
         return overview, dict(loads)
     shards = overview.config.by_id
@@ -60,10 +67,12 @@ def filter_for_user(
         )
 
     controllers = {address: filter_controller(status) for address, status in overview.controllers.items()}
-    groups = {
-        gid: {address: filter_group(status) if status else None for address, status in replicas.items()}
-        for gid, replicas in overview.groups.items()
-    }
+    groups = {}
+    for gid, replicas in overview.groups.items():
+        groups[gid] = {
+            address: filter_group(status) if status else None for address, status in replicas.items()
+        }
+        yield
     visible_loads = {gid: filter_load(load) for gid, load in loads.items()}
     return replace(overview, controllers=controllers, groups=groups), visible_loads
 
@@ -80,52 +89,35 @@ def page_json(
     While the map is unknown, its numbers are null and no shards are listed. With a brief overview, `shards`
     is null.
     """
-    parts = page_parts(cluster, overview, problems(overview), now, loads, history)
-    return {key: value for part in parts for key, value in part.items()}
+    return run_at_once(page_steps(cluster, overview, now, loads, history))
 
 
-def page_parts(
-    cluster: str,
-    overview: Overview,
-    found: list[Problem],
-    now: float,
-    loads: Mapping[int, Load],
-    history: Iterable[Point],
-) -> Iterator[Json]:
-    """Build the document in parts, each of which passes over all shards or replicas about once."""
+def page_steps(
+    cluster: str, overview: Overview, now: float, loads: Mapping[int, Load], history: Iterable[Point]
+) -> Steps[Json]:
+    found = yield from problem_steps(overview)
     has_map = is_map_known(overview, found)
+    health = yield from health_steps(overview, found)
+    moves = yield from _moves(overview, overview.config.by_id if has_map else {})
+    yield
     serving, total = overview.served_counts() if has_map else (None, None)
+    yield
+    folded = _folded(overview, found) if has_many_groups(overview) else None
+    yield
     shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview)))
-    assigned = overview.config.by_id if has_map else {}
-    yield {
+    return {
         "cluster": cluster,
         "config_num": overview.config.num if has_map else None,
         "seconds": now,
         "serving": serving,
         "outage": headline(overview) if overview.failure is not None else "",
         "problems": found,
-    }
-    yield {"health": health_json(overview, found)}
-    yield {
+        "health": health,
         "automatic": balancer_notes(overview),
         "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
         "node_notes": node_notes(overview.nodes),
         "shards": shards if has_map else [],
-        "moves": [
-            {
-                "shard": shard,
-                "gid": gid,
-                "state": row.state,
-                "copying": row.copying,
-                "why": row.why,
-            }
-            for gid, shard, row in overview.all_shards()
-            # A group that serves a shard of another owner has not applied the move yet. A shard that the map
-            # lacks is being split or merged, which is not a migration.
-            if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)
-        ],
-    }
-    yield {
+        "moves": moves,
         "groups": [
             {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
@@ -135,8 +127,22 @@ def page_parts(
         "loads": {str(gid): asdict(load) for gid, load in loads.items()},
         "history": list(history),
         "history_seconds": HistoryOptions.span_seconds,
+        "folded": folded,
     }
-    yield {"folded": _folded(overview, found) if has_many_groups(overview) else None}
+
+
+def _moves(overview: Overview, assigned: Mapping[int, Shard]) -> Steps[list[Json]]:
+    moves = []
+    for gid in sorted(overview.groups):
+        yield
+        moves += [
+            {"shard": shard, "gid": gid, "state": row.state, "copying": row.copying, "why": row.why}
+            for shard, row in overview.shards(gid).items()
+            # A group that serves a shard of another owner has not applied the move yet. A shard that the map
+            # lacks is being split or merged, which is not a migration.
+            if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)
+        ]
+    return moves
 
 
 def _folded(overview: Overview, found: list[Problem]) -> Json:
@@ -216,18 +222,20 @@ def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
     return rows
 
 
-async def encode_in_steps(document: Json) -> bytes:
-    """Like `json.dumps`, but other tasks run in between. A value may be an iterator, which becomes a list."""
+def encode_steps(document: Json) -> Steps[bytes]:
+    """Like `json.dumps`, but a value may be an iterator, which becomes a list."""
     members = []
     for key, value in document.items():
-        text = await _encode_list(iter(value)) if isinstance(value, list | Iterator) else json.dumps(value)
+        text = (
+            (yield from _encode_list(iter(value))) if isinstance(value, list | Iterator) else json.dumps(value)
+        )
         members.append(f"{json.dumps(key)}: {text}")
     return ("{" + ", ".join(members) + "}").encode()
 
 
-async def _encode_list(items: Iterator[object]) -> str:
+def _encode_list(items: Iterator[object]) -> Steps[str]:
     pieces = []
-    while batch := list(islice(items, ROWS_PER_STEP)):
-        await asyncio.sleep(0)
+    while batch := list(islice(items, ITEMS_PER_STEP)):
+        yield
         pieces.append(json.dumps(batch).removeprefix("[").removesuffix("]"))
     return "[" + ", ".join(pieces) + "]"

@@ -14,6 +14,7 @@ from shardkv.observe.load import Load, LoadTracker
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.shardctrler.visibility import KeyVisibility, round_up
+from shardkv.wire.util.steps import Steps, run_at_once
 
 
 @dataclass(frozen=True)
@@ -52,13 +53,16 @@ class History:
 
     def record(self, overview: Overview, now: float) -> None:
         """Add a point, unless the last one is too recent. The overview does not need sizes."""
+        run_at_once(self.record_steps(overview, now))
+
+    def record_steps(self, overview: Overview, now: float) -> Steps[None]:
         interval = now - self._points[-1].seconds if self._points else inf
         if interval < self._options.min_interval_seconds:
             return
         if interval > self._stretch * self._options.max_interval_seconds:
             self._tracker = LoadTracker()
         self._stretch = max(1.0, overview.replica_count / self._options.replicas)
-        self._latest = self._tracker.update(overview, now)
+        self._latest = yield from self._tracker.update_steps(overview, now)
         total = self._latest[0]
         self._points.append(Point(now, total.reads, total.writes, total.read_ms, total.write_ms))
         while now - self._points[0].seconds > self._options.span_seconds:
@@ -72,7 +76,10 @@ class History:
 
     def loads(self, overview: Overview) -> dict[Gid, Load]:
         """The sizes in this overview, with the rates and latencies of the latest point."""
-        loads = LoadTracker().update(overview, 0.0)
+        return run_at_once(self.load_steps(overview))
+
+    def load_steps(self, overview: Overview) -> Steps[dict[Gid, Load]]:
+        loads = yield from LoadTracker().update_steps(overview, 0.0)
         for gid in loads.keys() & self._latest.keys():
             last = self._latest[gid]
             loads[gid] = replace(

@@ -24,21 +24,21 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from shardkv.observe.controller_view import ShardCounters
-from shardkv.observe.diagnosis import problems_in_steps
 from shardkv.observe.logs import TracebackToWarning
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
-from shardkv.web.document import encode_in_steps, filter_for_user, page_parts, shard_rows
+from shardkv.web.document import encode_steps, filter_steps, page_steps, shard_rows
+from shardkv.web.document import filter_for_user as filter_for_user  # Release 0.9 had it here.
 from shardkv.web.document import page_json as page_json  # Release 0.9 had it here.
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
-from shardkv.wire.util.document import Json
+from shardkv.wire.util.steps import Steps, run_in_steps
 
 log = logging.getLogger(__name__)
 
@@ -176,7 +176,7 @@ class Page:
             except (ControllerUnavailable, AccessDenied) as error:
                 return web.json_response({"error": str(error)}, status=503)
             if visibility not in sample.bodies:
-                sample.bodies[visibility] = await self._encode(sample, visibility)
+                sample.bodies[visibility] = await run_in_steps(self._encode(sample, visibility))
         status = 503 if sample.overview.failure else 200
         return web.Response(body=sample.bodies[visibility], status=status, content_type="application/json")
 
@@ -186,7 +186,7 @@ class Page:
         async with self._fetch_lock:
             if self._latest is None or self._latest.is_expired(clock()):
                 self._latest = _Sample(await self._fetch_with_retry(), clock())
-                self._history.record(self._latest.overview, clock())
+                await run_in_steps(self._history.record_steps(self._latest.overview, clock()))
             return self._latest
 
     async def _sample_with_shards(self) -> _Sample:
@@ -201,22 +201,16 @@ class Page:
             self._with_counters = _Sample(sample.overview, clock(), counters)
         return self._with_counters
 
-    async def _encode(self, sample: _Sample, visibility: KeyVisibility) -> bytes:
-        # Each stage passes over all replicas or shards, so Raft gets a turn before it.
-        await asyncio.sleep(0)
-        overview, loads = filter_for_user(sample.overview, self._history.loads(sample.overview), visibility)
-        await asyncio.sleep(0)
-        found = await problems_in_steps(overview)
+    def _encode(self, sample: _Sample, visibility: KeyVisibility) -> Steps[bytes]:
+        loads = yield from self._history.load_steps(sample.overview)
+        overview, loads = yield from filter_steps(sample.overview, loads, visibility)
         history = self._history.points(visibility)
-        document: Json = {}
-        for part in page_parts(self._cluster, overview, found, sample.taken_at, loads, history):
-            document |= part
-            await asyncio.sleep(0)
+        document = yield from page_steps(self._cluster, overview, sample.taken_at, loads, history)
         if sample.counters is not None:
             document["shards"] = shard_rows(overview.config, sample.counters, visibility)
         if overview.failure:
             document["error"] = str(overview.failure)
-        return await encode_in_steps(document)
+        return (yield from encode_steps(document))
 
     def _visibility(self, request: Any) -> KeyVisibility:
         return self._visibility_of(_login_of(request))
@@ -245,7 +239,8 @@ class Page:
             try:
                 async with self._fetch_lock:
                     self._latest = self._with_counters = None  # No browser needs them, and they may be large.
-                    self._history.record(await self._fetch_overview(False), loop.time())
+                    overview = await self._fetch_overview(False)
+                    await run_in_steps(self._history.record_steps(overview, loop.time()))
                 continue
             except (ControllerUnavailable, AccessDenied) as error:
                 log.debug("the history of the web page has a gap: %s", error)

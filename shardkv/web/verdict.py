@@ -9,6 +9,7 @@ from shardkv.observe.availability import unavailable_shards
 from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.wire.status import reachable
+from shardkv.wire.util.steps import Steps, run_at_once
 
 # With these problems, a group or some keys accept no reads or no writes. With all others, clients are still
 # served, but redundancy or safety is reduced.
@@ -44,9 +45,13 @@ def problems_json(problems: Sequence[Problem]) -> list[dict[str, Any]]:
 
 def health_json(overview: Overview, problems: Sequence[Problem]) -> dict[str, Any]:
     """The verdict ("healthy", "degraded" or "critical") and its evidence."""
+    return run_at_once(health_steps(overview, problems))
+
+
+def health_steps(overview: Overview, problems: Sequence[Problem]) -> Steps[dict[str, Any]]:
     listed = problems_json(problems)
     has_map = is_map_known(overview, problems)
-    unavailable = unavailable_shards(overview) if has_map else []
+    unavailable = (yield from unavailable_shards(overview)) if has_map else []
     if not has_map or unavailable or any(problem["critical"] for problem in listed):
         verdict = "critical"
     elif listed:

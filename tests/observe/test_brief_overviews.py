@@ -9,17 +9,18 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from shardkv.cli.status_table import _shards_cell, _size_cell
-from shardkv.observe.diagnosis import headline, notes, problems, problems_in_steps
+from shardkv.observe.diagnosis import headline, notes, problems
 from shardkv.observe.load import LoadTracker
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
-from shardkv.web.document import ROWS_PER_STEP, encode_in_steps, filter_for_user, page_json
+from shardkv.web.document import encode_steps, filter_for_user, page_json
 from shardkv.web.history import History, HistoryOptions
 from shardkv.web.server import Page
 from shardkv.web.verdict import health_json
 from shardkv.wire.calls import BRIEF
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import BalancerStatus, ShardStatus
+from shardkv.wire.util.steps import ITEMS_PER_STEP, run_at_once
 from tests.observe.large_cluster import LargeCluster
 from tests.sim import loop
 
@@ -80,7 +81,6 @@ def test_a_brief_overview_shows_what_a_full_one_does(situation, is_release_0_9):
     assert len(brief.shards(3)) == 3 and len(full.shards(3)) == 10
     assert conclusions(brief) == conclusions(full)
     assert headline(brief) == headline(full) == f"configuration 5: {first_line}"
-    assert loop.run(problems_in_steps(brief)) == problems(full)
 
 
 @pytest.mark.parametrize(("shards", "is_brief"), [(20, False), (21, True)])
@@ -189,7 +189,7 @@ def test_many_replicas_are_sampled_less_often_and_still_have_rates():
     assert [point.reads for point in history.points(ALL_KEYS)] == [None, 0, None]
 
 
-@pytest.mark.parametrize("length", [0, 1, ROWS_PER_STEP, ROWS_PER_STEP + 1])
+@pytest.mark.parametrize("length", [0, 1, ITEMS_PER_STEP, ITEMS_PER_STEP + 1])
 def test_encoding_in_steps_gives_the_same_json(length):
     document = {"rows": [[n] for n in range(length)], "text": "é", "none": None}
-    assert loop.run(encode_in_steps(document)) == json.dumps(document).encode()
+    assert run_at_once(encode_steps(document)) == json.dumps(document).encode()
