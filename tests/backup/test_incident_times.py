@@ -142,3 +142,15 @@ def test_a_failed_search_for_incidents_neither_stops_a_restore_nor_hides_its_err
                 raise BackupError("first")
 
     asyncio.run(scenario())
+
+
+def test_a_lost_group_is_dated_by_the_end_of_its_archive():
+    async def scenario():
+        store, _, two, point, _ = await two_groups()
+        (dated,) = await Timeline(store, point.cluster).incidents(terms={two.name: RECOVERED})
+        loss = replace(dated.incident, recovery=0)
+        with mock.patch("shardkv.backup.incident_times.find_incidents", return_value=[loss]):
+            (dated,) = await Timeline(store, point.cluster).incidents()
+        assert (dated.before_ms, dated.after_ms) == (two.now_ms, None)
+
+    asyncio.run(scenario())
