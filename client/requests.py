@@ -342,20 +342,23 @@ class CountPager:
     """Counts the keys of a range, page by page."""
 
     def __init__(self, start: bytes, end: bytes, on_progress: OnProgress | None = None) -> None:
-        self._start, self._end, self._on_progress = start, end, on_progress
-        self._finished = False
+        self.start, self.end = start, end  # The range that is still to be read.
+        self._on_progress = on_progress
+        self.is_finished = _is_empty(start, end)
         self.count = 0
 
     def next_request(self) -> Request | None:
-        if self._finished or _is_empty(self._start, self._end):
-            return None
-        return RANGE, self._start, frames.pack_range(self._end, 0, COUNT)
+        return None if self.is_finished else self.request()
+
+    def request(self) -> Request:
+        return RANGE, self.start, frames.pack_range(self.end, 0, COUNT)
 
     def on_page(self, tally: bytes) -> None:
-        self._finished, self._start, count = frames.unpack_tally(tally)
+        is_last, self.start, count = frames.unpack_tally(tally)
+        self.is_finished = is_last or _is_empty(self.start, self.end)
         self.count += count
         if self._on_progress is not None:
-            self._on_progress(self.count, b"" if self._finished else self._start)
+            self._on_progress(self.count, b"" if is_last else self.start)
 
 
 class DeletePager(CountPager):
@@ -364,12 +367,12 @@ class DeletePager(CountPager):
     def __init__(self, start: bytes, end: bytes, on_progress: OnProgress | None = None) -> None:
         super().__init__(start or FIRST_KEY, end, on_progress)
 
-    def next_request(self) -> Request | None:
-        return super().next_request() and (DELETE_RANGE, self._start, frames.pack_range(self._end, 0))
+    def request(self) -> Request:
+        return DELETE_RANGE, self.start, frames.pack_range(self.end, 0)
 
     def error_for(self, error: ShardKVError) -> ShardKVError:
         """Return the error of the whole call, given the error of a page."""
-        return PartlyDeleted(self.count, self._start, error) if self.count else error
+        return PartlyDeleted(self.count, self.start, error) if self.count else error
 
 
 # ---- Batches

@@ -9,9 +9,12 @@ docs/snapshots.md has the guarantees and the limits. The protocol is in `client/
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
+from math import inf
 from typing import Any, Literal, Self, overload
 from weakref import WeakSet
 
@@ -19,10 +22,10 @@ from shardkv.client._async.driver import AsyncDriver
 from shardkv.client._async.opening import Opening
 from shardkv.client.entries import Entry, EntryPager
 from shardkv.client.errors import ShardKVError, SnapshotExpired
+from shardkv.client.fan_out import probe_count
 from shardkv.client.listing import ListPager
 from shardkv.client.requests import (
     ByKey,
-    CountPager,
     K,
     Key,
     Request,
@@ -37,6 +40,14 @@ from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart, ranges
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.transactions import Body, Span, fingerprint, fingerprint_of_pairs, pair_count_of
+
+
+class _Walk:
+    """The pieces that a scan has yet to read."""
+
+    def __init__(self, pieces: list[tuple[Span, SnapshotPart]]) -> None:
+        self.pieces = deque(pieces)
+        self.empty_pieces = 0  # The pieces that the scan has begun since it last found a key.
 
 
 class _Pin:
@@ -246,18 +257,12 @@ class AsyncSnapshot:
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys, like the clerk's `count`. A missing bound is that of the snapshot."""
-        clerk = self._clerk
-        deadline = clerk._deadline(timeout)
         bounds = key_range(start, end, prefix)
         self._handle.check_range(*bounds)
-        total = 0
-        for span, part in self._handle.pieces(*bounds):
-            pages = CountPager(*span)
-            while (request := pages.next_request()) is not None:
-                remaining = None if timeout is None else clerk._remaining(deadline)
-                pages.on_page(await self._read_page(part, request, remaining))
-            total += pages.count
-        return total
+        seconds = self._begin_read(timeout)
+        total_seconds = inf if timeout is None else seconds
+        count = partial(self._clerk._core.snapshots.count, self._handle, bounds, seconds, total_seconds)
+        return await self._clerk._on_loop_or_undo(count, None)
 
     # ---- Internals
 
@@ -268,11 +273,13 @@ class AsyncSnapshot:
 
     async def _scan_entries(self) -> AsyncIterator[tuple[bytes, Entry]]:
         """Iterate over all keys, each with the value and the TTL that it had when the snapshot was taken."""
-        for span, part in self._handle.pieces(b"", b""):
+        walk = _Walk(self._handle.pieces(b"", b""))
+        async for span, part in self._pieces_to_read(walk, None):
             pages = EntryPager(*span, None, False)
             while (request := pages.next_request()) is not None:
                 page = await self._read_page(part, pages.with_entries(request), None)
                 for key, entry in pages.on_entry_page(page):
+                    walk.empty_pieces = 0
                     assert entry is not None
                     yield key, entry
 
@@ -285,20 +292,45 @@ class AsyncSnapshot:
         pin: _Pin,
     ) -> AsyncIterator[Any]:
         """The generator refers to `pin` from its creation until it is exhausted, closed or dropped."""
-        for span, part in pieces:
+        walk = _Walk(pieces)
+        async for span, part in self._pieces_to_read(walk, timeout):
             pages = make_pager(*span, limit)
             while (request := pages.next_request()) is not None:
                 items = pages.on_page(await self._read_page(part, request, timeout))
                 limit = None if limit is None else limit - len(items)
                 for item in items:
+                    walk.empty_pieces = 0
                     yield item
+            if limit is not None and limit <= 0:
+                walk.pieces.clear()
 
     async def _list(self, pages: ListPager, timeout: float | None, pin: _Pin) -> AsyncIterator[bytes]:
-        for (start, end), part in self._handle.pieces(pages.start, pages.end):
+        walk = _Walk(self._handle.pieces(pages.start, pages.end))
+        async for (start, end), part in self._pieces_to_read(walk, timeout):
+            if not pages.wants_page or b"" < end <= pages.start:
+                walk.empty_pieces = 0  # The listing passes over this piece, so probes would save nothing.
             while pages.wants_page and (not end or pages.start < end):
                 request = pages.request((max(start, pages.start), end))
                 for key in pages.on_page(await self._read_page(part, request, timeout)):
+                    walk.empty_pieces = 0
                     yield key
+
+    async def _pieces_to_read(
+        self, walk: _Walk, timeout: float | None
+    ) -> AsyncIterator[tuple[Span, SnapshotPart]]:
+        """Yield the pieces in turn, but skip long runs of empty ones, as in `client/empty_shards.py`."""
+        while walk.pieces:
+            ahead = list(islice(walk.pieces, probe_count(walk.empty_pieces)))
+            if ahead:
+                seconds = self._begin_read(timeout)
+                probe = partial(self._clerk._core.snapshots.count_empty, self._handle, ahead, seconds)
+                skipped = await self._clerk._on_loop(probe)
+                for _ in range(skipped):
+                    walk.pieces.popleft()
+                walk.empty_pieces = walk.empty_pieces + skipped if skipped == len(ahead) else 0
+            if walk.pieces:
+                walk.empty_pieces += 1
+                yield walk.pieces.popleft()
 
     async def _read_page(self, part: SnapshotPart, request: Request, timeout: float | None) -> bytes:
         clerk, seconds = self._clerk, self._begin_read(timeout)

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence, Sized
+from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
 from weakref import ref
 
-from shardkv.client.errors import PermissionDenied, SnapshotExpired, Unavailable, error_for_status
+from shardkv.client.counting import GroupCount
+from shardkv.client.empty_shards import probe_for, proves_empty
+from shardkv.client.errors import PermissionDenied, ShardKVError, SnapshotExpired, Unavailable, error_for_status
+from shardkv.client.fan_out import OPTIONS as FAN_OUT
+from shardkv.client.fan_out import next_width
 from shardkv.client.finalizers import call_when_collected
-from shardkv.client.requests import Request
+from shardkv.client.requests import CountPager, Request
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
@@ -33,6 +38,8 @@ from shardkv.wire.kv.snapshots import (
     Action,
     SnapshotRequest,
 )
+from shardkv.wire.kv.watches import Span
+from shardkv.wire.util.tasks import cancel_and_wait, run_each
 
 FRAME_KEYS = 1000  # One frame has at most this many gets, which a replica serves in about the time of a page.
 Result = tuple[int, bytes]  # The status and the value of one operation.
@@ -185,6 +192,59 @@ class SnapshotClient:
         results = await self._read(handle, part, [request], deadline)
         _, page = results[0]
         return page
+
+    async def count(self, handle: SnapshotHandle, span: Span, page_timeout: float, timeout: float) -> int:
+        """The number of keys in a range, counted at several groups at once. Raises ShardKVError."""
+        deadline = self._calls.now() + timeout
+        counted: list[CountPager] = []
+
+        async def count_part(part: SnapshotPart) -> None:
+            group = GroupCount()
+            group.pieces.extend(CountPager(*piece) for piece in part.ranges.clip(*span))
+            counted.extend(group.pieces)
+            while group.pieces:
+                page_deadline = min(deadline, await self._begin(page_timeout))
+                group.on_results(await self._read(handle, part, group.requests(), page_deadline))
+
+        await run_each(handle.parts, count_part, FAN_OUT.max_groups)
+        return sum(piece.count for piece in counted)
+
+    async def count_empty(
+        self, handle: SnapshotHandle, pieces: Sequence[tuple[Span, SnapshotPart]], page_timeout: float
+    ) -> int:
+        """The number of pieces before the first that may have keys. Later probes are not awaited."""
+        deadline = await self._begin(page_timeout * FAN_OUT.probe_share)
+        by_group: dict[Gid, tuple[SnapshotPart, list[Span]]] = {}
+        for span, part in pieces:
+            _, spans = by_group.setdefault(part.gid, (part, []))
+            spans.append(span)
+        probes = {
+            gid: asyncio.create_task(self._first_empty(handle, part, spans, deadline))
+            for gid, (part, spans) in by_group.items()
+        }
+        try:
+            for position, (span, part) in enumerate(pieces):
+                if span not in await probes[part.gid]:
+                    return position
+            return len(pieces)
+        finally:
+            await cancel_and_wait(*probes.values())
+
+    async def _first_empty(
+        self, handle: SnapshotHandle, part: SnapshotPart, spans: Sequence[Span], deadline: float
+    ) -> set[Span]:
+        """Those of a part's ranges that come before the first that has a key, or whose probe fails."""
+        empty: set[Span] = set()
+        width = FAN_OUT.max_width
+        with suppress(ShardKVError):  # If the fault lasts, the scan's own read reports it.
+            while window := spans[len(empty) : len(empty) + width]:
+                results = await self._read(handle, part, [probe_for(span) for span in window], deadline)
+                for span, (_, page) in zip(window, results, strict=False):
+                    if not proves_empty(page):
+                        return empty
+                    empty.add(span)
+                width = next_width(len(results))
+        return empty
 
     async def _read(
         self, handle: SnapshotHandle, part: SnapshotPart, requests: Sequence[Request], deadline: float

@@ -46,6 +46,7 @@ from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Span, WatchCursor, WatchSegment, WatchUpdate, pack_updates, unpack_poll
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel
+from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
 # The longest time that one poll waits.
 MAX_WAIT_MS = 10_000
@@ -323,13 +324,16 @@ class WatchService(Service):
         """
         updates: list[WatchUpdate] = []
         remaining_bytes = REPLY_BYTES
+        # A poll may list many shards. Even an empty page may seek on the disk, so bytes do not bound the time.
+        listing_time = TimeSlice(self._machine.now_ms, LONG_SLICE_MS)
         for segment in segments:
             if segment.is_denied:
                 updates.append(WatchUpdate(is_denied=True))
-            elif remaining_bytes <= 0:
+            elif remaining_bytes <= 0 or (segment.cursor is None and listing_time.is_over):
                 updates.append(WatchUpdate())
             elif segment.cursor is None:
                 updates.append(self._current_pairs(segment, remaining_bytes))
+                listing_time.has_elapsed()
             else:
                 try:
                     update, read_bytes = self._changes_after(

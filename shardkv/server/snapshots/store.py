@@ -269,7 +269,8 @@ class SnapshotStore:
                 statuses.append(status)
                 values.append(result)
                 size += len(result)
-                if kind != GET or size >= pages.SCAN_PAGE_BYTES or timer.is_up():
+                is_time_up = timer.is_up() if kind == GET else timer.has_elapsed()
+                if is_time_up or size >= pages.SCAN_PAGE_BYTES:
                     break
         if kind == GET:
             prefetcher.observe(prefetcher.clock() - began, values)
