@@ -15,7 +15,8 @@ def group_to_pb(group: Group) -> pb.Group:
 
 
 def group_from_pb(group: pb.Group) -> Group:
-    return Group(group.gid, tuple(group.addresses), group.joined)
+    # A slice of a repeated field is much faster than an iteration, which ends with an IndexError.
+    return Group(group.gid, tuple(group.addresses[:]), group.joined)
 
 
 def shard_to_pb(shard: Shard) -> pb.Shard:
@@ -162,8 +163,8 @@ def change_from_pb(message: pb.Change) -> Change:
 
     return Change(
         num=message.num,
-        joined=tuple(group_from_pb(group) for group in message.joined),
-        left=tuple(message.left),
+        joined=tuple(map(group_from_pb, message.joined[:])),
+        left=tuple(message.left[:]),
         moves=tuple(
             Move(
                 move.shard,
@@ -176,8 +177,8 @@ def change_from_pb(message: pb.Change) -> Change:
         ),
         split=_split_from_pb(message.split) if message.HasField("split") else None,
         merge=_merge_from_pb(message.merge) if message.HasField("merge") else None,
-        initial=tuple(shard_from_pb(shard) for shard in message.initial),
-        readdressed=tuple(group_from_pb(group) for group in message.readdressed),
+        initial=tuple(map(shard_from_pb, message.initial[:])),
+        readdressed=tuple(map(group_from_pb, message.readdressed[:])),
         reason=message.reason,
         retention=retention_in(message),
     )

@@ -5,7 +5,8 @@ The n-th change produces configuration n. Whatever reads the whole history does 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.proto_fields import field_tag, pack_field, unpack_field
-from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches
+from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, Steps, feed_bytes
 
 MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
 # The approximate limit on the changes in one reply, and thus in one entry of a group's log.
@@ -32,14 +33,27 @@ class MapHistory:
     """All changes of the map, each in its original encoding."""
 
     def __init__(self) -> None:
-        self._changes: list[bytes] = []
+        # The changes as the first field of a `pb.State`, and the offset of each. With an object per change,
+        # every full garbage collection would take longer as the history grows.
+        self._fields = bytearray()
+        self._offsets = array("Q")
         self._group_changes: list[GroupChange] = []  # This index spares each status a scan of a day's changes.
 
     def __len__(self) -> int:
-        return len(self._changes)
+        return len(self._offsets)
+
+    def _between(self, since: int, until: int) -> Iterator[bytes]:
+        """The changes that lead from configuration `since` to `until`, as far as they exist."""
+        for offset in self._offsets[since:until]:
+            encoded, _ = unpack_field(self._fields, offset)
+            yield encoded
 
     def append(self, encoded: bytes) -> None:
-        self._changes.append(encoded)
+        self._index(encoded, len(self._fields))
+        self._fields += pack_field(pb.State.CHANGES_FIELD_NUMBER, encoded)
+
+    def _index(self, encoded: bytes, offset: int) -> None:
+        self._offsets.append(offset)
         outline = pb.ChangeOutline.FromString(encoded)
         if outline.joined or outline.left:
             joined = tuple(group.gid for group in outline.joined)
@@ -49,7 +63,7 @@ class MapHistory:
         """The changes after configuration `since`, up to `limit` and about `PAGE_BYTES`, but at least one."""
         page: list[bytes] = []
         size = 0
-        for encoded in self._changes[since : since + limit]:
+        for encoded in self._between(since, since + limit):
             size += len(encoded)
             if page and size > PAGE_BYTES:
                 break
@@ -63,7 +77,7 @@ class MapHistory:
     def replay(self, num: int) -> Iterator[Config]:
         """Replay the history up to configuration `num` in small steps. Only the last result is complete."""
         config = Config()
-        for encoded in self._changes[:num]:
+        for encoded in self._between(0, num):
             message = pb.Change.FromString(encoded)
             while len(message.moves) > MOVES_PER_STEP and not message.initial:
                 config.apply(change_from_pb(pb.Change(num=message.num, moves=message.moves[:MOVES_PER_STEP])))
@@ -75,19 +89,27 @@ class MapHistory:
 
     def dump(self) -> Steps[list[bytes]]:
         """Encode the changes as of this call, as the first field of a `pb.State`."""
+        return self._copy_fields(len(self._fields))
 
-        def encode(changes: Sequence[bytes]) -> bytes:
-            return b"".join(pack_field(pb.State.CHANGES_FIELD_NUMBER, change) for change in changes)
-
-        return map_batches(encode, self._changes.copy())
+    def _copy_fields(self, size: int) -> Steps[list[bytes]]:
+        parts = []
+        for start in range(0, size, BYTES_PER_STEP):
+            if start:
+                yield
+            end = min(start + BYTES_PER_STEP, size)
+            parts.append(bytes(self._fields[start:end]))
+        return parts
 
     def load(self, state: memoryview) -> Steps[memoryview]:
-        """Append the changes with which an encoded `pb.State` begins, and return its other fields."""
+        """Take the changes with which an encoded `pb.State` begins, and return its other fields."""
+        assert not self._fields, "only an empty history can be loaded"
         tag = field_tag(pb.State.CHANGES_FIELD_NUMBER)
         offset = 0
         while offset < len(state) and state[offset] == tag:
-            encoded, offset = unpack_field(state, offset)
-            self.append(encoded)
-            if len(self._changes) % ITEMS_PER_STEP == 0:
+            encoded, end = unpack_field(state, offset)
+            self._index(encoded, offset)
+            offset = end
+            if len(self._offsets) % ITEMS_PER_STEP == 0:
                 yield
+        yield from feed_bytes(self._fields.extend, [state[:offset]])
         return state[offset:]

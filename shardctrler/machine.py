@@ -48,7 +48,7 @@ from shardkv.shardctrler.shard_map import (
     ShardId,
 )
 from shardkv.wire.kv.features import begins_at_newest_level
-from shardkv.wire.util.steps import Steps, run_at_once
+from shardkv.wire.util.steps import Steps, map_batches, run_at_once
 
 EXPORT_FORMAT = 1
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
@@ -580,16 +580,18 @@ class ControllerMachine(InMemoryMachine):
         return b"".join(run_at_once(self.dump_in_steps(texts)))
 
     def dump_in_steps(self, texts: bool = True) -> Steps[list[bytes]]:
-        # Entries may be applied between the steps, so all three parts are captured before the first pause.
+        # Entries may be applied between the steps, so all parts are captured before the first pause.
         state = self._small_fields(texts)
         dumping_history = self.history.dump()
+        operations = self.auto.operations.copy()
         yield from self._add_shards(state.config)
+        yield from map_batches(partial(_add_operations, state.auto), operations)
         changes = yield from dumping_history
         # The changes have the lowest field number, so these are the bytes of one deterministic encoding.
         return [*changes, state.SerializeToString(deterministic=True)]
 
     def _small_fields(self, texts: bool) -> pb.State:
-        """The state without the history and the shards."""
+        """The state without the history, the shards and the balancer's operations."""
         known = [group_to_pb(self._last_addresses[gid]) for gid in sorted(self._last_addresses)]
         state = pb.State(
             clock=self.clock.encode(),
@@ -599,7 +601,7 @@ class ControllerMachine(InMemoryMachine):
             known=known,
             claims=self.claims(),
             accounts=self.accounts.encode(),
-            auto=balancer_state_to_pb(self.auto),
+            auto=balancer_state_to_pb(replace(self.auto, operations=[])),
             level=self.level,
             in_doubt=self.in_doubt,
             nodes=self.nodes.encode(),
@@ -631,7 +633,7 @@ class ControllerMachine(InMemoryMachine):
         self._next_shard = state.next_shard
         self.membership = state.membership
         self.accounts = Accounts.decode(state.accounts)
-        self.auto = balancer_state_from_pb(state.auto)
+        self.auto = yield from _decode_balancer_state(state.auto)
         self._upgrade_level(state.level)
         self.in_doubt = state.in_doubt
         self.nodes = NodeTable.decode(state.nodes)
@@ -884,7 +886,12 @@ def balancer_state_to_pb(auto: BalancerState) -> pb.AutoState:
         levelled=auto.redistributed_num,
         max_move_rate=auto.max_move_rate,
     )
-    for done in auto.operations:
+    _add_operations(state, auto.operations)
+    return state
+
+
+def _add_operations(state: pb.AutoState, operations: Sequence[OperationRecord]) -> None:
+    for done in operations:
         state.done.add(
             at_ms=done.at_ms,
             num=done.num,
@@ -895,16 +902,21 @@ def balancer_state_to_pb(auto: BalancerState) -> pb.AutoState:
             reason=done.reason,
             size=done.size,
         )
-    return state
+
+
+def _operation_from_pb(done: pb.Done) -> OperationRecord:
+    return OperationRecord(
+        done.at_ms, done.num, done.kind, done.shard, done.other, done.source, done.reason, done.size
+    )
 
 
 def balancer_state_from_pb(state: pb.AutoState) -> BalancerState:
-    done = [
-        OperationRecord(
-            each.at_ms, each.num, each.kind, each.shard, each.other, each.source, each.reason, each.size
-        )
-        for each in state.done
-    ]
+    return run_at_once(_decode_balancer_state(state))
+
+
+def _decode_balancer_state(state: pb.AutoState) -> Steps[BalancerState]:
+    done: list[OperationRecord] = []
+    yield from map_batches(lambda batch: done.extend(map(_operation_from_pb, batch)), state.done)
     return BalancerState(
         state.mode or DRY_RUN, set(state.pinned), set(state.kept), done, state.levelled, state.max_move_rate
     )

@@ -31,7 +31,7 @@ def pack_field(number: int, contents: bytes) -> bytes:
     return field_header(number, len(contents)) + contents
 
 
-def unpack_field(data: memoryview, offset: int) -> tuple[bytes, int]:
+def unpack_field(data: bytearray | memoryview, offset: int) -> tuple[bytes, int]:
     """The contents of the field whose tag is at `offset`, and the offset after it. Raises ValueError."""
     length = 0
     for shift in range(0, MAX_LENGTH_BITS, 7):

@@ -1,0 +1,1 @@
+"""Measures the controllers of a large cluster: `python -m bench.controllers`."""
