@@ -83,6 +83,7 @@ from shardkv.shardctrler.client import (
     no_result_text,
 )
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
+from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer, Rejection
 from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
 from shardkv.wire.kv.transactions import PREPARES
@@ -211,6 +212,10 @@ class ClerkCore:
             self._load()
         else:
             self._route(operation, traffic_class)
+
+    def share_map(self, shared: SharedMap) -> None:
+        """See `Router.share_map`. Call this before the first operation."""
+        self._router.share_map(shared)
 
     def disable_write_order(self) -> None:
         """Let no write wait for this clerk's earlier writes to its keys. Call this before the first write.

@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
-from shardkv.shardctrler.codec import change_from_pb, decode_config, groups_from_pb
+from shardkv.shardctrler.codec import decode_change, decode_config, groups_from_pb
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Incarnation
 from shardkv.wire.calls import (
@@ -390,7 +390,8 @@ class ControllerClient:
         request = pb.ChangesRequest(since=since, wait_ms=int(wait * 1000), limit=limit, member=self.member())
         if request.member.gid:
             request.known_move_rate = self.max_move_rate
-        return [change_from_pb(change) for change in await self._changes(request, wait, timeout, is_firm)]
+        page = await self._changes(request, wait, timeout, is_firm)
+        return [await run_in_steps(decode_change(change)) for change in page]
 
     async def history(self, since: int, timeout: float) -> list[pb.Change]:
         """A page of the changes after configuration `since`, with their times. Admins also get the users.

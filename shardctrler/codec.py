@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import chain
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Retention, Shard, ShardId, Split
+from shardkv.shardctrler.shard_map import (
+    Change,
+    Config,
+    Gid,
+    Group,
+    Merge,
+    Move,
+    Retention,
+    Shard,
+    ShardId,
+    Split,
+)
 from shardkv.wire.util.proto_fields import pack_field
 from shardkv.wire.util.steps import Steps, map_batches, run_at_once
+
+MOVES_PER_STEP = 200  # Converting this many moves takes one or two milliseconds.
 
 
 def group_to_pb(group: Group) -> pb.Group:
@@ -109,6 +124,11 @@ def _claims_in(message: pb.Config) -> dict[int, int]:
 
 
 def change_to_pb(change: Change) -> pb.Change:
+    return run_at_once(encode_change(change))
+
+
+def encode_change(change: Change) -> Steps[pb.Change]:
+    """Like `change_to_pb`, but in steps."""
     message = pb.Change(
         num=change.num,
         joined=[group_to_pb(group) for group in change.joined],
@@ -118,7 +138,7 @@ def change_to_pb(change: Change) -> pb.Change:
         reason=change.reason,
         retention=retention_to_pb(change.retention),
     )
-    _add_moves(message, change.moves)
+    yield from map_batches(partial(_add_moves, message), change.moves, MOVES_PER_STEP)
     if change.split is not None:
         split = change.split
         message.split.CopyFrom(
@@ -153,7 +173,7 @@ def _merge_from_pb(merge: pb.Merge) -> Merge:
     return Merge(merge.shard, merge.right, merge.holder)
 
 
-def change_from_pb(message: pb.Change) -> Change:
+def moves_from_pb(moves: Sequence[pb.Move]) -> list[Move]:
     # Groups are interned, because a change may move thousands of shards between a few of them.
     groups: dict[tuple[int, int], Group] = {}
 
@@ -161,20 +181,45 @@ def change_from_pb(message: pb.Change) -> Change:
         key = of.gid, of.joined
         return groups.get(key) or groups.setdefault(key, group_from_pb(of))
 
+    return [
+        Move(
+            move.shard,
+            move.start,
+            move.end,
+            group(move.source) if move.HasField("source") else None,
+            group(move.target) if move.HasField("target") else None,
+        )
+        for move in moves
+    ]
+
+
+def change_from_pb(message: pb.Change) -> Change:
+    return _change_with(moves_from_pb(message.moves[:]), message)
+
+
+def decode_change(message: pb.Change) -> Steps[Change]:
+    """Like `change_from_pb`, but in steps."""
+    batches = yield from map_batches(moves_from_pb, message.moves, MOVES_PER_STEP)
+    return _change_with(chain.from_iterable(batches), message)
+
+
+def change_for_group(message: pb.Change, gid: Gid, known_shards: Iterable[ShardId]) -> Change:
+    """Like `change_from_pb`, but it may omit the moves of shards that do not concern the group."""
+    is_redistribution = not (message.initial or message.HasField("split") or message.HasField("merge"))
+    if not is_redistribution or len(message.moves) <= MOVES_PER_STEP:
+        return change_from_pb(message)
+    moves = message.moves
+    shards = {move.shard for move in moves if gid in (move.source.gid, move.target.gid)}
+    shards.update(known_shards)
+    return _change_with(moves_from_pb([move for move in moves if move.shard in shards]), message)
+
+
+def _change_with(moves: Iterable[Move], message: pb.Change) -> Change:
     return Change(
         num=message.num,
         joined=tuple(map(group_from_pb, message.joined[:])),
         left=tuple(message.left[:]),
-        moves=tuple(
-            Move(
-                move.shard,
-                move.start,
-                move.end,
-                group(move.source) if move.HasField("source") else None,
-                group(move.target) if move.HasField("target") else None,
-            )
-            for move in message.moves
-        ),
+        moves=tuple(moves),
         split=_split_from_pb(message.split) if message.HasField("split") else None,
         merge=_merge_from_pb(message.merge) if message.HasField("merge") else None,
         initial=tuple(map(shard_from_pb, message.initial[:])),

@@ -11,12 +11,11 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.codec import change_from_pb
+from shardkv.shardctrler.codec import MOVES_PER_STEP, change_from_pb, moves_from_pb
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.proto_fields import field_tag, pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, Steps, feed_bytes
 
-MOVES_PER_STEP = 200  # `replay` applies this many moves per step, which takes about a millisecond.
 # The approximate limit on the changes in one reply, and thus in one entry of a group's log.
 PAGE_BYTES = 4 << 20
 
@@ -80,8 +79,7 @@ class MapHistory:
         for encoded in self._between(0, num):
             message = pb.Change.FromString(encoded)
             while len(message.moves) > MOVES_PER_STEP and not message.initial:
-                config.apply(change_from_pb(pb.Change(num=message.num, moves=message.moves[:MOVES_PER_STEP])))
-                config.num -= 1  # The remaining moves of this change follow.
+                config.apply_moves(moves_from_pb(message.moves[:MOVES_PER_STEP]), message.num)
                 del message.moves[:MOVES_PER_STEP]
                 yield config
             config.apply(change_from_pb(message))

@@ -35,6 +35,7 @@ from shardkv.shardctrler.codec import (
 )
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
+from shardkv.shardctrler.prepared_change import PreparedChange, as_stored, prepare_change
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import (
     NO_GROUP,
@@ -48,7 +49,7 @@ from shardkv.shardctrler.shard_map import (
     ShardId,
 )
 from shardkv.wire.kv.features import begins_at_newest_level
-from shardkv.wire.util.steps import Steps, map_batches, run_at_once
+from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
 EXPORT_FORMAT = 1
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
@@ -90,6 +91,7 @@ class ControllerMachine(InMemoryMachine):
         self._sessions: dict[bytes, SessionEntry] = {}
         self._last_addresses: dict[Gid, Group] = {}  # This includes the groups that have left.
         self._claims = Claims()
+        self._prepared: PreparedChange | None = None  # It is valid only for the next entry.
 
     # ---- Queries
 
@@ -193,6 +195,29 @@ class ControllerMachine(InMemoryMachine):
 
     # ---- Applying entries
 
+    def preparation(self, entry: Entry) -> Steps[None] | None:
+        """The work that precedes the next entry, if that may move many shards (`prepared_change.py`)."""
+        if entry.kind is not EntryKind.COMMAND or len(self.config.by_id) <= ITEMS_PER_STEP:
+            return None
+        _, command = unstamp(entry)
+        request = pb.AdminRequest.FromString(command)
+        if request.WhichOneof("op") in ("join", "leave", "rebalance"):
+            return self._prepare(entry, partial(self._plan, request))
+        node_change = nodes_pb2.NodeChange.FromString(request.nodes)
+        if node_change.joins:
+            return self._prepare(entry, partial(self._plan_node_joins, node_change.joins))
+        return None
+
+    def _prepare(self, entry: Entry, plan: Callable[[], Change | None]) -> Steps[None]:
+        try:
+            change = plan()
+        except AdminRejection:
+            return  # The entry gets its rejection when it is applied.
+        if change is not None:
+            prepared = yield from prepare_change(self.config, self._with_addresses(change))
+            if self.applied.index + 1 == entry.index:  # Otherwise a snapshot has overtaken the entry.
+                self._prepared = prepared
+
     def apply(self, entries: Sequence[Entry]) -> list[bytes]:
         replies = []
         for entry in entries:
@@ -200,6 +225,7 @@ class ControllerMachine(InMemoryMachine):
             if entry.kind is EntryKind.MEMBERSHIP:
                 self.membership = entry.data
             self._applied = SnapshotMeta(entry.index, entry.term)
+            self._prepared = None
         return replies
 
     def _apply(self, entry: Entry) -> bytes:
@@ -292,7 +318,7 @@ class ControllerMachine(InMemoryMachine):
 
     def _change_map(self, request: pb.AdminRequest) -> None:
         """Make the change of the map that an operator has requested. Raises AdminRejection."""
-        change = self._plan(request)
+        change = self._prepared.change if self._prepared else self._plan(request)
         if change is None:
             return
         self._append_change(self._with_addresses(change), request.user)
@@ -322,18 +348,21 @@ class ControllerMachine(InMemoryMachine):
         self._check_not_in_doubt()
         self.nodes.check_version(change)
         if change.joins:
-            joined = planner.join(self.config, [self.nodes.as_group(gid) for gid in change.joins])
-            # No operator has requested this join, so it leaves pinned shards where they are.
-            moves = tuple(
-                move
-                for move in joined.moves
-                if move.shard not in self.auto.pinned or not self.config.by_id[move.shard].gid
-            )
-            joined = replace(joined, moves=moves, reason="the nodes have a new group")
+            joined = self._prepared.change if self._prepared else self._plan_node_joins(change.joins)
             self._append_change(self._with_addresses(joined))
             self.auto.record_manual_change("join", joined, self.clock_ms)
         self.nodes.apply(change, self.clock_ms)
         return self._reply()
+
+    def _plan_node_joins(self, gids: Sequence[Gid]) -> Change:
+        """No operator has requested this join, so it leaves pinned shards where they are."""
+        joined = planner.join(self.config, [self.nodes.as_group(gid) for gid in gids])
+        moves = tuple(
+            move
+            for move in joined.moves
+            if move.shard not in self.auto.pinned or not self.config.by_id[move.shard].gid
+        )
+        return replace(joined, moves=moves, reason="the nodes have a new group")
 
     def _reply(self, refusal: RejectionCode | None = None, message: str = "") -> bytes:
         return pb.AdminReply(
@@ -550,9 +579,9 @@ class ControllerMachine(InMemoryMachine):
 
     def _append_change(self, change: Change, user: str = "") -> None:
         """Apply a change, and append it to the history. Raises AdminRejection if it is too large to be sent."""
-        # A group learns only the changes from its join on, so a join repeats the retention rule.
-        stored = replace(change, retention=self.config.retention) if change.joined else change
-        message = change_to_pb(stored)
+        prepared = self._prepared
+        assert prepared is None or prepared.change == change, "the entry makes another change than was prepared"
+        message = prepared.message if prepared else change_to_pb(as_stored(self.config, change))
         if self.level >= HISTORY_LEVEL:
             message.at_ms, message.user = self.clock_ms, user
         encoded = message.SerializeToString(deterministic=True)
@@ -562,7 +591,10 @@ class ControllerMachine(InMemoryMachine):
                 f"the change would have {len(encoded):,} bytes, but the limit is {MAX_CHANGE_BYTES:,}: "
                 "give the groups fewer addresses, or move shards one by one first",
             )
-        self.config.apply(change)
+        if prepared:
+            self.config.take_over(prepared.config)
+        else:
+            self.config.apply(change)
         self.history.append(encoded)
         for group in change.joined + change.readdressed:
             self._last_addresses[group.gid] = group
@@ -655,6 +687,7 @@ class ControllerMachine(InMemoryMachine):
         self._sessions = received._sessions
         self._last_addresses = received._last_addresses
         self._claims = received._claims
+        self._prepared = None
 
 
 def recovered_command(machine: ControllerMachine) -> bytes:

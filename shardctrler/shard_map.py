@@ -183,7 +183,7 @@ class Retention:
         return "no changes of your keys are retained" if self.minutes else "no changes are retained"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Change:
     """The differences between configuration `num - 1` and configuration `num`."""
 
@@ -238,6 +238,10 @@ class Config:
             _starts=self._starts.copy(),
             _ordered=self._ordered.copy(),
         )
+
+    def take_over(self, other: Config) -> None:
+        """Become `other` in place, which must not be used afterwards."""
+        vars(self).update(vars(other))
 
     def lookup(self, key: bytes) -> Shard:  # Hot path: runs per operation.
         """The shard that contains `key`. O(log n); the first call after a change copies two lists."""
@@ -294,8 +298,7 @@ class Config:
             self._replace_shards(change.initial)
         for group in change.joined + change.readdressed:
             self.groups[group.gid] = group
-        for move in change.moves:
-            self._move(move, change.num)
+        self.apply_moves(change.moves, change.num)
         for gid in change.left:
             del self.groups[gid]
             self.claims.pop(gid, None)
@@ -305,6 +308,12 @@ class Config:
             self._merge(change.merge)
         self.retention = change.retention or self.retention
         self.num = change.num
+
+    def apply_moves(self, moves: Sequence[Move], num: int) -> None:
+        """Apply some moves of change `num` in advance. The map is inconsistent until the rest has followed."""
+        self._flat = None
+        for move in moves:
+            self._move(move, num)
 
     def _move(self, move: Move, num: int) -> None:
         shard = self.by_id[move.shard]

@@ -1,18 +1,19 @@
 """Many clerks start at once against three real controllers, while the map keeps changing.
 
-Each has its own connections and its own user, and makes the calls with which a clerk loads its map. It does not
-decode the map, because one process cannot do that for all of them.
+Each has its own connections and its own user, and makes the calls with which a clerk loads its map. It receives
+the map without storing or decoding it, because one process cannot do that for all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import grpc
 import psutil
@@ -22,6 +23,8 @@ from bench.live import LiveCluster
 from shardkv.gateway.health import CONTROLLER
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.wire.calls import ok_reply
+from shardkv.wire.rpc import stream
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.status import request_status
 
@@ -29,7 +32,25 @@ START_SECONDS = 2.0
 CLERK_TIMEOUT_SECONDS = 10.0  # This is a clerk's default.
 ADMIN_TIMEOUT_SECONDS = 60.0
 CHANGE_INTERVAL_SECONDS = 0.1
+GRPC_COST = 5  # A gRPC client costs this process as much as this many clerks, so there are fewer.
 QUERY = pb.QueryRequest(latest=True)
+
+
+class _DiscardingParser(stream.Parser):
+    """Replaces each large reply by an empty one, which it delivers once all bytes have arrived."""
+
+    def __init__(self) -> None:
+        super().__init__(limit_payloads=True)
+        self._held: list[tuple[int, int, str, bytes]] = []
+
+    def __len__(self) -> int:
+        return super().__len__() + len(self._held)  # So the dialer sees that a transfer is in progress.
+
+    def records(self) -> Iterator[tuple[int, int, str, bytes | None]]:
+        for kind, number, method, payload in super().records():
+            self._held.append((kind, number, method, ok_reply(b"") if payload is None else payload))
+        while self._held and not self._to_skip:
+            yield self._held.pop(0)
 
 
 async def _load_by_stream(addresses: list[str], number: int) -> None:
@@ -105,17 +126,19 @@ async def _measure(controllers: _Controllers, clerks: int) -> bool:
     print(f"a restart: {controllers.cpu_seconds():.1f} s of CPU, {controllers.memory_bytes() / 1e6:.0f} MB")
     changing = asyncio.create_task(controllers.keep_changing())
     has_passed = True
-    for name, load in (("clerks", _load_by_stream), ("gRPC clients", _load_by_grpc)):
+    kinds = (("clerks", _load_by_stream, clerks), ("gRPC clients", _load_by_grpc, clerks // GRPC_COST))
+    for name, load, count in kinds:
         term, cpu_seconds = await controllers.term(), controllers.cpu_seconds()
-        durations = await _start_all(partial(load, controllers.addresses), clerks)
+        with mock.patch.object(stream, "Parser", _DiscardingParser):
+            durations = await _start_all(partial(load, controllers.addresses), count)
         elections = await controllers.term() - term
         print(
-            f"{len(durations):,} of {clerks:,} new {name} got the map, the slowest in "
+            f"{len(durations):,} of {count:,} new {name} got the map, the slowest in "
             f"{max(durations, default=0):.1f} s, with {elections} elections; each controller used "
             f"{controllers.cpu_seconds() - cpu_seconds:.1f} s of CPU "
             f"and up to {controllers.peak_bytes / 1e6:.0f} MB"
         )
-        has_passed &= len(durations) == clerks and not elections
+        has_passed &= len(durations) == count and not elections
     assert changing.cancel(), f"the changes have stopped: {changing.exception()}"
     await controllers.dialer.close()
     return has_passed

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from bench.controllers.state import USERS, apply, join_of, prefix_of
+from bench.controllers.state import USERS, apply, join_of, next_entry, prefix_of
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
@@ -104,6 +104,9 @@ async def measure_commands(machine: ControllerMachine, scratch: Directory) -> No
     }
     for name, operation in operations.items():
         async with measured(name):
+            preparation = machine.preparation(next_entry(machine, **operation))
+            if preparation is not None:
+                await run_in_steps(preparation)
             apply(machine, **operation)
         (change,) = machine.history.page(machine.config.num - 1, limit=1)
         async with measured(f"    its {len(change):,} bytes at each group's replicas"):

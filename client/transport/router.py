@@ -17,6 +17,7 @@ from random import Random
 
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, Shard, ShardId
+from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
@@ -35,7 +36,9 @@ class Router:
     def __init__(self, controller: ControllerClient) -> None:
         self._controller = controller
         self.config: Config | None = None
-        self._addresses: dict[Gid, tuple[str, ...]] = {}  # This includes groups that have left the cluster.
+        self._map = SharedMap()
+        self._addresses = self._map.addresses  # This includes groups that have left the cluster.
+        self._seen_num = 0  # The configuration as of our last refresh. A shared map may be ahead of it.
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
         self._refreshing: asyncio.Task[None] | None = None
@@ -47,12 +50,17 @@ class Router:
         self._timer: asyncio.TimerHandle | None = None  # It starts the next periodic refresh.
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
+    def share_map(self, shared: SharedMap) -> None:
+        """Use the same map as other routers on this event loop. The redirects remain our own."""
+        assert self.config is None, "the router has already loaded its own map"
+        self._map = shared
+        self._addresses = shared.addresses
+
     async def load(self, timeout: float) -> None:
         """Load the first shard map. Raises ControllerUnavailable."""
         await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
-        config = await self._controller.query(None, timeout)
-        self._remember_addresses(config)
-        self.config = config
+        self.config = await self._map.update(self._controller, timeout)
+        self._seen_num = self.config.num
         self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
 
     def _refresh_periodically(self) -> None:
@@ -223,11 +231,9 @@ class Router:
     async def _refresh(self) -> None:
         assert self.config is not None
         try:
-            while changes := await self._controller.changes(self.config.num, LONG_POLL_SECONDS, 2.0):
-                for change in changes:
-                    if change.num == self.config.num + 1:
-                        self.config.apply(change)
-                self._remember_addresses(self.config)
+            while changes := await self._controller.changes(self._seen_num, LONG_POLL_SECONDS, 2.0):
+                self._map.apply(changes)
+                self._seen_num = self.config.num
                 self._redirects.clear()
             self.error = None
         except Exception as error:  # Operations keep waiting, and report this error if they time out.
@@ -237,10 +243,6 @@ class Router:
                 replicas = [address for group in self._addresses.values() for address in group]
                 await self._controller.discover(replicas)
         await asyncio.sleep(REFRESH_SECONDS)  # No other refresh starts until this task has ended.
-
-    def _remember_addresses(self, config: Config) -> None:
-        for group in config.groups.values():
-            self._addresses[group.gid] = group.addresses
 
     async def close(self) -> None:
         cancel(self._timer)

@@ -30,7 +30,8 @@ from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import Participant, ParticipantState, decide
@@ -142,7 +143,7 @@ class TransactionResolver(Service):
         self._due: list[ParticipantKey] = []  # The overdue participants, as a stack: the last one is next.
         self._tried_at: dict[ParticipantKey, float] = {}  # When the last task for each participant started.
         self._findings: dict[ParticipantKey, Findings] = {}
-        self._config: Config | None = None  # The cached shard map, which routes the queries.
+        self._map = SharedMap()  # The cached shard map, which routes the queries.
         self._is_arriving = is_arriving
         self.decided = Counter[str]()  # Counts the COMMIT and ABORT decisions of recovery since the start.
 
@@ -386,9 +387,10 @@ class TransactionResolver(Service):
         failures = 0
         hint = None  # The group and addresses to which the last reply has redirected.
         while True:
-            if self._config is None or failures > 1:
-                self._config = await self._controller.query(None, CALL_SECONDS)
-            shard = self._config.lookup(key)
+            config = self._map.config
+            if config is None or failures > 1:
+                config = await self._map.update(self._controller, CALL_SECONDS)
+            shard = config.lookup(key)
             gid, addresses = hint or self._route(shard.gid)
             hint = None
             if gid == self._machine.gid:
@@ -416,8 +418,8 @@ class TransactionResolver(Service):
             backoff = next_delay(backoff, OPTIONS.backoff_seconds)
 
     def _route(self, gid: Gid) -> tuple[Gid, tuple[str, ...]]:
-        assert self._config is not None
-        group = self._config.groups.get(gid)
+        assert self._map.config is not None
+        group = self._map.config.groups.get(gid)
         return gid, group.addresses if group is not None else ()
 
     async def _resolve_in_all_shards(self, participant: Participant, action: ResolveAction) -> None:

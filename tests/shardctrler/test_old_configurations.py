@@ -11,8 +11,7 @@ import pytest
 
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.codec import config_to_pb
-from shardkv.shardctrler.history import MOVES_PER_STEP
+from shardkv.shardctrler.codec import MOVES_PER_STEP, config_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.calls import Code, parse_reply

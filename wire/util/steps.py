@@ -39,13 +39,15 @@ async def run_in_steps(steps: Steps[R]) -> R:
         return end.value
 
 
-def map_batches(convert: Callable[[Sequence[T]], R], items: Sequence[T]) -> Steps[list[R]]:
+def map_batches(
+    convert: Callable[[Sequence[T]], R], items: Sequence[T], batch_size: int = ITEMS_PER_STEP
+) -> Steps[list[R]]:
     """Convert one batch of the items in each step. Returns the result of each batch."""
     results = []
-    for start in range(0, len(items), ITEMS_PER_STEP):
+    for start in range(0, len(items), batch_size):
         if start:
             yield
-        results.append(convert(items[start : start + ITEMS_PER_STEP]))
+        results.append(convert(items[start : start + batch_size]))
     return results
 
 

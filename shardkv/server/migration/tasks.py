@@ -32,7 +32,7 @@ from shardkv.shardctrler.client import (
     ControllerClient,
     ControllerUnavailable,
 )
-from shardkv.shardctrler.codec import change_to_pb
+from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import describe_change
@@ -45,6 +45,7 @@ from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.steps import run_in_steps
 
 log = logger_with_aliases(__name__, "shardkv.server.hand_over", "shardkv.server.errands", "shardkv.migration")
 
@@ -139,7 +140,8 @@ class LeaderTasks:
                     # A new group is about to reach its level. Before that, it would ignore the retention rule.
                     await self._back_off(options.backoff_seconds[0])
                 elif learnable:
-                    encoded = [change_to_pb(change).SerializeToString() for change in learnable]
+                    messages = [await run_in_steps(encode_change(change)) for change in learnable]
+                    encoded = [message.SerializeToString() for message in messages]
                     await self._replica.propose(commands.learn(encoded))
                     log.info(
                         "learned %s",
