@@ -7,6 +7,7 @@ the map without storing or decoding it, because one process cannot do that for a
 from __future__ import annotations
 
 import asyncio
+import mmap
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -16,8 +17,8 @@ from random import Random
 from unittest import mock
 
 import grpc
-import psutil
 
+from bench import cpu
 from bench.controllers.state import USERS, login_of
 from bench.live import LiveCluster
 from shardkv.gateway.health import CONTROLLER
@@ -96,15 +97,16 @@ class _Controllers:
         self.addresses = live.controllers
         self.dialer = TcpDialer(login=live.operator)
         self.client = ControllerClient(self.addresses, self.dialer, Random())
-        self._processes = [psutil.Process(each.pid) for each in live.cluster().replicas("controller", 0)]
+        self._pids = [each.pid for each in live.cluster().replicas("controller", 0)]
         self.peak_bytes = 0
 
     def cpu_seconds(self) -> float:
         """The mean of the processes."""
-        return sum(sum(each.cpu_times()[:2]) for each in self._processes) / len(self._processes)
+        return sum(map(cpu.cpu_seconds, self._pids)) / len(self._pids)
 
     def memory_bytes(self) -> int:
-        return max(each.memory_info().rss for each in self._processes)
+        resident_pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in self._pids]
+        return max(resident_pages) * mmap.PAGESIZE
 
     async def term(self) -> int:
         await self.client.query_groups(ADMIN_TIMEOUT_SECONDS)  # This waits for a leader.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from itertools import pairwise
 from random import Random
 from typing import Any
 
@@ -11,12 +11,15 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import OFF, OperationRecord
+from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import LEVEL, ControllerMachine
+from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Verifier
 
 USERS = 1000
 TERM = 100  # This is above the term of the new cluster into which the state is copied.
+FIRST_SPLIT_ID = 100  # The state machine uses the lower shard ids for the splits that it applies itself.
 REASON = "the shard has 268 MB, which is above the limit, and its group has 131% of its share"
 
 
@@ -55,18 +58,26 @@ def fill(machine: ControllerMachine, groups: int, shards: int, changes: int) -> 
     apply(machine, initialize=pb.Initialize(shards=1, level=LEVEL, auto=OFF))
     apply(machine, join=join_of(range(1, groups + 1)))
     _add_users(machine)
-    # The changes bypass the log, which halves the time of this set-up.
     config, rng = machine.config, Random(1)
-    for shard in range(1, shards):
+    ids = [1, *range(FIRST_SPLIT_ID, FIRST_SPLIT_ID + shards - 1)]
+    for shard, new_shard in pairwise(ids):
         key = b"user/%06d/%08x" % (shard, rng.getrandbits(32))
-        machine._append_change(replace(planner.split(config, shard, key, shard + 1), reason=REASON))
+        _add_change(machine, planner.split(config, shard, key, new_shard))
         # As in a bulk load, all splits are from the last hour.
-        record = OperationRecord(machine.clock_ms, config.num, "split", shard, shard + 1, reason=REASON)
+        record = OperationRecord(machine.clock_ms, config.num, "split", shard, new_shard, reason=REASON)
         machine.auto.operations.append(record)
     while config.num < changes:
-        shard, gid = config.num % shards + 1, rng.randint(1, groups)
+        shard, gid = ids[config.num % shards], rng.randint(1, groups)
         if config.by_id[shard].gid != gid:
-            machine._append_change(replace(planner.move(config, shard, gid), reason=REASON))
+            _add_change(machine, planner.move(config, shard, gid))
+
+
+def _add_change(machine: ControllerMachine, change: Change) -> None:
+    """This bypasses the log, which would make the set-up several times slower."""
+    message = change_to_pb(change)
+    message.reason, message.at_ms = REASON, machine.clock_ms
+    machine.config.apply(change)
+    machine.history.append(message.SerializeToString())
 
 
 def _add_users(machine: ControllerMachine) -> None:

@@ -68,6 +68,7 @@ CLIENT_MAY_IMPORT = {
     "raft/protocol/clock.py",
     "shardctrler/client.py",
     "shardctrler/shard_map.py",
+    "shardctrler/shared_map.py",
 }
 # Other packages may import these types of the Raft protocol, but never its core.
 PROTOCOL_TYPES = {
@@ -187,7 +188,6 @@ ALLOWED_IMPORTERS = {
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (
         "client/coordination/mirror_feed.py",
-        "shardctrler/shard_map.py",
         "shardkv/storage/memory.py",
     ),
     "typing_extensions": ("client/",),  # Only type checkers import it.
