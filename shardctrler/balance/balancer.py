@@ -21,7 +21,7 @@ from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.heat import HeatMap
-from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
+from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Window
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
 from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
@@ -42,6 +42,7 @@ MAX_REPORTED_SHARDS, MAX_SAMPLED_KEYS, MAX_KEY_BYTES = 256, 128, 4096
 MAX_PARTNERS = 4096  # The maximum number of groups that a report may name as migration partners.
 MAX_DISKS = 64  # A group has at most this many replicas.
 MAX_FOLLOWED_CHANGES = 512  # After more changes between two decisions, all groups count as changed.
+MAX_GROUPS_IN_ONE_STEP = 4  # With more groups, a decision lets other tasks run between its steps.
 
 Propose = Callable[[pb.AdminRequest], Awaitable[bytes]]
 
@@ -67,6 +68,7 @@ class Balancer:
         self._dry_run_throttle = LogThrottle(OPTIONS.dry_run_log_seconds)
         self._last_report_at = -OPTIONS.no_reports_seconds  # When the last report of any group arrived.
         self._exclusion_lines: list[str] = []  # The last log lines about excluded groups.
+        self._decision_task: asyncio.Task[None] | None = None
         self._operation_task: asyncio.Task[None] | None = None
         self._heat_task: asyncio.Task[None] | None = None
 
@@ -125,6 +127,7 @@ class Balancer:
         machine, now = self._machine, asyncio.get_running_loop().time()
         if (
             machine.auto.mode == OFF
+            or self._decision_task is not None
             or self._operation_task is not None
             or now - self._decided_at < self.window_ms / 1000
         ):
@@ -135,29 +138,46 @@ class Balancer:
             loads.prune(machine.config.groups, machine.config.by_id, now_ms)
         excluded = loads.liveness.excluded(machine.known_groups, now_ms)
         self._log_exclusions(excluded.describe(machine.config.groups))
-        decision = rules.decide(
-            ClusterStatistics(
-                now_ms,
-                machine.config,
-                machine.auto,
-                loads.windows,
-                loads.peaks,
-                loads.since_ms,
-                self._merge_cursor,
-                excluded,
-                machine.level >= DRAIN_LEVEL,
-                self._changed_in,
-                self._turn,
-                self._decision.searched,
-            )
+        statistics = ClusterStatistics(
+            now_ms,
+            machine.config,
+            machine.auto,
+            {gid: tuple(windows) for gid, windows in loads.windows.items()},
+            loads.peaks,
+            loads.since_ms,
+            self._merge_cursor,
+            excluded,
+            machine.level >= DRAIN_LEVEL,
+            self._changed_in,
+            self._turn,
         )
+        if len(machine.config.groups) <= MAX_GROUPS_IN_ONE_STEP:
+            self._carry_out(rules.decide(statistics))
+        else:
+            self._decision_task = asyncio.get_running_loop().create_task(self._decide_in_steps(statistics))
+
+    async def _decide_in_steps(self, statistics: ClusterStatistics) -> None:
+        """Make a decision and carry it out, unless the map or the term changes meanwhile."""
+        steps = rules.decide_in_steps(statistics)
+        try:
+            # The map is changed in place. A new term resets `_config_num`.
+            while self._machine.config.num == self._config_num and self._replica.term == self._term:
+                next(steps)
+                await asyncio.sleep(0)
+        except StopIteration as end:
+            self._carry_out(end.value)
+        finally:
+            self._decision_task = None
+
+    def _carry_out(self, decision: Decision) -> None:
+        """Begin to propose the operations of a decision, or log the first one in a dry run."""
         self._turn += 1
         self._merge_cursor = self._next_merge_cursor()
         self._decision = decision
         if decision.operation is None:
             return
-        if machine.auto.mode == DRY_RUN:
-            self._log_dry_run(decision.operation, now)
+        if self._machine.auto.mode == DRY_RUN:
+            self._log_dry_run(decision.operation, asyncio.get_running_loop().time())
             return
         self._operation_task = asyncio.get_running_loop().create_task(
             self._propose_chain(decision.operations, self._config_num)
@@ -251,7 +271,7 @@ class Balancer:
         return reply
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._operation_task, self._heat_task)
+        await cancel_and_wait(self._decision_task, self._operation_task, self._heat_task)
 
     def status(self) -> BalancerStatus:
         """The balancer's part of `admin status`. It is the same at every replica, except that the leader adds
@@ -301,22 +321,23 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
         for load in report.shards[:MAX_REPORTED_SHARDS]
         if load.shard in config.by_id and config.by_id[load.shard].gid == report.gid
     ]
+    rows = {
+        load.shard: (
+            load.work / seconds,
+            load.size,
+            tuple(key[:MAX_KEY_BYTES] for key in load.keys[:MAX_SAMPLED_KEYS]) if load.keys else (),
+            load.middle[:MAX_KEY_BYTES],
+            load.waits,
+            load.loses_keys,
+        )
+        for load in own
+    }
     return Window(
         report.num,
         seconds,
         report.work / seconds,
         report.size,
-        {
-            load.shard: ShardLoad(
-                load.work / seconds,
-                load.size,
-                tuple(key[:MAX_KEY_BYTES] for key in load.keys[:MAX_SAMPLED_KEYS]),
-                load.middle[:MAX_KEY_BYTES],
-                load.waits,
-                load.loses_keys,
-            )
-            for load in own
-        },
+        PackedLoads(rows),
         report.settled,
         report.low_on_space,
         now_ms,
@@ -335,6 +356,7 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
             for disk in report.disks[:MAX_DISKS]
         ),
         report.restore_generation,
+        any(load.size >= OPTIONS.split_bytes for load in own),
     )
 
 

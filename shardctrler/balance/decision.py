@@ -46,7 +46,6 @@ class ClusterStatistics:
     # The last configuration that changed each group's shards. Without it, every change concerns all groups.
     changed_in: Mapping[Gid, int] | None = None
     turn: int = 0  # The number of earlier decisions. It selects the groups that this one examines.
-    searched: frozenset[ShardId] = frozenset()  # The previous decision's `searched`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +56,6 @@ class Decision:
     notes: tuple[str, ...] = ()  # Problems that no operation can solve, for operators.
     wait_reason: str = ""  # Why there is no operation now.
     further: tuple[BalanceOperation, ...] = ()  # The other operations.
-    # If some shards still wait for a search for a split key, these are the ones that have had their turn.
-    searched: frozenset[ShardId] = frozenset()
 
     @property
     def operations(self) -> tuple[BalanceOperation, ...]:

@@ -23,7 +23,7 @@ BANDS_PER_COLUMN = 32
 MAX_BANDS_PER_SHARD = 4  # A shard with sampled keys is divided into up to this many bands.
 # The start keys of bands are truncated to this length.
 MAX_KEY_BYTES = 64
-SHARDS_PER_YIELD = 1000  # `HeatMap.record_column` yields after this many shards.
+SHARDS_PER_YIELD = 250  # `HeatMap.record_column` yields after this many shards.
 
 Band = tuple[bytes, float]  # A start key and a load. A band ends where the next one starts.
 

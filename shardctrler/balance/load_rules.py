@@ -23,9 +23,10 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.split_keys import find_split_key, hot_key, is_one_spot
 from shardkv.shardctrler.balance.view import ClusterView, describe_unsettled
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId, quote_key
+from shardkv.wire.util.steps import Steps
 
 
-def drain_slow(view: ClusterView) -> None:
+def drain_slow(view: ClusterView) -> Steps[None]:
     """Move the busiest shard away from each very slow group. Heavily loaded ones are left to the load rule."""
     if not view.statistics.records_drains:
         return
@@ -39,6 +40,7 @@ def drain_slow(view: ClusterView) -> None:
     ]
     idlest = sorted(view.targets, key=view.work.__getitem__)
     for source in view.select_sources(sources, view.work.__getitem__):
+        yield
         for target in view.free_targets(source, idlest):
             used = [
                 (load.work, shard.id, load.size)
@@ -59,7 +61,7 @@ def is_load_low(view: ClusterView) -> bool:
     return view.mean_work < OPTIONS.min_load and view.mean_work * len(view.gids) < OPTIONS.queueing_load
 
 
-def balance_load(view: ClusterView) -> None:
+def balance_load(view: ClusterView) -> Steps[None]:
     """Relieve the overloaded groups. If there are none, give load to the groups that have hardly any."""
     if is_load_low(view):
         return
@@ -70,12 +72,13 @@ def balance_load(view: ClusterView) -> None:
     ]
     sources = filter(view.is_unchanged, {*overloaded, *unfinished})
     for source in view.select_sources(sources, view.work.__getitem__):
-        _relieve(view, source)
+        yield
+        yield from _relieve(view, source)
     for gid in overloaded:
         if gid not in view.settled:
             view.explain(describe_unsettled(gid))
     if not overloaded and view.mean_work >= OPTIONS.min_load:
-        _fill_underused(view)
+        yield from _fill_underused(view)
 
 
 def _fair_load(view: ClusterView) -> float:
@@ -91,7 +94,7 @@ def _describe_load(view: ClusterView, gid: Gid) -> str:
     return f"group {gid} has {view.work[gid] / view.mean_work:.0%} of the mean load"
 
 
-def _relieve(view: ClusterView, source: Gid) -> None:
+def _relieve(view: ClusterView, source: Gid) -> Steps[None]:
     """Add as many operations as the source needs and the limits allow, or explain why there is none."""
     is_overloaded = _exceeds(view, source, OPTIONS.overload_ratio)
     targets = sorted(view.targets_with_cpu(source), key=view.work.__getitem__)
@@ -117,7 +120,7 @@ def _relieve(view: ClusterView, source: Gid) -> None:
     search = _ReliefSearch(view, source, level, goal)
     while view.work[source] > goal:
         free = view.free_targets(source, targets)
-        relief = search.find(free, may_split=_exceeds(view, source, OPTIONS.overload_ratio))
+        relief = yield from search.find(free, may_split=_exceeds(view, source, OPTIONS.overload_ratio))
         if relief is None:
             if targets[0] not in free:
                 view.explain_lack_of_target(source, targets[0])
@@ -159,14 +162,17 @@ def _obstacle(view: ClusterView, gid: Gid) -> str:
     return f"its shards {moved} within half an hour, or cannot be split so that the load is divided"
 
 
-def _fill_underused(view: ClusterView) -> None:
+def _fill_underused(view: ClusterView) -> Steps[None]:
     """Give load to groups that have hardly any. One group in six can be idle without overloading the others."""
     underused = sorted(filter(view.is_underused, view.targets), key=view.work.__getitem__)
+    if not underused:
+        return
     sources = [gid for gid in view.gids if view.is_unchanged(gid) and view.work[gid] > view.mean_work]
     for source in view.select_sources(sources, view.work.__getitem__):
+        yield
         targets = view.free_targets(source, (gid for gid in underused if view.has_more_cpu(gid, source)))
         search = _ReliefSearch(view, source, level=view.mean_work, goal=view.mean_work)
-        relief = search.find(targets, may_split=True)
+        relief = yield from search.find(targets, may_split=True)
         if relief is not None:
             view.add(relief.operation, relief.work)
 
@@ -192,14 +198,17 @@ class _ReliefSearch:
     """Finds operations that lower one group's load towards `goal`. No target is slow, so none has a weight."""
 
     def __init__(self, view: ClusterView, source: Gid, level: float, goal: float) -> None:
-        self._view, self._source, self._level, self._goal = view, source, level, goal
+        self._view = view
+        self._source = source
+        self._level = level
+        self._goal = goal
         self._weight = view.load_weights[source]
         self._searched: set[ShardId] = set()  # A search that fails would fail for each target alike.
-        self._postponed: set[ShardId] = set()  # These shards may be divisible, but it is not their turn.
 
-    def find(self, targets: Sequence[Gid], may_split: bool) -> _Relief | None:
+    def find(self, targets: Sequence[Gid], may_split: bool) -> Steps[_Relief | None]:
         """The best operation for the first of the targets that has one."""
         for target in targets:
+            yield
             candidates = list(self._moves(target))
             if may_split and self._view.may_split:
                 candidates += self._splits(target)
@@ -207,7 +216,11 @@ class _ReliefSearch:
             for _, is_split, shard, load in candidates:
                 if not self._view.may_move(shard.id, target):
                     continue
-                relief = self._split(shard, load, target) if is_split else self._move(shard, load, target)
+                if is_split:
+                    yield  # The search for a split key may take milliseconds.
+                    relief = self._split(shard, load, target)
+                else:
+                    relief = self._move(shard, load, target)
                 if relief is not None:
                     return relief
         return None
@@ -258,12 +271,16 @@ class _ReliefSearch:
             shard.id for shard, _ in view.sampled_shards(self._source) if is_one_spot(view.keys(shard))
         }
         loads = [load for shard, load in view.shards(self._source) if shard.id not in indivisible]
-        work, size = sum(load.work for load in loads), sum(load.size for load in loads)
+        work = sum(load.work for load in loads)
+        size = sum(load.size for load in loads)
         return OPTIONS.min_density_ratio * work / max(1, size)
 
     def _moves(self, target: Gid) -> Iterator[_Candidate]:
-        view, min_gain = self._view, self._min_gain
-        even, wanted, max_work = self._even_work(target), self._wanted_work(target), self._max_work(target)
+        view = self._view
+        min_gain = self._min_gain
+        even = self._even_work(target)
+        wanted = self._wanted_work(target)
+        max_work = self._max_work(target)
         movable = [
             (shard, load)
             for shard, load in view.shards(self._source)
@@ -293,7 +310,7 @@ class _ReliefSearch:
                 yield _Candidate(value, True, shard, load)
 
     def _move(self, shard: Shard, load: ShardLoad, target: Gid) -> _Relief | None:
-        if shard.id in self._postponed or not self._view.helps(self._source, target, shard.id):
+        if not self._view.helps(self._source, target, shard.id):
             return None
         operation = BalanceOperation("move", shard.id, self._cause(target), to=target, size=max(1, load.size))
         return _Relief(operation, load.work, load.size)
@@ -304,15 +321,13 @@ class _ReliefSearch:
         keys = view.keys(shard)
         if not all(keys):
             return None
-        if not view.claim_search(shard.id):
-            self._postponed.add(shard.id)
-            return None
         stays = OPTIONS.min_split_fraction * load.work > self._max_work(target)
         split = find_split_key(shard, keys, 0.5 if stays else self._wanted_work(target) / load.work)
         if split is None:
             return None
         key, fraction = split
-        work, size = fraction * load.work, max(1, int(fraction * load.size))
+        work = fraction * load.work
+        size = max(1, int(fraction * load.size))
         # A small first step must not commit the group to a large relief after a short burst.
         even_size = int(min(1.0, self._even_work(target) / load.work) * load.size)
         if stays:

@@ -7,7 +7,7 @@ per-shard statistics. A new leader starts with none, and decides nothing until i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
 from shardkv.shardctrler.balance.disks import Disk
@@ -29,6 +29,29 @@ class ShardLoad:
     has_pending_change: bool = False
     # Its keys ascend, but most are deleted or expire again. A group of 0.8 or earlier does not report this.
     loses_keys: bool = False
+
+
+class PackedLoads(Mapping[ShardId, ShardLoad]):
+    """The loads of one report, stored as plain tuples of their fields.
+
+    The garbage collector stops tracking such tuples. A large cluster reports 20,000 loads a second. As objects,
+    they would cause a full collection every few seconds, and make each take twice as long.
+    """
+
+    def __init__(self, rows: dict[ShardId, tuple[float, int, tuple[bytes, ...], bytes, bool, bool]]) -> None:
+        self._rows = rows
+
+    def __getitem__(self, shard: ShardId) -> ShardLoad:
+        return ShardLoad(*self._rows[shard])
+
+    def __contains__(self, shard: object) -> bool:
+        return shard in self._rows
+
+    def __iter__(self) -> Iterator[ShardId]:
+        return iter(self._rows)
+
+    def __len__(self) -> int:
+        return len(self._rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +79,7 @@ class Window:
     processors: int = 0  # The number of its processors, or 0 if unknown.
     disks: tuple[Disk, ...] = ()  # The disks of the group's voters, as far as they are known.
     restore_generation: int = 0  # It grows when a restore of the group's shards ends.
+    may_have_large_shard: bool = True  # If it is false, a decision need not search `shards` for one.
 
     @property
     def has_idle_processor(self) -> bool:
@@ -80,9 +104,11 @@ class Peak:
     """The peak load of a shard in each recent period, newest first, and its last known size."""
 
     period: int
-    works: list[float]
+    works: Sequence[float]
     size: int
-    last: ShardLoad | None = None  # The last report, which may be from the shard's previous group.
+    # These two are from the last report, which may be from the shard's previous group.
+    last_work: float = 0.0
+    last_keys: tuple[bytes, ...] = ()
     since_ms: int = 0  # When this leader got the first report of the shard.
 
     @property
@@ -122,19 +148,22 @@ class LoadStatistics:
         for shard, load in window.shards.items():
             peak = self.peaks.get(shard)
             if peak is None:
-                works = [0.0] * (OPTIONS.peak_periods + 1)
+                works = (0.0,) * (OPTIONS.peak_periods + 1)
                 peak = self.peaks[shard] = Peak(period, works, load.size, since_ms=now_ms)
             if period > peak.period:
                 passed = min(period - peak.period, OPTIONS.peak_periods + 1)
-                peak.works = [0.0] * passed + peak.works[: OPTIONS.peak_periods + 1 - passed]
+                peak.works = (0.0,) * passed + tuple(peak.works[: OPTIONS.peak_periods + 1 - passed])
                 peak.period = period
-            peak.works[0] = max(peak.works[0], load.work)
-            peak.size, peak.last = load.size, load
+            if load.work > peak.works[0]:
+                peak.works = (load.work, *peak.works[1:])
+            peak.size = load.size
+            peak.last_work = load.work
+            peak.last_keys = load.keys
 
     def last_load(self, shard: Shard) -> ShardLoad | None:
         """The last reported load of a shard. During a migration, the target does not report the shard yet."""
         peak = self.peaks.get(shard.id)
-        return peak.last if peak is not None else None
+        return ShardLoad(peak.last_work, peak.size, peak.last_keys) if peak is not None else None
 
     @property
     def total_work(self) -> float:

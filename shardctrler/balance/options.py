@@ -99,8 +99,6 @@ class BalancerOptions:
     max_splits_or_merges: int = 32
     # One group gets this many of those splits, because it copies the sessions of each shard.
     max_splits_per_group: int = 8
-    # One decision searches this many shards for a split key. The next decision continues with the others.
-    max_split_searches: int = 4
 
     # ---- Full disks
 

@@ -39,7 +39,7 @@ from shardkv.shardctrler.balance.liveness import (
     are_too_many_excluded,
 )
 from shardkv.shardctrler.balance.load_rules import balance_load, drain_slow, is_load_low
-from shardkv.shardctrler.balance.move_limits import max_moves_per_hour
+from shardkv.shardctrler.balance.move_limits import MoveLimits, max_moves_per_hour
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.shard_rules import merge_cold, split_large
 from shardkv.shardctrler.balance.slowness import (
@@ -54,6 +54,7 @@ from shardkv.shardctrler.balance.space_rules import balance_size, relieve_full, 
 from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequential_keys, hot_key
 from shardkv.shardctrler.balance.view import ClusterView, describe_unsettled
 from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.util.steps import Steps, run_at_once
 
 __all__ = [
     "BalanceOperation",
@@ -63,6 +64,7 @@ __all__ = [
     "LatencyMetric",
     "Slowness",
     "decide",
+    "decide_in_steps",
     "detect_slow_groups",
     "find_split_key",
     "has_sequential_keys",
@@ -79,6 +81,11 @@ RULES_WITHOUT_LOADS = (relieve_full, split_large)
 
 def decide(statistics: ClusterStatistics) -> Decision:
     """Apply the rules in order, and return the operations that they propose."""
+    return run_at_once(decide_in_steps(statistics))
+
+
+def decide_in_steps(statistics: ClusterStatistics) -> Steps[Decision]:
+    """Like `decide`. The map and the windows must not change between two steps."""
     config = statistics.config
     if not config.groups:
         return Decision(wait_reason="the cluster has no group: add one with `shardkv admin join`")
@@ -90,19 +97,24 @@ def decide(statistics: ClusterStatistics) -> Decision:
     late_reason = next(iter(late.values()), "")
     if len(late) == len(present):
         return Decision(None, notes, late_reason)
-    view = ClusterView(statistics, [gid for gid in present if gid not in late])
+    newest = {gid: statistics.windows[gid][-1] for gid in present if gid not in late}
+    cooldowns = Cooldowns(statistics.auto, statistics.now_ms)
+    yield
+    limits = MoveLimits(statistics, newest)
+    yield
+    view = ClusterView(statistics, list(newest), cooldowns, limits)
     view.notes += notes
     knows_loads = len(late) < OPTIONS.late_groups_fraction * len(present)
     for rule in RULES if knows_loads else RULES_WITHOUT_LOADS:
-        rule(view)
+        yield
+        yield from rule(view)
     wait_reason = view.wait_reason or late_reason or _idle_reason(view)
-    searched = statistics.searched | view.searched if view.has_postponed_search else frozenset()
     if not view.operations:
-        return Decision(None, tuple(view.notes), wait_reason, searched=searched)
+        return Decision(None, tuple(view.notes), wait_reason)
     first, *further = view.operations
     # Splits in place do not end the wait for a move.
     has_target = any(operation.to for operation in view.operations)
-    return Decision(first, tuple(view.notes), "" if has_target else view.wait_reason, tuple(further), searched)
+    return Decision(first, tuple(view.notes), "" if has_target else view.wait_reason, tuple(further))
 
 
 def _late_groups(statistics: ClusterStatistics, gids: Sequence[Gid]) -> dict[Gid, str]:

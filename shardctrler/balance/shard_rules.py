@@ -10,16 +10,19 @@ from shardkv.shardctrler.balance.move_limits import max_moves_per_hour
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.view import ClusterView, format_mib
 from shardkv.shardctrler.shard_map import Gid, Shard
+from shardkv.wire.util.steps import Steps
 
 
-def split_large(view: ClusterView) -> None:
+def split_large(view: ClusterView) -> Steps[None]:
     """Split shards that have grown too large, beginning at the group with the largest one.
 
     They are taken group by group, because a group's load is unknown for a while after any number of splits.
     """
-    largest = {
-        gid: max([load.size for load in view.newest[gid].shards.values()], default=0) for gid in view.changeable
-    }
+    largest = {}
+    for gid in view.changeable:
+        if view.newest[gid].may_have_large_shard:
+            largest[gid] = max((load.size for load in view.newest[gid].shards.values()), default=0)
+            yield
     gids = [gid for gid, size in largest.items() if size >= OPTIONS.split_bytes]
     gids.sort(key=lambda gid: (-largest[gid], gid))
     splits = (
@@ -27,6 +30,7 @@ def split_large(view: ClusterView) -> None:
     )
     for split in islice(splits, OPTIONS.max_splits_or_merges):
         view.add(split)
+        yield
 
 
 def _splits_by_size(view: ClusterView, gid: Gid) -> Iterator[BalanceOperation]:
@@ -40,7 +44,7 @@ def _splits_by_size(view: ClusterView, gid: Gid) -> Iterator[BalanceOperation]:
             yield BalanceOperation("split", id, reason, load.middle)
 
 
-def merge_cold(view: ClusterView) -> None:
+def merge_cold(view: ClusterView) -> Steps[None]:
     """Merge small, idle neighbours. If they are in different groups, first move the smaller one."""
     statistics = view.statistics
     if statistics.now_ms < statistics.since_ms + OPTIONS.merge_warmup_ms:
@@ -48,10 +52,12 @@ def merge_cold(view: ClusterView) -> None:
     pairs = list(_cold_neighbours(view))
     if not pairs:
         return
+    yield
     since_ms = statistics.now_ms - OPTIONS.rate_limit_window_ms
     recent = [record for record in statistics.auto.operations if record.at_ms > since_ms]
     splits = [record for record in recent if record.kind == "split"]
     fresh = {record.shard for record in splits} | {record.other for record in splits}
+    yield
     merges = len([record for record in recent if record.kind == "merge"])
     remaining = min(
         OPTIONS.max_splits_or_merges,

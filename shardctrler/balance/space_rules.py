@@ -9,14 +9,16 @@ from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.balance.view import ClusterView, format_mib
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Gid, Shard, quote_key, successor_key
+from shardkv.wire.util.steps import Steps
 
 
-def relieve_full(view: ClusterView) -> None:
+def relieve_full(view: ClusterView) -> Steps[None]:
     """Move a shard away from each group whose disk is nearly full."""
     used = {gid: view.used_share(gid) for gid in view.gids}
     full = [gid for gid in view.changeable if used[gid] >= OPTIONS.full_share]
     emptiest = sorted(view.targets, key=lambda gid: (used[gid], gid))
     for source in view.select_sources(full, used.__getitem__):
+        yield
         if view.used_share(source) < OPTIONS.full_share:
             continue  # The moves of other groups free enough of its disk.
         roomy = [gid for gid in emptiest if used[gid] < used[source] - OPTIONS.min_share_difference]
@@ -67,10 +69,11 @@ def _move_for_space(view: ClusterView, source: Gid, target: Gid) -> bool:
     return False
 
 
-def split_tails(view: ClusterView) -> None:
+def split_tails(view: ClusterView) -> Steps[None]:
     """Split off the tails of shards with sequential keys, so that the inserts go to other groups."""
     loaded = [gid for gid in view.settled if view.work[gid] >= OPTIONS.min_load]
     for source in view.select_sources(loaded, view.work.__getitem__):
+        yield
         for shard, load in view.sampled_shards(source):
             if view.load_weights[source] * load.work < OPTIONS.min_load:
                 continue
@@ -105,10 +108,11 @@ def _split_tail(view: ClusterView, shard: Shard, load: ShardLoad, largest: bytes
         view.add(BalanceOperation("tail", shard.id, reason, boundary, target), load.work)
 
 
-def balance_size(view: ClusterView) -> None:
+def balance_size(view: ClusterView) -> Steps[None]:
     """Move a shard from each group with much more than its share of the data to one with little."""
     sources = [gid for gid in view.gids if view.is_unchanged(gid) and _has_lasting_excess(view, gid)]
     for source in view.select_sources(sources, view.fill):
+        yield
         targets = sorted(view.targets_with_cpu(source), key=lambda gid: (view.fill(gid), -gid))
         if not all(map(view.is_unchanged, targets)):
             # It is better to wait for an emptier group than to fill one that must pass the data on.

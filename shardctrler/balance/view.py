@@ -37,17 +37,21 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Gid, Shard, ShardId
 class ClusterView:
     """The cluster statistics, the derived values that several rules use, and the operations so far."""
 
-    def __init__(self, statistics: ClusterStatistics, gids: Sequence[Gid]) -> None:
+    def __init__(
+        self, statistics: ClusterStatistics, gids: Sequence[Gid], cooldowns: Cooldowns, limits: MoveLimits
+    ) -> None:
         """`gids` has the groups whose reports arrive in time."""
-        self.statistics, self.config, self.gids = statistics, statistics.config, gids
+        self.statistics = statistics
+        self.config = statistics.config
+        self.gids = gids
         self.history = {gid: _consecutive_windows(statistics.windows[gid]) for gid in gids}
         self.windows = {gid: self.history[gid][: OPTIONS.decision_windows] for gid in gids}
         self.newest = {gid: self.history[gid][0] for gid in gids}
         self._stuck = {gid: statistics.excluded.stuck_with(gid) for gid in gids}
         self.settled = set(filter(self._is_settled, gids))
         self.changeable = self.settled | set(filter(self._is_migrating, gids))
-        self.cooldowns = Cooldowns(statistics.auto, statistics.now_ms)
-        self.limits = MoveLimits(statistics, self.newest)
+        self.cooldowns = cooldowns
+        self.limits = limits
 
         self.slowness = self._detect_slow_groups()
         self.load_weights = self.slowness.load_weights
@@ -68,8 +72,6 @@ class ClusterView:
         self._changed_shards: set[ShardId] = set()
         self._added_shards = 0
         self._shards: dict[Gid, list[tuple[Shard, ShardLoad]]] = {}  # A cache for `shards`.
-        self.searched: set[ShardId] = set()  # The shards in which this decision has searched for a split key.
-        self.has_postponed_search = False
         self.notes = describe_slow(
             [gid for gid in self.gids if self.load_weights[gid] > 1 or gid in self.slowness.very_slow]
         )
@@ -202,6 +204,8 @@ class ClusterView:
 
     def is_underused(self, gid: Gid) -> bool:
         """Whether the group has had only a small part of the mean load for long enough to justify any move."""
+        if self.work[gid] >= OPTIONS.underused_ratio * self.mean_work:
+            return False
         ratios = self._past_load_ratios(gid, OPTIONS.max_imbalance_seconds)
         return max(ratios, default=1.0) < OPTIONS.underused_ratio
 
@@ -247,16 +251,6 @@ class ClusterView:
         """Whether one of the newest windows reports that the shard's ascending keys do not stay."""
         newest = self.windows[shard.gid]
         return any(window.shards[shard.id].loses_keys for window in newest if shard.id in window.shards)
-
-    def claim_search(self, shard: ShardId) -> bool:
-        """Whether it is the shard's turn for a search for a split key, which may take milliseconds."""
-        if shard in self.statistics.searched:
-            return False
-        if len(self.searched) >= OPTIONS.max_split_searches:
-            self.has_postponed_search = True
-            return False
-        self.searched.add(shard)
-        return True
 
     def may_move(self, shard: ShardId, to: Gid) -> bool:
         """Whether the shard may move to the group: its keys must not have left that group recently."""

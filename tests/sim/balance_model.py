@@ -166,7 +166,6 @@ class BalanceModel:
             excluded=absent,
             changed_in=self.changed_in,
             turn=int(self.now_ms / 1000 / self.seconds),
-            searched=self.verdict.searched,
         )
 
     def carry_out(self, act: BalanceOperation) -> None:

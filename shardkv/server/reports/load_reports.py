@@ -95,6 +95,7 @@ class _ShardStats:
     scanned_bytes: int = 0
     bytes_in: int = 0  # The count of written bytes when the shard got its current boundaries.
     sst_bytes: int = -1  # The estimated bytes in SST files, or -1 before the first measurement.
+    measured_in: int = 0  # The number of reports before the last measurement.
     median_key: bytes = b""
     survival: KeySurvival = field(default_factory=KeySurvival)
 
@@ -307,12 +308,26 @@ class LoadReporter(Service):
             # A shard without a size would look empty: the balancer would merge it and fill its group.
             shards = unmeasured[: OPTIONS.max_unmeasured_shards]
         else:
-            shards = _rotated(listed, self._rotation)[: OPTIONS.max_measured_shards]
+            shards = self._choose_measured(window, listed)
         time = TimeSlice(self._machine.now_ms, LONG_SLICE_MS)
         for shard in shards:
             self._measure(self._machine.ownership.descriptors[shard], window.stats[shard])
             if time.has_elapsed():
                 break
+
+    def _choose_measured(self, window: _Window, listed: list[int]) -> list[int]:
+        """The served shards with the oldest sizes. Those of the busiest shards age faster."""
+        descriptors = self._machine.ownership.descriptors
+        served = [shard for shard in window.stats if shard in descriptors and descriptors[shard].serves]
+        busiest = set(listed[: OPTIONS.max_busy_shards])
+        # With this weight, the busiest shards get at least half of the turns, however many others there are.
+        weight = len(served) / max(1, len(busiest))
+
+        def age(shard: int) -> float:
+            reports = self._number - window.stats[shard].measured_in
+            return weight * reports if shard in busiest else reports
+
+        return sorted(served, key=age, reverse=True)[: OPTIONS.max_measured_shards]
 
     def _peers_during(self, window: _Window) -> frozenset[Gid] | None:
         """Like `_migration_peers`, for the window's start and its end together."""
@@ -338,6 +353,7 @@ class LoadReporter(Service):
         """Estimate a shard's size and, if it is large, its median key."""
         low, high = layout.data_range(descriptor.start, descriptor.end)
         is_new = not stats.is_measured
+        stats.measured_in = self._number
         stats.sst_bytes = self._machine.engine.estimate_bytes(low, high)
         if is_new and stats.sst_bytes < OPTIONS.tiny_bytes:
             stats.scanned_bytes = self._scan_if_tiny(low, high)
