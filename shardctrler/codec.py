@@ -20,7 +20,7 @@ from shardkv.shardctrler.shard_map import (
     Split,
 )
 from shardkv.wire.util.proto_fields import pack_field
-from shardkv.wire.util.steps import Steps, map_batches, run_at_once
+from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
 MOVES_PER_STEP = 200  # Converting this many moves takes one or two milliseconds.
 
@@ -107,6 +107,8 @@ def decode_config(message: pb.Config) -> Steps[Config]:
     """Like `config_from_pb`, but in steps."""
     shards: list[Shard] = []
     yield from map_batches(lambda batch: shards.extend(map(shard_from_pb, batch)), message.shards)
+    if len(shards) > ITEMS_PER_STEP:
+        yield  # Indexing and checking the shards is the longest step.
     config = Config.of(message.num, shards, [group_from_pb(group) for group in message.groups])
     config.claims = _claims_in(message)
     config.retention = retention_in(message)

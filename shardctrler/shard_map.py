@@ -18,7 +18,6 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from operator import attrgetter
 
 from shardkv.wire.util.immutable import immutable
 from shardkv.wire.util.text import plural
@@ -225,8 +224,10 @@ class Config:
 
     def _replace_shards(self, shards: Sequence[Shard]) -> None:
         self.by_id = {shard.id: shard for shard in shards}
-        self._ordered = sorted(shards, key=attrgetter("start"))
-        self._starts = [shard.start for shard in self._ordered]
+        # While a map is rebuilt, two shards may have the same start. The later one then hides the other.
+        by_start = {shard.start: shard for shard in shards}
+        self._starts = sorted(by_start)
+        self._ordered = [by_start[start] for start in self._starts]
 
     def copy(self) -> Config:
         """A copy that changes independently. It is cheap, because both share the immutable shards."""
@@ -347,7 +348,8 @@ class Config:
         """Replace the shard with the same id and start. Returns its position in key order."""
         position = bisect_left(self._starts, shard.start)
         self.by_id[shard.id] = shard
-        self._ordered[position] = shard
+        if self._ordered[position].id == shard.id:  # Otherwise it is hidden; see `_replace_shards`.
+            self._ordered[position] = shard
         return position
 
     def check(self) -> None:

@@ -9,32 +9,39 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Change, Config, Gid
+from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Change, Config
 
 
 class SharedMap:
-    """The map, and the addresses of all groups that it has had."""
+    """The map as the controllers have sent it, and nothing that a caller has supplied."""
 
     def __init__(self) -> None:
         self.config: Config | None = None  # Once it is set, it changes only in place.
-        self.addresses: dict[Gid, tuple[str, ...]] = {}
-        self._loading = asyncio.Lock()
+        self._fetching = asyncio.Lock()
 
     async def update(self, controller: ControllerClient, timeout: float) -> Config:
-        """Bring the map up to date, with this timeout for each call. Raises the errors of `controller`."""
-        async with self._loading:
+        """Bring the map up to date, with this timeout for each wait. Raises the errors of `controller`."""
+        latest_num = 0 if self.config is None else (await controller.query_groups(timeout)).num
+        try:
+            async with asyncio.timeout(timeout):
+                await self._fetching.acquire()
+        except TimeoutError:
+            raise ControllerUnavailable(
+                f"no controller has sent the shard map within {timeout:.3g} s"
+            ) from None
+        try:
             if self.config is None:
                 self.config = await controller.query(None, timeout)
-                self.remember_addresses(self.config)
-                return self.config
-        latest = await controller.query_groups(timeout)
-        while self.config.num < latest.num:
-            changes = await controller.changes(self.config.num, 0.0, timeout)
-            if not changes:
-                break  # Another controller has replied, and it lags. The next update gets the rest.
-            self.apply(changes)
-        return self.config
+            if self.config.num < latest_num:
+                self.apply(await controller.changes(self.config.num, 0.0, timeout))
+            if self.config.num < latest_num:  # The map was more than one page of changes behind.
+                latest = await controller.query(None, timeout)
+                if self.config.num < latest.num:  # A router may have applied further changes meanwhile.
+                    self.config.take_over(latest)
+            return self.config
+        finally:
+            self._fetching.release()
 
     def apply(self, changes: Iterable[Change]) -> None:
         """Apply those changes that no other user has applied yet."""
@@ -42,8 +49,3 @@ class SharedMap:
         for change in changes:
             if change.num == self.config.num + 1:
                 self.config.apply(change)
-        self.remember_addresses(self.config)
-
-    def remember_addresses(self, config: Config) -> None:
-        for group in config.groups.values():
-            self.addresses[group.gid] = group.addresses

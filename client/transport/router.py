@@ -37,7 +37,7 @@ class Router:
         self._controller = controller
         self.config: Config | None = None
         self._map = SharedMap()
-        self._addresses = self._map.addresses  # This includes groups that have left the cluster.
+        self._addresses: dict[Gid, tuple[str, ...]] = {}  # This includes groups that have left the cluster.
         self._seen_num = 0  # The configuration as of our last refresh. A shared map may be ahead of it.
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
@@ -51,16 +51,20 @@ class Router:
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
     def share_map(self, shared: SharedMap) -> None:
-        """Use the same map as other routers on this event loop. The redirects remain our own."""
+        """Use the same map as other routers on this event loop.
+
+        Redirects and learned addresses remain our own. A watch token can name any address, and one user must
+        never make another user's clerk log in there.
+        """
         assert self.config is None, "the router has already loaded its own map"
         self._map = shared
-        self._addresses = shared.addresses
 
     async def load(self, timeout: float) -> None:
         """Load the first shard map. Raises ControllerUnavailable."""
         await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
         self.config = await self._map.update(self._controller, timeout)
         self._seen_num = self.config.num
+        self._remember_addresses(self.config)
         self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
 
     def _refresh_periodically(self) -> None:
@@ -108,6 +112,8 @@ class Router:
         return shard, self._redirects.get(shard.id, shard.gid)
 
     def addresses(self, gid: Gid) -> tuple[str, ...]:
+        if gid not in self._addresses and self.config is not None and gid in self.config.groups:
+            self._remember_addresses(self.config)  # Another router has fetched the group's join.
         return self._addresses.get(gid, ())
 
     def leader(self, gid: Gid, rng: Random) -> LeaderTracker:
@@ -234,6 +240,7 @@ class Router:
             while changes := await self._controller.changes(self._seen_num, LONG_POLL_SECONDS, 2.0):
                 self._map.apply(changes)
                 self._seen_num = self.config.num
+                self._remember_addresses(self.config)
                 self._redirects.clear()
             self.error = None
         except Exception as error:  # Operations keep waiting, and report this error if they time out.
@@ -243,6 +250,10 @@ class Router:
                 replicas = [address for group in self._addresses.values() for address in group]
                 await self._controller.discover(replicas)
         await asyncio.sleep(REFRESH_SECONDS)  # No other refresh starts until this task has ended.
+
+    def _remember_addresses(self, config: Config) -> None:
+        for group in config.groups.values():
+            self._addresses[group.gid] = group.addresses
 
     async def close(self) -> None:
         cancel(self._timer)

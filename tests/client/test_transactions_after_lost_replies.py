@@ -36,7 +36,7 @@ def separate_shards(router: Router) -> None:
     gids = {shard.id: 1 if shard.contains(LOW) else 2 for shard in router.config.by_id.values()}
     shards = [replace(router.config.by_id[id], gid=gid, holder=gid) for id, gid in gids.items()]
     router.config = Config.of(router.config.num, shards, [one, Group(2, one.addresses)])
-    router._map.remember_addresses(router.config)
+    router._remember_addresses(router.config)
 
 
 @pytest.mark.parametrize("first", [MUTE, LOST])

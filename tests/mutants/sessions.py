@@ -16,7 +16,7 @@ from shardkv.raft.protocol.clock import ReplicatedClock
 from shardkv.raft.sessions import SessionEntry
 from shardkv.server.reads.budget import Budget
 from shardkv.server.writes import admission
-from shardkv.shardctrler import machine
+from shardkv.shardctrler import history
 from shardkv.state import deduplication, journal, layout
 from shardkv.state.deduplication import SessionStore
 from shardkv.state.machine import ShardMachine
@@ -201,4 +201,4 @@ def a_chunk_omits_what_a_frame_changed_behind_its_boundary(patch: pytest.MonkeyP
 
 
 def changes_are_paged_by_their_number(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(machine, "PAGE_BYTES", 1 << 40)
+    patch.setattr(history, "PAGE_BYTES", 1 << 40)

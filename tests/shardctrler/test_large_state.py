@@ -17,10 +17,12 @@ from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.machine import LEVEL, ControllerMachine
+from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
 from tests.sim.disk import SimDisk
 from tests.sim.loop import run
+from tests.sim.world import in_world
 
 SHARDS = ITEMS_PER_STEP + 1
 
@@ -192,3 +194,23 @@ def test_a_group_decodes_only_the_moves_that_concern_it():
         assert codec.change_for_group(message, gid, [former.shard]) == replace(whole, moves=tuple(expected))
     message.initial.add(id=1)  # In a rebuilt map, the lost shards of other groups count too.
     assert codec.change_for_group(message, 1, []).moves == whole.moves
+
+
+def test_the_later_of_two_shards_with_one_start_is_found_while_a_map_is_rebuilt():
+    config, found = Config(), Shard(2, b"", b"")
+    config.apply(
+        Change(1, initial=(Shard(1, b"", b"m"), found), moves=(Move(1, b"", b"m", None, Group(1, ())),))
+    )
+    assert config.in_order == [found] and config.by_id[1].gid == 1
+
+
+@pytest.mark.costly
+@in_world(groups=(), controllers=1, shards=SHARDS)
+async def test_a_controller_prepares_a_large_change_before_it_applies_it(world):
+    machine = world.of(0)[0].controller.machine
+    were_prepared, append = [], machine._append_change
+    await world.config()
+    machine._append_change = lambda *given: were_prepared.append(bool(machine._prepared)) or append(*given)
+    await world.controller.admin(pb.AdminRequest(join=join_of(range(1, 3))), 60)
+    assert were_prepared[-1]
+    assert (await world.config()).counts() == {1: 501, 2: 500}

@@ -16,6 +16,7 @@ from shardkv.shardctrler import client, codec
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.map_replies import OPTIONS, MapReplies
 from shardkv.shardctrler.reply_pacer import REPLY_COST_BYTES, ReplyPacer
+from shardkv.shardctrler.shard_map import Change, Config
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import parse_reply, retry_after
 from shardkv.wire.rpc.fairness import OWNER
@@ -184,10 +185,52 @@ async def test_routers_that_share_a_map_fetch_it_once_and_then_only_its_changes(
     await late.load(10)
     assert late.config is first.config and late.config == await world.config()
     assert first.addresses(2)
+    first.learn_addresses(9, ("from-a-token:1",))
+    assert not second.addresses(9)
     await first._refresh()
     assert first.lookup(b"")[1] == 1, "a change that another router has fetched ends the redirects too"
     for router in routers:
         await router.close()
+
+
+class SlowControllers:
+    """Each page has ten changes, and the whole map takes a second."""
+
+    def __init__(self):
+        self.num, self.fetched = 0, []
+
+    async def query_groups(self, timeout):
+        return Config(self.num)
+
+    async def query(self, num, timeout):
+        self.fetched.append("map")
+        return await asyncio.sleep(1, Config(self.num))
+
+    async def changes(self, since, wait, timeout):
+        self.fetched.append("page")
+        return await asyncio.sleep(0, [Change(num + 1) for num in range(since, self.num)][:10])
+
+
+@pytest.mark.parametrize(("behind", "fetched"), [(0, []), (10, ["page"]), (11, ["page", "map"])])
+def test_one_caller_updates_a_shared_map_for_all(behind, fetched):
+    async def scenario():
+        shared, controllers = SharedMap(), SlowControllers()
+        config = await shared.update(controllers, 5)
+        controllers.num = behind
+        await asyncio.gather(*(shared.update(controllers, 5) for _ in range(3)))
+        assert (config.num, controllers.fetched[1:]) == (behind, fetched)
+
+    run(scenario())
+
+
+def test_the_wait_for_another_caller_of_a_shared_map_is_bounded():
+    async def scenario():
+        shared, controllers = SharedMap(), SlowControllers()
+        updates = [shared.update(controllers, timeout) for timeout in (5, 0.5)]
+        results = await asyncio.gather(*updates, return_exceptions=True)
+        assert list(map(type, results)) == [Config, client.ControllerUnavailable]
+
+    run(scenario())
 
 
 def test_the_outline_of_a_change_has_the_same_fields():
