@@ -30,7 +30,7 @@ from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv.frames import MAX_U32, MalformedFrame, Status
-from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
+from shardkv.wire.kv.key_ranges import EVERY_KEY, Coverage, KeyRanges
 from shardkv.wire.kv.snapshots import (
     CONTROL_METHOD,
     ID_BYTES,
@@ -140,6 +140,7 @@ class SnapshotCoordinator:
         router = self._calls.router
         request = SnapshotRequest(Action.PROBE, self._id, ranges)
         serving: dict[Gid, SnapshotReply] = {}
+        coverage = Coverage(ranges)
         failure = Retriable(MIGRATING)
         async with aclosing(self._replies(dict.fromkeys(self._candidates(ranges), request))) as replies:
             async for gid, reply in replies:
@@ -153,8 +154,8 @@ class SnapshotCoordinator:
                     self._peers.add(peer)
                 if reply.ranges:
                     serving[gid] = reply
-                    served = [span for each in serving.values() for span in each.ranges]
-                    if KeyRanges.of(served) == ranges:
+                    coverage.add(reply.ranges)
+                    if coverage.is_complete:
                         return serving
                 else:
                     self._find_previous_owners(gid, ranges)

@@ -10,6 +10,7 @@ from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
+from tests.shardctrler.test_node_monitor import abandon
 from tests.shardctrler.test_node_planner import fix_groups, joining, loads, running, settled
 
 INTERVAL = OPTIONS.unreachable_seconds
@@ -94,3 +95,12 @@ def test_a_copy_is_fast_only_if_one_stream_had_the_rate_in_the_last_interval(sam
         report = pb.GroupReport(gid=1, replica=leader, members=[member])
         monitor.record_reports({1: report}, table, Config(), (), now := 100 + seconds)
     assert monitor.observe(table, now).slow_copies == (set() if is_fast else {4})
+
+
+def test_no_group_makes_room_by_moving_to_a_node_on_which_it_has_failed():
+    model = settled([3, 3, 3])
+    node = model.add_node(3)
+    model.step()
+    abandon(model, node, incarnation=1)
+    ramp(model, 0)
+    assert {each.gid for each in joining(model)} == {2, 3}

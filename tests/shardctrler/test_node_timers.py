@@ -173,3 +173,21 @@ def test_a_departed_group_waits_only_for_the_maps_from_before_it_was_empty(is_us
     for terms.seen.reports[2].is_in_use in (is_used_again, False):
         seen = terms.run(OPTIONS.departed_seconds)
     assert bool(seen.departed[2]) == is_used_again
+
+
+def test_the_snapshot_of_a_new_leader_of_a_group_is_progress_once_it_advances():
+    terms = Terms()
+    member = terms.member(13)
+    member.is_caught_up, member.replication.snapshot_bytes_left = False, 5
+    terms.run(OPTIONS.unreachable_seconds)
+    terms.seen.reports[1].replica, member.replication.snapshot_bytes_left = 12, 9
+    assert terms.run(1).stalled == {13}
+    member.replication.snapshot_bytes_left = 8
+    assert not terms.run(1).stalled
+
+
+def test_the_time_since_a_successful_call_does_not_count_as_unanswered():
+    terms = Terms()
+    terms.run(5), terms.elect()
+    terms.unanswering = {(2, OWN_PORT)}
+    assert terms.run(1).unanswered_seconds == {(2, OWN_PORT): 1}

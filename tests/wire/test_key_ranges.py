@@ -10,7 +10,7 @@ from shardkv.client.snapshots.coordinator import cover_exactly
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.key_ranges import Coverage, KeyRanges
 from shardkv.wire.kv.snapshots import Action, Outcome, SnapshotReply, SnapshotRequest
 
 KEYS = [bytes(letters) for length in range(3) for letters in product(b"\0ab", repeat=length)]
@@ -58,3 +58,19 @@ def test_messages_and_tokens_survive_a_round_trip_and_damage_is_rejected():
         assert SnapshotHandle.decode(token) == handle
         with suppress(ValueError):
             SnapshotHandle.decode(token[: rng.randrange(len(token))] + rng.choice(["", "AAAA", "é"]))
+
+
+def test_a_coverage_is_complete_as_soon_as_its_ranges_have_every_wanted_key():
+    rng = Random(1)
+
+    def some_ranges():
+        bounds = [b"", b"a", b"b", b"c", b"d", b"e"]
+        return KeyRanges.of((rng.choice(bounds), rng.choice(bounds)) for _ in range(2))
+
+    for _ in range(300):
+        wanted, added = some_ranges(), []
+        coverage = Coverage(wanted)
+        for _ in range(4):
+            coverage.add(ranges := some_ranges())
+            added += ranges
+            assert coverage.is_complete == all(KeyRanges.of(added).covers(*span) for span in wanted)

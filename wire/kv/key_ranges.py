@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from heapq import heappop, heappush
 from operator import itemgetter
 
 from shardkv.wire.kv.frames import MalformedFrame
@@ -75,3 +77,32 @@ class KeyRanges:
 
 EVERY_KEY = KeyRanges(((b"", b""),))
 NO_KEYS = KeyRanges()
+
+
+class Coverage:
+    """A sweep line that finds when ranges, which arrive in any order, cover a set of keys.
+
+    It handles each range once, whereas forming the union after each arrival would take quadratic time.
+    """
+
+    def __init__(self, wanted: KeyRanges) -> None:
+        self._missing = deque(wanted)  # These are the wanted keys from the lowest that is not covered.
+        self._ahead: list[Span] = []  # A heap of the ranges that begin above that key.
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._missing
+
+    def add(self, spans: Iterable[Span]) -> None:
+        for span in spans:
+            heappush(self._ahead, span)
+        while self._missing and self._ahead:
+            start, end = self._missing[0]
+            low, high = self._ahead[0]
+            if low > start:
+                return
+            if not high or b"" < end <= high:
+                self._missing.popleft()
+            else:
+                self._missing[0] = max(start, high), end
+                heappop(self._ahead)
