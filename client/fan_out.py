@@ -52,5 +52,6 @@ def pieces_of(shards: Sequence[Shard], span: Span, reverse: bool = False) -> Ite
     positions = range(first, stop)
     for at in reversed(positions) if reverse else positions:
         low = start if at == first else shards[at].start
-        high = end if at == stop - 1 else shards[at].end
+        # The shard's own end would not do, because shards overlap while `rebuild-map` runs.
+        high = end if at == stop - 1 else shards[at + 1].start
         yield (low, high), shards[at].gid

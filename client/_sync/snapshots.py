@@ -80,6 +80,11 @@ class Snapshots(Driver):
         ranges = ranges_of_bounds(*key_range(start, end, prefix))
         return call(partial(self._take_snapshot, ranges, timeout))
 
+    def _count_snapshot(self, handle: SnapshotHandle, span: Span, page_timeout: float, timeout: float) -> int:
+        """Count on the clerk's event loop. That may take long, so an interruption cancels it."""
+        count = partial(self._core.snapshots.count, handle, span, page_timeout, timeout)
+        return self._on_loop_or_undo(count, None)
+
     def _take_snapshot(
         self, ranges: KeyRanges | None, timeout: float | None, is_optional: bool = False, is_owned: bool = True
     ) -> Snapshot:
@@ -260,9 +265,7 @@ class Snapshot:
         bounds = key_range(start, end, prefix)
         self._handle.check_range(*bounds)
         seconds = self._begin_read(timeout)
-        total_seconds = inf if timeout is None else seconds
-        count = partial(self._clerk._core.snapshots.count, self._handle, bounds, seconds, total_seconds)
-        return self._clerk._on_loop_or_undo(count, None)
+        return self._clerk._count_snapshot(self._handle, bounds, seconds, inf if timeout is None else seconds)
 
     # ---- Internals
 

@@ -98,8 +98,11 @@ class Monitor:
         if now - self._began >= self._options.unreachable_seconds:
             return True
         expected = [node for node in table.nodes.values() if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)]
-        already_silent = self._inherited_timers(table).silent_seconds
-        return all(node.id in self._heartbeats or node.id in already_silent for node in expected)
+        awaited = {node.id for node in expected} - self._heartbeats.keys()
+        # A node that was already unreachable may have just returned. It gets the time for one failed heartbeat.
+        if now - self._began >= self._options.call_seconds + self._options.heartbeat_seconds:
+            awaited.difference_update(self._inherited_timers(table).silent_seconds)
+        return not awaited
 
     def due_calls(
         self, table: NodeTable, known_groups: Collection[Gid], now: float

@@ -61,6 +61,11 @@ def test_a_count_fails_only_if_a_page_fails_that_has_waited_for_no_other():
         count.on_results([Busy("quota")])
 
 
+def test_the_pieces_tile_a_range_even_if_the_shards_overlap():
+    shards = [Shard(1, b"", b"t", 1), Shard(2, b"m", b"", 2)]
+    assert list(pieces_of(shards, (b"c", b"x"))) == [((b"c", b"m"), 1), ((b"m", b"x"), 2)]
+
+
 def test_probes_begin_after_a_few_empty_pages_and_are_bounded():
     assert [probe_count(pages) for pages in (3, 4, 10_000)] == [0, 16, OPTIONS.max_probes]
 

@@ -69,14 +69,16 @@ def test_the_times_of_all_leaders_add_up_without_the_gaps_unless_one_is_long(gap
     assert seen.silent_seconds == {1: 0, 2: 0, 3: seconds, 4: 0}
 
 
-def test_a_new_leader_waits_only_for_the_nodes_that_were_reachable():
+def test_a_new_leader_waits_less_for_the_nodes_that_were_already_unreachable():
     terms = with_dead_node()
     terms.elect()
-    assert terms.run(1).down_seconds == {(1, 13): 101}
-    terms.stop_node(4), terms.elect(), terms.run(1)
+    terms.run(3)
+    assert not terms.monitor.is_complete(terms.table, terms.now + terms.offset)
+    assert terms.run(1).down_seconds == {(1, 13): 104}
+    terms.stop_node(4), terms.elect(), terms.run(9)
     assert not terms.monitor.is_complete(terms.table, terms.now + terms.offset)
     terms.elect()
-    assert terms.run(20).down_seconds == {(1, 13): 121}, "a term without a complete round has lost the timers"
+    assert terms.run(20).down_seconds == {(1, 13): 124}, "a term without a complete round has lost the timers"
 
 
 def test_a_replica_that_has_caught_up_between_two_leaders_gets_the_full_time_again():
