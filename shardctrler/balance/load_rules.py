@@ -249,7 +249,7 @@ class _ReliefSearch:
         return OPTIONS.min_gain_fraction * self._view.work[self._source]
 
     def _adds_up(self, work: float) -> bool:
-        """Whether it is worthwhile to move this much load in many small steps. Beside a hot key, it is not."""
+        """Whether it is worthwhile to move this much load in many small steps."""
         excess = self._view.work[self._source] - self._goal
         return self._weight * work >= min(self._min_gain, excess)
 
@@ -260,17 +260,18 @@ class _ReliefSearch:
         return window.work - sum(load.work for load in window.shards.values())
 
     @cached_property
+    def _spots(self) -> dict[ShardId, float]:
+        """The loads of the source's shards that have a hot key or sequential keys."""
+        sampled = self._view.sampled_shards(self._source)
+        return {shard.id: load.work for shard, load in sampled if is_one_spot(self._view.keys(shard))}
+
+    @cached_property
     def _min_work_per_byte(self) -> float:
         """The load per byte that a shard needs for a small step.
 
-        If the load is in other shards, it is far cheaper to wait until those may move or be split. That does
-        not hold for a load which can never be divided.
+        If the load is in other shards, it is far cheaper to wait until those may move or be split.
         """
-        view = self._view
-        indivisible = {
-            shard.id for shard, _ in view.sampled_shards(self._source) if is_one_spot(view.keys(shard))
-        }
-        loads = [load for shard, load in view.shards(self._source) if shard.id not in indivisible]
+        loads = [load for shard, load in self._view.shards(self._source) if shard.id not in self._spots]
         work = sum(load.work for load in loads)
         size = sum(load.size for load in loads)
         return OPTIONS.min_density_ratio * work / max(1, size)
@@ -291,7 +292,10 @@ class _ReliefSearch:
             for shard, load in movable
             if self._min_work_per_byte * load.size <= load.work <= even
         }
-        takes_small_steps = self._adds_up(sum(steps.values()) + self._unlisted_work)
+        # A hot key or a sweep may be elsewhere long before many small steps have made room for it.
+        spot_work = sum(work for id, work in self._spots.items() if id not in steps)
+        has_wide_overload = view.work[self._source] - self._weight * spot_work > self._goal
+        takes_small_steps = has_wide_overload and self._adds_up(sum(steps.values()) + self._unlisted_work)
         for shard, load in movable:
             gain = self._gain(target, load.work)
             if gain < min_gain and not (takes_small_steps and shard.id in steps):

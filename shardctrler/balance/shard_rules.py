@@ -61,7 +61,7 @@ def merge_cold(view: ClusterView) -> Steps[None]:
     merges = len([record for record in recent if record.kind == "merge"])
     remaining = min(
         OPTIONS.max_splits_or_merges,
-        max_moves_per_hour(len(view.config.groups), view.total_size) - merges,
+        max_moves_per_hour(len(view.config.groups), view.total_size // OPTIONS.split_bytes) - merges,
         view.shard_count - OPTIONS.min_shards_per_group * len(view.gids),
     )
     # Merges come before moves, so that neighbours which a move has united are not separated again.

@@ -33,6 +33,12 @@ class Slowness:
     load_weights: Mapping[Gid, float]  # The factor by which each group's load is multiplied.
     recently_slow: frozenset[Gid]  # The groups that are slow, or were slow recently.
     very_slow: Mapping[Gid, str]  # The very slow groups, each with the reason for draining it.
+    slow_seconds: float = 0.0  # A window with slower writes than this is slow.
+
+    def weight_in(self, gid: Gid, window: Window) -> float:
+        """The group's load weight in an earlier window. A group that has just become slow had none then."""
+        was_slow = (total_write_seconds(window) or 0.0) > self.slow_seconds
+        return self.load_weights[gid] if was_slow else 1.0
 
 
 def detect_slow_groups(
@@ -69,7 +75,7 @@ def detect_slow_groups(
             )
             if latency and gid not in very_slow:
                 very_slow[gid] = f"group {gid} is slow: {describe(latency, normal)}"
-    return Slowness(weights, frozenset(recently_slow | very_slow.keys()), very_slow)
+    return Slowness(weights, frozenset(recently_slow | very_slow.keys()), very_slow, slow)
 
 
 def total_write_seconds(window: Window) -> float | None:

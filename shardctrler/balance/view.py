@@ -185,14 +185,16 @@ class ClusterView:
         count = max(map(len, self.history.values()))
         rows = []
         for gid, windows in self.history.items():
-            works = [self.load_weights[gid] * window.work for window in windows]
+            works = [self.slowness.weight_in(gid, window) * window.work for window in windows]
             rows.append(works + works[-1:] * (count - len(works)))
         return [sum(column) / len(rows) for column in zip(*rows, strict=True)]
 
     def _past_load_ratios(self, gid: Gid, seconds: float) -> list[float]:
         """The group's load in each of its `last_windows`, as a multiple of the mean at that time."""
         past = zip(self.last_windows(gid, seconds), self._past_mean_work, strict=False)
-        return [self.load_weights[gid] * window.work / mean if mean else 1.0 for window, mean in past]
+        return [
+            self.slowness.weight_in(gid, window) * window.work / mean if mean else 1.0 for window, mean in past
+        ]
 
     def has_lasting_overload(self, gid: Gid, size: int) -> bool:
         """Whether the group has been continuously overloaded for long enough to justify moving `size` bytes."""

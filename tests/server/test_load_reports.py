@@ -18,7 +18,7 @@ import pytest
 
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.protocol.space import Space
-from shardkv.server.reports import sizes
+from shardkv.server.reports import load_reports, sizes
 from shardkv.server.reports.load_reports import OPTIONS as REPORT_OPTIONS
 from shardkv.server.reports.load_reports import STEADY_SECONDS, LoadReporter
 from shardkv.shardctrler.balance.options import OPTIONS
@@ -114,6 +114,17 @@ def test_a_new_leader_reports_nothing_final_before_it_has_measured_all_sizes() -
         window = reporter._start_window(float(at), window.stats)
     settled = [size for is_settled, size in found if is_settled]
     assert len(settled) >= 10 and set(settled) == {500 * 100 * MB}
+
+
+def test_every_shard_is_measured_again_and_listed_in_a_group_with_more_than_a_report_holds(monkeypatch) -> None:
+    for name, value in {"max_busy_shards": 12, "max_rotating_shards": 4, "max_measured_shards": 1}.items():
+        monkeypatch.setitem(vars(load_reports.OPTIONS), name, value)
+    reporter, machine, _ = reporter_of(20)
+    window = reporter._start_window(0.0, {})
+    reporter._report(window, 1.0)
+    machine.engine.estimate_bytes = lambda start, end: 300 * MB
+    reports = [reporter._report(window, 1.0) for _ in range(45)]
+    assert len({load.shard for report in reports for load in report.shards if load.size == 300 * MB}) == 20
 
 
 def test_a_shard_without_data_counts_as_measured() -> None:

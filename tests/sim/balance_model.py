@@ -87,6 +87,7 @@ class BalanceModel:
         self.loads = LoadStatistics(self.now_ms)
         self.busy_until_ms: Counter[Gid] = Counter()
         self.move_times: defaultdict[Gid, list[int]] = defaultdict(list)  # The moves from and to each group.
+        self.max_group_shards = 0  # The most shards that a group had when one moved.
         self.changed_in: dict[Gid, int] = {}
         self.inserted: Counter[int] = Counter()  # This counts the bytes in each thousandth of the key space.
         # This records when each position last left each group.
@@ -184,6 +185,7 @@ class BalanceModel:
         plan = plan_operation(self.config, operation_to_pb(act, num), self.auto, self.next_shard, self.now_ms)
         for gid in self.groups_of(act) if plan.record.source and "of its disk space" not in act.reason else ():
             self.move_times[gid].append(self.now_ms)
+            self.max_group_shards = max(self.max_group_shards, *self.config.counts().values())
         moved = 0
         for step in plan.steps:
             change = step(self.config)

@@ -69,13 +69,14 @@ def check_sizes(model: FaultyModel) -> None:
 
 
 def check_acts(model: FaultyModel) -> None:
-    max_moves = rules.max_moves_per_hour(MAX_GROUPS, model.size(b"", b""))
-    done = {f"a move of group {gid}": times for gid, times in model.move_times.items()}
-    done["a merge"] = [at_ms for at_ms, act in model.acts if act.kind == "merge"]
-    for kind, times in done.items():
+    max_moves = rules.max_moves_per_hour(MAX_GROUPS, model.max_group_shards)
+    max_merges = rules.max_moves_per_hour(MAX_GROUPS, model.size(b"", b"") // OPTIONS.split_bytes)
+    done = [(f"a move of group {gid}", times, max_moves) for gid, times in model.move_times.items()]
+    done.append(("a merge", [at_ms for at_ms, act in model.acts if act.kind == "merge"], max_merges))
+    for kind, times, limit in done:
         for first, at_ms in enumerate(times):
             count = bisect_left(times, at_ms + HOUR_MS) - first
-            assert count <= max_moves, f"{count} times {kind} within an hour"
+            assert count <= limit, f"{count} times {kind} within an hour"
     cuts = sum(act.kind == "split" and not act.to for _, act in model.acts)
     # Each split needs half of the limit in new bytes, except for shards that were merged before.
     merges = sum(act.kind == "merge" for _, act in model.acts)

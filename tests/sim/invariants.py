@@ -5,15 +5,19 @@ These checks inspect the replicas' internals. The histories that clients see are
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
 from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.replica import Replica
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.server import BENCHMARK_ENDED
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import State
 
 Gid = int
 Served = tuple[tuple[bytes, bytes], ...]
@@ -36,6 +40,9 @@ class Invariants:
         self._commits: dict[Gid, dict[Index, tuple[Term, Term]]] = {}
         self._newest: dict[Gid, Index] = {}  # The newest entry that any replica has applied.
         self._served: dict[Gid, Served] = {}  # What each group serves as of its newest applied entry.
+        # The state of each group's shards as of that entry.
+        self._states: dict[Gid, dict[int, State]] = {}
+        self.balancing = Counter[str]()  # This counts the balancer's changes, and what ran beside them.
         # The highest applied index in the current run of each replica.
         self._highest: WeakKeyDictionary[Replica, Index] = WeakKeyDictionary()
         self._config_num: dict[Gid, int] = {}
@@ -51,7 +58,7 @@ class Invariants:
 
     def forget(self, gid: Gid) -> None:
         """All disks of a group are lost. A group with the same number will be another one."""
-        for facts in (self._applied, self._commits, self._newest, self._served, self._config_num):
+        for facts in (self._applied, self._commits, self._newest, self._served, self._states, self._config_num):
             facts.pop(gid, None)
         self.have_joined.discard(gid)
         if gid == 0:  # The controllers are forgotten, so the map starts afresh.
@@ -127,6 +134,7 @@ class Invariants:
             "a group's configuration number has decreased"
         )
         self._config_num[gid] = ownership.config_num
+        self._states[gid] = {shard: row.state for shard, row in ownership.descriptors.items()}
         served = tuple((row.start, row.end) for row in ownership.descriptors.values() if row.serves)
         if served == self._served.get(gid):
             return
@@ -148,6 +156,27 @@ class Invariants:
             config.check()
             self.have_joined |= config.groups.keys()
             self._configs[num] = config_to_pb(config).SerializeToString(deterministic=True)
+            for change in machine.changes_since(num - 1, 1) if num else ():
+                if change.reason not in ("", BENCHMARK_ENDED):
+                    self._check_balancing(change)
+
+    def _check_balancing(self, change: pb.Change) -> None:
+        """The balancer splits and merges only shards that have arrived at their group, and are not leaving."""
+        migrating = {
+            gid for gid, states in self._states.items() if {State.PULLING, State.LENDING} & set(states.values())
+        }
+        gid = change.split.holder or change.merge.holder
+        kind = "splits" if change.split.holder else "merges" if gid else "moves"
+        self.balancing[f"automatic {kind}"] += 1
+        self.balancing[f"automatic {kind} beside a migration"] += bool(migrating)
+        if gid not in self._states:
+            return
+        self.balancing[f"automatic {kind} at a migrating group"] += gid in migrating
+        for shard in {change.split.shard, change.merge.shard, change.merge.right} - {0}:
+            state = self._states[gid].get(shard, State.ABSENT)
+            assert state is State.SERVING, (
+                f"the balancer {kind} shard {shard}, which is {state.name} at group {gid}"
+            )
 
     def check_bounds(self, replica: Replica) -> None:
         """Every queue is bounded."""

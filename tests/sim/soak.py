@@ -184,7 +184,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     for _ in range(steps):
         await asyncio.sleep(rng.uniform(0, rng.choice([0.1, 1.0])))
         if world.settings.auto and rng.random() < 0.2:
-            # The balancer acts only after a period in which nothing else changes.
+            # The balancer acts on loads only after a period in which their groups do not change.
             await asyncio.sleep(CALM_SECONDS)
         await faults.step()
         if rng.random() < 0.1:
@@ -276,6 +276,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     outcome.counts["moves of a shard"] = world.invariants.moves
     outcome.counts["deaths at a sync"] = world.deaths
     outcome.counts.update(world.tables)
+    outcome.counts.update(+world.invariants.balancing)
     for process in world.processes.values():
         outcome.counts.update(process.reads.counts)
     await world.close()

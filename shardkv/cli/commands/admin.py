@@ -768,9 +768,8 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
 
     An imbalance must last 3 seconds before a small shard moves, and up to 30 seconds before a large one does. A
     moved shard stays at its new group for at least 10 minutes, and does not return to its old group for 30
-    minutes. In a cluster of N groups, each takes part in at most 12 + 4N moves an hour, plus one for each
-    256 MiB that it or the average group holds. None of these limits delays a move away from a disk that is 80%
-    full.
+    minutes. In a cluster of N groups, each takes part in at most 12 + 4N moves an hour, plus about one
+    for each shard of a large group. None of these limits delays a move away from a disk that is 80% full.
 
     A group whose writes take three times as long as those of other groups gets no shards until it has been fast
     for 30 seconds. A group is drained if, for 30 seconds, its requests take over 0.1 seconds and five times as

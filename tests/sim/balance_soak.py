@@ -1,0 +1,136 @@
+"""Concurrent balancing under faults: `python -m tests.sim.balance_soak --seeds N`.
+
+Six groups take inserts into a hot range that shifts. Shards are split at a few kilobytes and migrations take
+seconds, so splits, merges and moves overlap, also with those of admins. `invariants.py` checks that no
+migrating shard is split or merged. At the end, the history must be linearizable, and every insert must exist.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+from unittest import mock
+
+from shardkv.client import (
+    AsyncShardClerk,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    OutOfSpace,
+    SessionExpired,
+    Unavailable,
+)
+from shardkv.server.migration.pacing import Pacer
+from shardkv.server.reports import load_reports
+from shardkv.shardctrler.balance.options import OPTIONS
+from shardkv.shardctrler.balance.state import OFF, ON
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.sim import loop
+from tests.sim.faults import Faults
+from tests.sim.processes import Settings
+from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, small_bounds
+from tests.sim.workload import Workload
+from tests.sim.world import World
+
+GIDS = range(1, 7)
+STEPS = 16
+SPLIT_BYTES = 4000
+VALUE = b"v" * 50
+FAULT_ERRORS = (DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable)
+
+
+@contextlib.contextmanager
+def small_shards_and_slow_moves(rng: Random) -> Iterator[None]:
+    admit = Pacer.admit
+
+    async def admit_late(*arguments, **keywords) -> None:
+        await asyncio.sleep(rng.choice([0.0, 0.5, 2.0]))
+        await admit(*arguments, **keywords)
+
+    with (
+        small_bounds(),
+        mock.patch.dict(
+            vars(OPTIONS),
+            split_bytes=SPLIT_BYTES,
+            max_merged_bytes=SPLIT_BYTES * 3 // 4,
+            min_size_difference_bytes=SPLIT_BYTES // 4,
+            peak_memory_ms=3000,
+            late_report_ms=1000,
+        ),
+        mock.patch.dict(vars(load_reports.OPTIONS), min_bytes_for_median=SPLIT_BYTES // 8),
+        mock.patch.object(Pacer, "admit", admit_late),
+    ):
+        yield
+
+
+async def insert_forever(clerk: AsyncShardClerk, rng: Random, inserted: list[bytes]) -> None:
+    """Insert random keys under a prefix that changes every few seconds."""
+
+    async def insert(key: bytes) -> None:
+        with contextlib.suppress(*FAULT_ERRORS):
+            await clerk.put(key, VALUE)
+            inserted.append(key)
+
+    while True:
+        prefix = bytes([rng.randrange(0x30, 0x7A)]) + b"~"
+        for _ in range(50):
+            keys = [prefix + b"%06d" % rng.randrange(10**6) for _ in range(10)]
+            await asyncio.gather(*map(insert, keys), asyncio.sleep(0.15))
+
+
+async def scenario(seed: int, steps: int) -> Counter[str]:
+    rng = Random(seed)
+    world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON))
+    await world.start_all()
+    await world.join(*GIDS)
+    work = Workload(seed, is_alone=False)
+    work.pause_factor = 8.0
+    work.start(world.clerk(), 2)
+    inserted: list[bytes] = []
+    inserting = asyncio.create_task(insert_forever(world.clerk(2.0), Random(seed), inserted))
+    faults = Faults(world, rng, change_rate=0.3)
+    for _ in range(steps):
+        await asyncio.sleep(rng.uniform(0.5, 4.0))
+        await faults.step()
+        world.check_failures()
+    await faults.stop()
+    assert not inserting.done(), f"an insert has failed: {inserting.exception()!r}"
+    await cancel_and_wait(inserting)
+    await work.stop()
+    await world.set_auto(OFF)
+    await world.settle(SETTLE_SECONDS)
+    await work.read_all(world.clerk())
+    stored = {key async for key, _ in world.clerk().scan(b"", b"")}
+    assert stored.issuperset(inserted), "an insert is lost"
+    await world.converge(SETTLE_SECONDS)
+    world.compare_replicas()
+    world.check_leftovers()
+    await world.close()
+    return faults.counts + world.invariants.balancing + Counter(operations=work.verify(), inserts=len(inserted))
+
+
+def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+    with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)):
+        return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=100)
+    parser.add_argument("--first", type=int, default=0)
+    options = parser.parse_args()
+    totals = Counter[str]()
+    for seed in range(options.first, options.first + options.seeds):
+        print(f"seed {seed}", flush=True)
+        totals += run_seed(seed)
+    print(f"{options.seeds} seeds, 0 failures")
+    for name, number in totals.most_common():
+        print(f"{number:>10,}  {name}")
+
+
+if __name__ == "__main__":
+    main()
