@@ -41,7 +41,9 @@ from shardkv.web.assets import bundle
 from shardkv.web.history import Point
 from shardkv.web.server import MAX_CONNECTIONS, heat_routes, page_json
 from shardkv.wire.status import NodeReport
+from tests.observe.large_cluster import LargeCluster
 from tests.observe.statuses import overview_of, parsed
+from tests.sim import loop as simulated
 
 pytestmark = [pytest.mark.costly, pytest.mark.timeout(180)]  # The file needs selenium.
 DASH = "\N{EN DASH}"
@@ -302,6 +304,29 @@ def test_the_page_draws_an_outage_its_history_and_a_lost_controller(
         "#moves, #automatic, #caption": ["unknown"] * 3,
     }
     assert browser.execute_script(script, json.dumps(document), list(expected)) == list(expected.values())
+
+
+@pytest.mark.processes
+@in_a_browser
+def test_the_page_of_a_large_cluster_stays_short(browser: webdriver.Chrome, tmp_path: Path) -> None:
+    cluster = LargeCluster(10, 1001)
+    cluster.dead.add(cluster.hosts[2])
+    cluster.start_move(2, 1)
+    summary, full = (
+        json.dumps(page_json("name", overview, 1.0, LoadTracker().update(overview, 1.0)))
+        for overview in (cluster.overview(), simulated.run(cluster.full_overview()))
+    )
+    (tmp_path / "page.html").write_bytes(bundle("page.html"))
+    browser.get((tmp_path / "page.html").as_uri())
+    script = """const [summary, full] = arguments;
+        fetchJson = async path => JSON.parse(path === "api/cluster" ? full : summary)"""
+    browser.execute_script(script, summary, full)
+    WebDriverWait(browser, 30).until(lambda _: len(bars(browser)) == 400)
+    assert [shard for shard, _, _, is_moving in bars(browser) if is_moving] == [2]
+    assert text_of(browser, "#verdict") == "Degraded: 1 problem"
+    browser.find_element(By.CSS_SELECTOR, "#tiles [data-gid='7']").click()
+    assert "no answer" in text_of(browser, "[data-group='7']")
+    assert len(browser.find_elements(By.CSS_SELECTOR, ".group")) == 2
 
 
 @contextlib.contextmanager
