@@ -78,10 +78,10 @@ def headline(overview: Overview) -> str:
         return "the controllers do not serve the map, so this is only what the nodes and their replicas report"
     serving, total = overview.served_counts()
     available, moving = count_available(overview), count_moving(overview)
+    text = f"configuration {overview.config.num}: {serving} of {total} shards serve"  # Scripts parse this.
     if available == serving:
-        return f"configuration {overview.config.num}: {serving} of {total} shards serve"
-    # The words differ, because a script may wait until all "shards serve" to know that the moves have ended.
-    text = f"configuration {overview.config.num}: {available} of {total} shards are available"
+        return text
+    text += f" at their assigned group; {'all' if available == total else available} available"
     return f"{text}, {moving} moving" if moving else text
 
 

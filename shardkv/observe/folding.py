@@ -2,19 +2,21 @@
 
 One fault of a machine affects all of its replicas, so their messages differ only in numbers. People get one of
 them, with a count of the others. Messages with other words, or about other hosts, are never folded together, so
-no cause and no kind of advice is hidden. JSON and the metrics have every message.
+no cause and no kind of advice is hidden. JSON and the metrics have every message. In a pipe, where a script may
+look for any group or address, only the replicas of a dead node are folded, and all of them are named.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from shardkv.observe.node_advice import planner_text
 from shardkv.observe.node_reports import node_of
 from shardkv.observe.overview import Overview
 from shardkv.observe.recovery_advice import recovery_problems
 from shardkv.observe.replica_problems import Problem, ProblemKind
+from shardkv.shardctrler.nodes.state import name_of
 from shardkv.wire.util.text import format_ranges, plural
 
 MAX_UNFOLDED_GROUPS = 8  # A cluster with no more groups is shown in full.
@@ -22,14 +24,16 @@ MAX_SIMILAR = 3  # Up to this many similar messages are all shown.
 # This matches a host with its port, or else a number.
 _ADDRESS_OR_NUMBER = re.compile(r"(?<!\S)(\S+:)\d+|\d+(?:[.,]\d+)*")
 
+_Naming = Callable[[Iterable[Problem]], str]  # This names the subjects of some problems.
+
 
 def has_many_groups(overview: Overview) -> bool:
     return len(overview.groups) > MAX_UNFOLDED_GROUPS
 
 
-def fold_lines(overview: Overview, lines: Sequence[str]) -> list[str]:
+def fold_lines(overview: Overview, lines: Sequence[str], is_piped: bool = False) -> list[str]:
     """Fold lines that need no action, such as notes."""
-    if not has_many_groups(overview):
+    if is_piped or not has_many_groups(overview):
         return list(lines)
     by_pattern: dict[str, list[str]] = {}
     for line in lines:
@@ -43,14 +47,16 @@ def fold_lines(overview: Overview, lines: Sequence[str]) -> list[str]:
     return folded
 
 
-def fold_problems(overview: Overview, problems: Sequence[Problem]) -> list[Problem]:
+def fold_problems(overview: Overview, problems: Sequence[Problem], is_piped: bool = False) -> list[Problem]:
     """Fold the result of `diagnosis.problems`."""
     if not has_many_groups(overview):
         return list(problems)
+    if is_piped:
+        return _fold_into_nodes(overview, problems, _name_replicas)
     # Each recovery has its own command, and the operator needs all of them.
     recoveries = set(recovery_problems(overview)) if overview.has_nodes else set()
     by_pattern: dict[str, list[Problem]] = {}
-    for problem in _fold_into_nodes(overview, problems):
+    for problem in _fold_into_nodes(overview, problems, _name_groups):
         by_pattern.setdefault(problem if problem in recoveries else _pattern(problem), []).append(problem)
     folded = []
     for similar in by_pattern.values():
@@ -60,7 +66,7 @@ def fold_problems(overview: Overview, problems: Sequence[Problem]) -> list[Probl
         first, *others = similar
         groups = _name_groups(others)
         count = f"{len(others):,} similar problems" + (f" of {groups}" if groups else "")
-        folded.append(Problem(first.kind, f"{first}. `shardkv status -o json` lists {count}"))
+        folded.append(Problem(first.kind, f"{first}. `shardkv status | less` lists {count}"))
     return folded
 
 
@@ -69,7 +75,7 @@ def _pattern(text: str) -> str:
     return "".join(filter(None, _ADDRESS_OR_NUMBER.split(text)))
 
 
-def _fold_into_nodes(overview: Overview, problems: Sequence[Problem]) -> list[Problem]:
+def _fold_into_nodes(overview: Overview, problems: Sequence[Problem], name: _Naming) -> list[Problem]:
     """Make the silent replicas of a silent node a part of the problem of that node."""
     silent_replicas: dict[str, list[Problem]] = {
         problem.address: []
@@ -84,19 +90,22 @@ def _fold_into_nodes(overview: Overview, problems: Sequence[Problem]) -> list[Pr
         else:
             remaining.append(problem)
     return [
-        _with_replicas(overview, problem, silent_replicas.get(problem.address, [])) for problem in remaining
+        _with_replicas(overview, problem, silent_replicas.get(problem.address, []), name)
+        for problem in remaining
     ]
 
 
-def _with_replicas(overview: Overview, problem: Problem, replicas: Sequence[Problem]) -> Problem:
+def _with_replicas(overview: Overview, problem: Problem, replicas: Sequence[Problem], name: _Naming) -> Problem:
     if not replicas:
         return problem
-    effect = (
-        f"{plural(len(replicas), 'replica does', 'replicas do')} not answer there ({_name_groups(replicas)})"
-    )
+    effect = f"{plural(len(replicas), 'replica does', 'replicas do')} not answer there ({name(replicas)})"
     # The planner treats the replicas of a node alike, so one group serves as the example.
     example = planner_text(overview, replicas[-1].gid or 0)
     return Problem(problem.kind, f"{problem}. {effect}. {example}")
+
+
+def _name_replicas(problems: Iterable[Problem]) -> str:
+    return ", ".join(f"{name_of(problem.gid or 0)}: {problem.address}" for problem in problems)
 
 
 def _name_groups(problems: Iterable[Problem]) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
 from shardkv.observe.logins import LOGIN_ADVICE
-from shardkv.observe.overview import Overview
+from shardkv.observe.overview import AwaitedShards, Overview
 from shardkv.observe.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import REJECTS_LOGIN
@@ -87,17 +88,16 @@ class MoveProgress:
         self._sizes: dict[ShardId, int] = {}  # The estimated size of each shard whose copy was seen.
         self._copied: dict[ShardId, int] = {}  # The bytes that each target has last reported as copied.
         self._moving: set[ShardId] = set()  # All shards that were seen in a migration.
-        self._unfinished: set[ShardId] = set()
-        self._max_served = 0
+        self.awaited = AwaitedShards()  # Later moves are no progress, or they would hide that one is stuck.
+        self._min_awaited = inf
         self._copied_before: float | None = None  # What was copied already in the first overview.
 
     def update(self, overview: Overview) -> None:
-        self._unfinished = {shard.id for shard in overview.unserved()}
-        served = overview.served_counts()[0]
-        if served > self._max_served:
-            self._max_served, self.advanced_at = served, self._clock()
+        self.awaited.update(overview)
+        if len(self.awaited.ids) < self._min_awaited:
+            self._min_awaited, self.advanced_at = len(self.awaited.ids), self._clock()
         for _, shard, status in overview.all_shards():
-            if status.state == "PULLING":
+            if status.state == "PULLING" and shard in self.awaited.ids:
                 self._moving.add(shard)
                 # A new leader counts from 0 again, so any change is progress.
                 if status.copied_bytes not in (0, self._copied.get(shard)):
@@ -113,7 +113,7 @@ class MoveProgress:
         total = sum(self._sizes.get(shard, mean) for shard in self._moving)
         left = sum(
             self._sizes.get(shard, mean) - self._copied.get(shard, 0)
-            for shard in self._moving & self._unfinished
+            for shard in self._moving & self.awaited.ids
         )
         return total - left, left
 

@@ -134,13 +134,17 @@ class Overview:
         """Count the shards that their owners serve under the latest configuration, and all shards."""
         return len(self.config.by_id) - len(self.unserved()), len(self.config.by_id)
 
-    def unserved(self) -> list[Shard]:
-        """The shards that their owners do not serve yet under the latest configuration."""
+    def unserved(self, min_num: int | None = None) -> list[Shard]:
+        """The shards that their owners do not serve yet under the latest configuration.
+
+        With `min_num`, it is enough that an owner has learned that configuration.
+        """
+        min_num = self.config.num if min_num is None else min_num
         # A replica rejects every client until it has the users.
         ready = {
             gid: leader
             for gid, leader in self.leaders().items()
-            if leader.knows_users and leader.config_num >= self.config.num
+            if leader.knows_users and leader.config_num >= min_num
         }
         return [shard for shard in self.config.by_id.values() if not _is_served(shard, ready.get(shard.gid))]
 
@@ -364,23 +368,58 @@ def subtract_median_clock(overview: Overview) -> None:
         status.wall_ahead_ms -= median_ms
 
 
+class AwaitedShards:
+    """The shards that a wait still needs to see served.
+
+    The balancer's moves may overlap without end, so there may be no moment at which all shards are served. Once
+    the map has changed during a wait, keys that were seen served therefore stay done.
+    """
+
+    def __init__(self) -> None:
+        self.ids: set[ShardId] = set()
+        self._first_num: int | None = None
+        self._config = Config()  # The map to which `ids` refer.
+
+    def update(self, overview: Overview) -> None:
+        """A repeated call with the same overview changes nothing."""
+        previous, config = self._config, overview.config
+        if self._first_num is None or config.num < self._first_num:  # A recovery may set the map back.
+            self._first_num = config.num
+        unserved = overview.unserved(self._first_num)
+        if config.num > self._first_num:
+            # Splits and merges change the ids, so this goes by keys. Of two overlapping shards, one has the
+            # first key of the other.
+            successors = {config.lookup(previous.by_id[id].start).id for id in self.ids}
+            unserved = [
+                shard
+                for shard in unserved
+                if shard.id in successors or previous.lookup(shard.start).id in self.ids
+            ]
+        self.ids = {shard.id for shard in unserved}
+        self._config = config
+
+
 async def wait_until_served(
     fetch: Callable[[], Awaitable[Overview]],
     timeout: float,
     on_progress: Callable[[int, int], None],
     all_replicas: bool = False,
+    awaited: AwaitedShards | None = None,
 ) -> bool:
-    """Poll until every shard is served under the latest configuration. Returns whether that happened in time.
+    """Poll until every shard has been seen served. Returns whether that happened in time.
 
     With `all_replicas`, also wait until every reachable replica admits clients, including the followers.
+    `awaited` continues an earlier wait.
     """
+    awaited = awaited or AwaitedShards()
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     while True:
         overview = await fetch()
         serving, total = overview.served_counts()
         on_progress(serving, total)
-        if serving == total and (not all_replicas or overview.replicas_know_users()):
+        awaited.update(overview)
+        if not awaited.ids and (not all_replicas or overview.replicas_know_users()):
             return True
         elapsed = loop.time() - started_at
         if elapsed >= timeout or not overview.config.groups:  # Without a group, waiting cannot help.

@@ -9,9 +9,11 @@ import pytest
 
 from shardkv.cli.commands import admin
 from shardkv.observe.migrations import MoveProgress
-from shardkv.shardctrler.shard_map import Config
+from shardkv.observe.overview import AwaitedShards
+from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.cases import cases
 from tests.observe.statuses import overview_of
+from tests.sim import loop
 from tests.sim.world import in_world
 
 SHARD_BYTES = 10**9
@@ -66,3 +68,48 @@ def test_the_time_left_includes_the_shards_that_wait_for_their_turn() -> None:
         assert moves.describe() == "about 30 % copied and 140 s left in all"
 
     scenario()
+
+
+def moving(num, starts, copied):
+    """The shards begin at `starts`, by id. Those in `copied` are moving. The group lags behind the map."""
+    ends = [*list(starts.values())[1:], b""]
+    shards = [Shard(id, start, end, 1, 0, 1) for (id, start), end in zip(starts.items(), ends, strict=True)]
+    rows = {str(id): {"state": "SERVING"} for id in starts}
+    rows |= {str(id): {"state": "PULLING", "copied_bytes": size} for id, size in copied.items()}
+    leader = {"role": "leader", "config_num": max(1, num - 1), "shards": rows}
+    return overview_of(Config.of(num, shards, [Group(1, ("a:1",))]), {}, {1: {"a:1": leader}})
+
+
+@pytest.mark.parametrize(("arrives_at", "is_served", "seconds"), [(5, True, 5), (1000, False, 10)])
+def test_endless_other_moves_neither_prolong_a_wait_nor_hide_a_stuck_move(arrives_at, is_served, seconds):
+    async def scenario():
+        clock = asyncio.get_running_loop().time
+        moves = MoveProgress(clock)
+
+        async def overview(timeout, with_sizes):
+            second = int(clock() - moves.began_at)
+            own = {1: 0} if second < arrives_at else {}
+            return moving(1 + second, {1: b"", 2: b"g", 3: b"p"}, own | {2 + second % 2: second})
+
+        session = SimpleNamespace(overview=overview)
+        assert await admin._wait_until_served(session, moves, 10.0, 10.0, False, "json") is is_served
+        assert clock() - moves.began_at == pytest.approx(seconds, abs=2)
+
+    loop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("num", "starts", "ids"),
+    [
+        pytest.param(1, {1: b"", 2: b"g"}, {1, 2}, id="the same map"),
+        pytest.param(2, {1: b"", 2: b"g", 3: b"p"}, {2, 3}, id="its split"),
+        pytest.param(2, {1: b"", 3: b"c", 2: b"g"}, {2}, id="another split"),
+        pytest.param(2, {1: b""}, {1}, id="a merge"),
+    ],
+)
+def test_a_wait_follows_its_keys_through_changes_of_the_map(num, starts, ids):
+    awaited = AwaitedShards()
+    awaited.update(moving(1, {1: b"", 2: b"g"}, {2: 0}))
+    for _ in range(2):
+        awaited.update(moving(num, starts, dict.fromkeys(starts, 0)))
+        assert awaited.ids == ids

@@ -45,16 +45,26 @@ def forget_sizes(cluster):
 
 SITUATIONS = {
     "healthy": (lambda cluster: None, "30 of 30 shards serve"),
-    "a move": (lambda cluster: cluster.start_move(1, 2), "30 of 30 shards are available, 1 moving"),
+    "a move": (
+        lambda cluster: cluster.start_move(1, 2),
+        "29 of 30 shards serve at their assigned group; all available, 1 moving",
+    ),
     "a dead machine": (lambda cluster: cluster.dead.add(cluster.hosts[1]), "30 of 30 shards serve"),
     "a dead group": (lambda cluster: cluster.dead.update(cluster.members[2]), "20 of 30 shards serve"),
     "a wiped group": (lambda cluster: cluster.rows[2].clear(), "20 of 30 shards serve"),
     "no users": (lambda cluster: cluster.extra.update({1: {"knows_users": False}}), "20 of 30 shards serve"),
     "an old map": (
         lambda cluster: cluster.extra.update({1: {"config_num": 4}}),
-        "30 of 30 shards are available",
+        "20 of 30 shards serve at their assigned group; all available",
     ),
-    "a pending change": (change_shard(waiting=1), "30 of 30 shards are available"),
+    "a pending change": (
+        change_shard(waiting=1),
+        "29 of 30 shards serve at their assigned group; all available",
+    ),
+    "a source that has left": (
+        change_shard(state="PULLING", peer=9),
+        "29 of 30 shards serve at their assigned group; all available, 1 moving",
+    ),
     "a stuck change": (change_shard(stuck_seconds=40), "30 of 30 shards serve"),
     "a restore": (change_shard(state="RESTORING"), "29 of 30 shards serve"),
     "a partial size": (change_shard(partial=True), "30 of 30 shards serve"),

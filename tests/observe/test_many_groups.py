@@ -64,6 +64,18 @@ def test_only_more_than_three_similar_lines_are_folded(count, shown):
     assert fold_lines(LargeCluster(8, 8).overview(), lines) == lines
 
 
+def test_a_pipe_gets_every_move_and_the_address_of_every_affected_replica(capsys):
+    cluster = LargeCluster(9, 9)
+    cluster.dead.add(cluster.hosts[2])
+    cluster.extra = {cluster.hosts[0]: {"space": "LOW"}}
+    for shard in range(1, 6):
+        cluster.start_move(shard, 9)
+    admin._print_status(cluster.overview(), [], [], None)
+    shown = capsys.readouterr().out
+    assert shown.count("is moving") == 5 and shown.count("\n! ") == 1 + 10
+    assert "group 7: 127.0.1.3:7417" in shown
+
+
 def test_no_recovery_is_folded_away():
     cluster = LargeCluster(20, 20, machines=5)
     cluster.dead.update(cluster.hosts[3:])

@@ -318,7 +318,7 @@ def test_a_stuck_move_is_detected_by_its_age() -> None:
     console.print(screen.draw(overview, 142.0))
     shown = console.export_text()
     assert "shard 1: lending at group 1 for 42 s" in shown and "shard 1: pulling at group 2 for 42 s" in shown
-    assert "no answer" in shown and "1 of 1 shards are available, 1 moving" in shown
+    assert "no answer" in shown and "0 of 1 shards serve" in shown
 
 
 def test_the_status_shows_the_progress_of_a_move_and_names_pinned_shards_that_are_too_large() -> None:

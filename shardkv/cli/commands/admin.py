@@ -289,7 +289,7 @@ async def _wait_until_served(
             return overview
 
         left = wait_timeout
-        while not await wait_until_served(fetch, left, lambda serving, total: None):
+        while not await wait_until_served(fetch, left, lambda serving, total: None, awaited=moves.awaited):
             left = _wait_deadline(moves, wait_timeout, is_limited) - clock()
             if is_limited or left <= 0 or not has_groups:
                 return False
@@ -688,14 +688,15 @@ def _print_status(
     groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
     groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
     # A script gets the same table at any size.
-    is_compact = console().is_terminal and has_many_groups(overview)
+    is_piped = not console().is_terminal
+    is_compact = not is_piped and has_many_groups(overview)
     if is_compact:
         print_groups(overview, groups)
-        click.echo("`shardkv status | less` lists every replica")
+        click.echo("`shardkv status | less` lists every replica, move and note")
     else:
         click.echo(headline(overview))
         print_replicas(overview, groups)
-    for line in fold_lines(overview, describe_change_logs(overview)):
+    for line in fold_lines(overview, describe_change_logs(overview), is_piped):
         print_line(line)
     print_nodes(overview.nodes)
     if overview.failure is not None:
@@ -704,17 +705,17 @@ def _print_status(
         click.echo(headline(overview))
     if proxies:
         print_line(f"Redis clients: {' '.join(proxies)}")
-    for line in fold_lines(overview, describe_migrations(overview)):
+    for line in fold_lines(overview, describe_migrations(overview), is_piped):
         print_line(line)
     _print_departed(departed, controllers)
     snapshots = [f"{name}: {line}" for name, replicas in groups if (line := _describe_read_snapshots(replicas))]
-    for line in fold_lines(overview, snapshots):
+    for line in fold_lines(overview, snapshots, is_piped):
         print_line(line)
     for entry in throttled_users(overview):
         print_line(describe_throttling(entry))
-    for note in fold_lines(overview, notes(overview)):
+    for note in fold_lines(overview, notes(overview), is_piped):
         print_line(note)
-    for problem in fold_problems(overview, problems(overview)):
+    for problem in fold_problems(overview, problems(overview), is_piped):
         print_line(f"! {problem}")
 
 

@@ -22,6 +22,7 @@ from shardkv.cli.output import print_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
+from shardkv.observe.overview import AwaitedShards
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
@@ -195,13 +196,15 @@ def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | N
 
 async def _wait_until_ready(session: Session, recover: bool, deadline: float) -> bool:
     """Wait until all replicas admit clients or, after a recovery, until the controllers have a leader."""
+    awaited = AwaitedShards()
     while (left := deadline - asyncio.get_running_loop().time()) > 0:
         with suppress(ControllerUnavailable):
             if recover:
                 await list_nodes(session.controller, left)
                 return True
             overview = await session.overview(left, with_sizes=False)
-            if overview.config.groups and not overview.unserved() and overview.replicas_know_users():
+            awaited.update(overview)
+            if overview.config.groups and not awaited.ids and overview.replicas_know_users():
                 return True
         await asyncio.sleep(POLL_SECONDS)
     return False

@@ -67,12 +67,16 @@ class Screen:
     def draw(self, overview: Overview, now: float) -> Group:
         """Render one update at monotonic time `now`. Problems come first, as the end may be off the screen."""
         loads = self._loads.update(overview, now)
+        is_piped = not self._is_full_screen
         max_rows = MAX_ROWS if self._is_full_screen and has_many_groups(overview) else None
         return Group(
             Text(headline(overview)),
-            *(_Advice(f"! {problem}", "bold red") for problem in fold_problems(overview, problems(overview))),
-            *(Text(line) for line in fold_lines(overview, self._migration_lines(overview, now))),
-            *(_Advice(line) for line in fold_lines(overview, planner_lines(overview.nodes))),
+            *(
+                _Advice(f"! {problem}", "bold red")
+                for problem in fold_problems(overview, problems(overview), is_piped)
+            ),
+            *(Text(line) for line in fold_lines(overview, self._migration_lines(overview, now), is_piped)),
+            *(_Advice(line) for line in fold_lines(overview, planner_lines(overview.nodes), is_piped)),
             "",
             _groups_table(overview, loads).shortened(max_rows),
             *([Group("", _nodes_table(overview).shortened(max_rows))] if overview.nodes.nodes else []),
@@ -92,7 +96,8 @@ class Screen:
         }
         self._since = {move: min(since, self._since.get(move, now)) for move, since in present.items()}
         moves = sorted(self._since.items())
-        if has_many_groups(overview):  # The first line stands for the similar ones, so it must be the oldest.
+        if self._is_full_screen and has_many_groups(overview):
+            # The first line stands for the similar ones, so it must be the oldest.
             moves.sort(key=lambda move: move[1])
         return [
             f"shard {shard}: {state.lower()} at group {gid} for {now - since:.0f} s"
