@@ -74,6 +74,7 @@ def test_a_large_file_is_packed_and_verified_in_steps():
 
 def test_a_long_history_is_dumped_and_loaded_in_steps():
     changes = [pb.Change(num=n, at_ms=n, reason="x" * 1000) for n in range(1, 2501)]
+    changes[8].joined.add(gid=7)
     changes[9].left.append(7)
     encoded = [change.SerializeToString() for change in changes]
     history, loaded = MapHistory(), MapHistory()
@@ -85,7 +86,13 @@ def test_a_long_history_is_dumped_and_loaded_in_steps():
     assert pauses(loaded.load(memoryview(state))) == 4
     assert loaded.page(2497, 2) == encoded[2497:2499]
     assert [change.left for change in loaded.group_changes_after(9)] == [(7,)]
+    assert [change.joined for change in loaded.group_changes_after(8)] == [(), (7,)]
     assert not list(loaded.group_changes_after(10))
+
+
+@pytest.mark.parametrize(("shards", "expected"), [(ITEMS_PER_STEP, 0), (SHARDS, 2)])
+def test_only_a_large_map_is_decoded_in_steps(shards, expected):
+    assert pauses(codec.decode_config(codec.config_to_pb(large_machine(shards).config))) == expected
 
 
 def test_a_dump_has_the_bytes_of_one_deterministic_encoding():
