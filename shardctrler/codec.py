@@ -107,9 +107,11 @@ def decode_config(message: pb.Config) -> Steps[Config]:
     """Like `config_from_pb`, but in steps."""
     shards: list[Shard] = []
     yield from map_batches(lambda batch: shards.extend(map(shard_from_pb, batch)), message.shards)
+    config = Config(message.num, {group.gid: group_from_pb(group) for group in message.groups})
+    config.replace_shards(shards)
     if len(shards) > ITEMS_PER_STEP:
-        yield  # Indexing and checking the shards is the longest step.
-    config = Config.of(message.num, shards, [group_from_pb(group) for group in message.groups])
+        yield  # Indexing the shards and checking them are the two longest steps.
+    config.check()
     config.claims = _claims_in(message)
     config.retention = retention_in(message)
     return config

@@ -49,6 +49,7 @@ from shardkv.shardctrler.shard_map import (
     ShardId,
 )
 from shardkv.wire.kv.features import begins_at_newest_level
+from shardkv.wire.util.proto_fields import as_field, encode_with
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
 EXPORT_FORMAT = 1
@@ -213,9 +214,11 @@ class ControllerMachine(InMemoryMachine):
             change = plan()
         except AdminRejection:
             return  # The entry gets its rejection when it is applied.
-        if change is not None:
+        yield
+        # A snapshot may overtake the entry during any pause.
+        if change is not None and self.applied.index < entry.index:
             prepared = yield from prepare_change(self.config, self._with_addresses(change))
-            if self.applied.index + 1 == entry.index:  # Otherwise a snapshot has overtaken the entry.
+            if self.applied.index < entry.index:
                 self._prepared = prepared
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes]:
@@ -548,16 +551,9 @@ class ControllerMachine(InMemoryMachine):
             auto=self.auto.mode,
             config=config,
         )
-        yield from self._add_shards(state.config)
+        shards = yield from self.encode_shards()
+        yield from map_batches(lambda parts: state.config.MergeFromString(parts[0]), shards, batch_size=1)
         return state
-
-    def _add_shards(self, message: pb.Config) -> Steps[None]:
-        """Add the shards as of the first step."""
-        parts = yield from self.encode_shards()
-        for part in parts:
-            message.MergeFromString(part)
-            if len(parts) > 1:
-                yield
 
     def _check_not_in_doubt(self) -> None:
         """Raises AdminRejection if the groups may have newer changes than this history."""
@@ -616,11 +612,17 @@ class ControllerMachine(InMemoryMachine):
         state = self._small_fields(texts)
         dumping_history = self.history.dump()
         operations = self.auto.operations.copy()
-        yield from self._add_shards(state.config)
-        yield from map_batches(partial(_add_operations, state.auto), operations)
+        shards = yield from self.encode_shards()
+        done = yield from map_batches(_encode_operations, operations)
         changes = yield from dumping_history
-        # The changes have the lowest field number, so these are the bytes of one deterministic encoding.
-        return [*changes, state.SerializeToString(deterministic=True)]
+        config = encode_with(state.config, {pb.Config.SHARDS_FIELD_NUMBER: shards})
+        auto = encode_with(state.auto, {pb.AutoState.DONE_FIELD_NUMBER: done})
+        large_fields = {
+            pb.State.CHANGES_FIELD_NUMBER: changes,
+            pb.State.CONFIG_FIELD_NUMBER: as_field(pb.State.CONFIG_FIELD_NUMBER, config),
+            pb.State.AUTO_FIELD_NUMBER: as_field(pb.State.AUTO_FIELD_NUMBER, auto),
+        }
+        return encode_with(state, large_fields)
 
     def _small_fields(self, texts: bool) -> pb.State:
         """The state without the history, the shards and the balancer's operations."""
@@ -919,11 +921,13 @@ def balancer_state_to_pb(auto: BalancerState) -> pb.AutoState:
         levelled=auto.redistributed_num,
         max_move_rate=auto.max_move_rate,
     )
-    _add_operations(state, auto.operations)
+    state.MergeFromString(_encode_operations(auto.operations))
     return state
 
 
-def _add_operations(state: pb.AutoState, operations: Sequence[OperationRecord]) -> None:
+def _encode_operations(operations: Sequence[OperationRecord]) -> bytes:
+    """The field `done` of a `pb.AutoState`."""
+    state = pb.AutoState()
     for done in operations:
         state.done.add(
             at_ms=done.at_ms,
@@ -935,6 +939,7 @@ def _add_operations(state: pb.AutoState, operations: Sequence[OperationRecord]) 
             reason=done.reason,
             size=done.size,
         )
+    return state.SerializeToString(deterministic=True)
 
 
 def _operation_from_pb(done: pb.Done) -> OperationRecord:

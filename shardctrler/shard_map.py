@@ -218,11 +218,11 @@ class Config:
     @classmethod
     def of(cls, num: int, shards: list[Shard], groups: list[Group]) -> Config:
         config = cls(num, {group.gid: group for group in groups})
-        config._replace_shards(shards)
+        config.replace_shards(shards)
         config.check()
         return config
 
-    def _replace_shards(self, shards: Sequence[Shard]) -> None:
+    def replace_shards(self, shards: Sequence[Shard]) -> None:
         self.by_id = {shard.id: shard for shard in shards}
         # While a map is rebuilt, two shards may have the same start. The later one then hides the other.
         by_start = {shard.start: shard for shard in shards}
@@ -296,7 +296,7 @@ class Config:
         self._flat = None
         assert change.num == self.num + 1, f"change {change.num} does not follow configuration {self.num}"
         if change.initial:
-            self._replace_shards(change.initial)
+            self.replace_shards(change.initial)
         for group in change.joined + change.readdressed:
             self.groups[group.gid] = group
         self.apply_moves(change.moves, change.num)
@@ -348,7 +348,7 @@ class Config:
         """Replace the shard with the same id and start. Returns its position in key order."""
         position = bisect_left(self._starts, shard.start)
         self.by_id[shard.id] = shard
-        if self._ordered[position].id == shard.id:  # Otherwise it is hidden; see `_replace_shards`.
+        if self._ordered[position].id == shard.id:  # Otherwise it is hidden; see `replace_shards`.
             self._ordered[position] = shard
         return position
 

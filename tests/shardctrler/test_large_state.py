@@ -177,11 +177,13 @@ def test_small_maps_and_small_changes_need_no_preparation():
     assert pauses(machine.preparation(next_entry(machine, leave=pb.Leave(gids=[1])))) >= 2
 
 
-def test_a_preparation_that_was_overtaken_is_dropped():
+@pytest.mark.parametrize("finished_steps", [0, 1, 2])
+def test_a_preparation_that_was_overtaken_is_dropped(finished_steps):
     machine = large_machine()
     entry = next_entry(machine, leave=pb.Leave(gids=[1]))
     steps = machine.preparation(entry)
-    next(steps)
+    for _ in range(finished_steps):
+        next(steps)
     machine.apply([entry])
     run_at_once(steps)
     split(machine)

@@ -7,6 +7,9 @@ bytes as the library's own encoding.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 LENGTH_DELIMITED = 2  # The wire type, which is in the lowest three bits of a tag.
 MAX_LENGTH_BITS = 35  # A length has at most five bytes of seven bits each.
 
@@ -29,6 +32,21 @@ def field_header(number: int, length: int) -> bytes:
 
 def pack_field(number: int, contents: bytes) -> bytes:
     return field_header(number, len(contents)) + contents
+
+
+def as_field(number: int, parts: list[bytes]) -> list[bytes]:
+    """Like `pack_field`, for contents in parts."""
+    return [field_header(number, sum(map(len, parts))), *parts]
+
+
+def encode_with(message: Any, encoded: Mapping[int, list[bytes]]) -> list[bytes]:
+    """Encode a message deterministically, in parts. The `encoded` fields, by number, replace its own."""
+    fields = {}
+    for field, value in message.ListFields():
+        alone = type(message)(**{field.name: value})
+        fields[field.number] = [alone.SerializeToString(deterministic=True)]
+    fields.update(encoded)
+    return [part for number in sorted(fields) for part in fields[number]]
 
 
 def unpack_field(data: bytearray | memoryview, offset: int) -> tuple[bytes, int]:
