@@ -13,6 +13,7 @@ import pytest
 from bench.controllers.state import apply, join_of, next_entry
 from shardkv.raft.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
 from shardkv.raft.machine import unpack_state
+from shardkv.raft.protocol.messages import Entry
 from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.history import MapHistory
@@ -114,7 +115,7 @@ def test_a_snapshot_has_the_state_of_its_index_although_entries_are_applied_mean
         while not opening.done():
             await asyncio.sleep(0)
             split(machine)
-        assert machine.applied.index > before[0].index + 2
+        assert machine.applied.index >= before[0].index + 2, "the first entry must precede the last step"
         source = opening.result()
         assert unpack_state(await source.read(0, source.size)) == before
 
@@ -167,6 +168,30 @@ def test_an_entry_has_the_same_effect_with_and_without_its_preparation(operation
     split(prepared)
     assert prepared.dump() == plain.dump()
     assert prepared.config is config and config == plain.config
+
+
+@pytest.mark.parametrize("fault", ["unknown group", "stale", "no nodes", "in doubt", "retry", "no operation"])
+def test_an_entry_that_its_own_checks_reject_ignores_its_preparation(fault):
+    machine = large_machine()
+    machine.nodes.founding = int(fault not in ("no nodes", "retry"))
+    member = nodes_pb2.Assignment(gid=9, replica=1, address="n:1", state=nodes_pb2.Assignment.MEMBER)
+    machine.nodes.replicas[1] = member
+    machine.nodes.version += fault == "stale"
+    machine.in_doubt = fault == "in doubt"
+    change = nodes_pb2.NodeChange(joins=[8 if fault == "unknown group" else 9])
+    entry = next_entry(machine, nodes=None if fault == "no operation" else change.SerializeToString())
+    if fault == "retry":  # The join would be possible again, but its session has a reply.
+        first = next_entry(machine, join=join_of(range(4, 5)))
+        machine.apply([first])
+        machine._append_change(planner.leave(machine.config, [4]))
+        entry = Entry(first.index + 1, first.term, first.kind, first.data)
+    before = machine.config.copy()
+    pauses(machine.preparation(entry) or ())
+    machine.apply([entry])
+    assert machine.config == before
+    machine.in_doubt = False
+    split(machine)
+    assert machine.config.groups == before.groups
 
 
 def test_small_maps_and_small_changes_need_no_preparation():

@@ -144,6 +144,19 @@ async def test_polls_for_changes_and_users_are_paced(world):
         assert await most_per_iteration(server.handle(method, b"") for _ in range(100)) <= 32
 
 
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_change_of_the_map_wakes_only_the_polls_that_follow_it(world):
+    server, checks = world.of(0)[0].controller, []
+    poll = asyncio.create_task(server._long_poll(lambda: not checks.append(1), 60_000))
+    await asyncio.sleep(0)
+    checks.clear()
+    await world.controller.admin(pb.AdminRequest(split=pb.SplitShard(shard=1, key=b"m")), 10)
+    assert not checks
+    await world.controller.admin(pb.AdminRequest(set_user=pb.SetUser(name="a", role="admin", create=True)), 10)
+    assert checks
+    poll.cancel()
+
+
 def test_unread_grpc_replies_hold_back_only_the_queries_of_their_user():
     async def scenario():
         class Service:
