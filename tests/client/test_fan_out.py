@@ -75,3 +75,14 @@ def test_a_watch_lists_nothing_if_a_later_part_of_its_range_is_denied():
     assert [part.ranges for part in cut.parts] == [((b"", b"00001"),), ((b"00001", b""),)]
     page = WatchUpdate(segments=(WatchSegment(cut.parts[0].ranges, WatchCursor(), 1),), reset=(b"", b"00001"))
     assert cut.successive_updates([page, WatchUpdate(is_denied=True)]) == [WatchUpdate(is_denied=True)]
+
+
+@pytest.mark.parametrize("ranges", [((b"", b""),), ((b"", b"00001"), (b"00002", b""))])
+def test_a_listing_continues_after_an_unfinished_shard_with_exactly_its_remaining_ranges(ranges):
+    cut = CutSegment(WatchSegment(ranges, None, 1), interleaved(3, 1), 2)
+    listed = WatchSegment(((b"", b"0"),), WatchCursor(), 1)
+    page = WatchUpdate(segments=(listed, WatchSegment(((b"0", b"00001"),), None, 1)), reset=(b"", b"0"))
+    (update,) = cut.successive_updates([page, WatchUpdate()])
+    (_, first_end), *others = ranges
+    assert update.segments == (listed, WatchSegment(((b"0", first_end), *others), None, 1))
+    assert cut.finished_shards == 0
