@@ -192,7 +192,7 @@ def _move(config: Config, shard: Shard, target: Group | None) -> Move:
     if shard.holder:
         # If the holder has left, the map may have only its number. Its addresses are in the change with
         # which it left, and the groups store them with the shard.
-        source = config.groups.get(shard.holder, Group(shard.holder, ()))
+        source = config.groups.get(shard.holder) or Group(shard.holder, ())
     return Move(shard.id, shard.start, shard.end, source, target)
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from shardkv.shardctrler.balance.liveness import (
     ExcludedGroups,
@@ -11,6 +12,10 @@ from shardkv.shardctrler.balance.liveness import (
 from shardkv.shardctrler.balance.loads import Peak, Window
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+
+R = TypeVar("R")
+# A computation that yields wherever other tasks may run. `wire/util/steps.py` has the same, but is not pure.
+Steps = Generator[None, None, R]
 
 
 @dataclass(frozen=True, slots=True)

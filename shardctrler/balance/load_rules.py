@@ -17,13 +17,12 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
-from shardkv.shardctrler.balance.decision import BalanceOperation
+from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.split_keys import find_split_key, hot_key, is_one_spot
 from shardkv.shardctrler.balance.view import ClusterView, describe_unsettled
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId, quote_key
-from shardkv.wire.util.steps import Steps
 
 
 def drain_slow(view: ClusterView) -> Steps[None]:

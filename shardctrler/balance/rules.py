@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shardkv.shardctrler.balance.cooldowns import Cooldowns
-from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision
+from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision, Steps
 from shardkv.shardctrler.balance.liveness import (
     are_too_many_excluded,
 )
@@ -54,7 +54,6 @@ from shardkv.shardctrler.balance.space_rules import balance_size, relieve_full, 
 from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequential_keys, hot_key
 from shardkv.shardctrler.balance.view import ClusterView, describe_unsettled
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.util.steps import Steps, run_at_once
 
 __all__ = [
     "BalanceOperation",
@@ -81,7 +80,13 @@ RULES_WITHOUT_LOADS = (relieve_full, split_large)
 
 def decide(statistics: ClusterStatistics) -> Decision:
     """Apply the rules in order, and return the operations that they propose."""
-    return run_at_once(decide_in_steps(statistics))
+    steps = decide_in_steps(statistics)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        decision: Decision = end.value
+        return decision
 
 
 def decide_in_steps(statistics: ClusterStatistics) -> Steps[Decision]:

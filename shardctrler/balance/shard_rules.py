@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice, pairwise
 
-from shardkv.shardctrler.balance.decision import BalanceOperation
+from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.move_limits import max_moves_per_hour
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.view import ClusterView, format_mib
 from shardkv.shardctrler.shard_map import Gid, Shard
-from shardkv.wire.util.steps import Steps
 
 
 def split_large(view: ClusterView) -> Steps[None]:

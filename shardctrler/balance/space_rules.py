@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from shardkv.shardctrler.balance.decision import BalanceOperation
+from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.balance.view import ClusterView, format_mib
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Gid, Shard, quote_key, successor_key
-from shardkv.wire.util.steps import Steps
 
 
 def relieve_full(view: ClusterView) -> Steps[None]:
