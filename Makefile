@@ -118,6 +118,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.version_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.
@@ -179,8 +180,10 @@ bench-scale: venv
 	$(BIN)/python -m bench.scale
 
 # Simulates 30 groups with 4,000 shards, and 150 groups with 40,000, from the founding to a retired machine.
+# It then measures the controllers at the larger size, with a long history and 1,000 new clerks.
 bench-large: venv
 	$(BIN)/python -m bench.large
+	$(BIN)/python -m bench.controllers
 
 # Measures puts per second with one to four groups at a fixed CPU share per replica. It needs a writable cgroup.
 bench-scale-out: venv

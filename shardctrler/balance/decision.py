@@ -6,9 +6,7 @@ from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from shardkv.shardctrler.balance.liveness import (
-    ExcludedGroups,
-)
+from shardkv.shardctrler.balance.liveness import ExcludedGroups
 from shardkv.shardctrler.balance.loads import Peak, Window
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId

@@ -23,7 +23,7 @@ def print_changes(changes: Sequence[Change]) -> None:
     for line in lines[:MAX_LINES]:
         print_line(line)
     if len(lines) > MAX_LINES:
-        print_line(f"and {len(lines) - MAX_LINES:,} more: `shardkv admin query` shows the map")
+        print_line(f"and {len(lines) - MAX_LINES:,} more: `shardkv admin query | less` shows the map")
 
 
 def _describe(move: Move) -> str:

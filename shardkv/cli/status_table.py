@@ -7,12 +7,8 @@ from collections.abc import Iterable
 
 from rich.filesize import decimal
 
-from shardkv.cli.output import (
-    print_table,
-)
-from shardkv.observe.overview import (
-    Overview,
-)
+from shardkv.cli.output import print_table
+from shardkv.observe.overview import Overview
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 
 NamedGroups = Iterable[tuple[str, Statuses]]

@@ -77,7 +77,9 @@ from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
 from shardkv.wire.util.text import plural
 
-wait_option = click.option("--wait", is_flag=True, help="Wait until every shard serves.")
+wait_option = click.option(
+    "--wait", is_flag=True, help="Wait until every shard serves, except for those that begin to move later."
+)
 wait_timeout_option = click.option(
     "--wait-timeout",
     type=Seconds(),
@@ -769,8 +771,9 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
 
     An imbalance must last 3 seconds before a small shard moves, and up to 30 seconds before a large one does. A
     moved shard stays at its new group for at least 10 minutes, and does not return to its old group for 30
-    minutes. In a cluster of N groups, each takes part in at most 12 + 4N moves an hour, plus about one
-    for each shard of a large group. None of these limits delays a move away from a disk that is 80% full.
+    minutes. In a cluster of N groups, each group sends or receives at most 12 + 4N shards an hour. A group with
+    many shards or much data may make about one more move for each of its shards. None of these limits delays a
+    move away from a disk that is 80% full.
 
     A group whose writes take three times as long as those of other groups gets no shards until it has been fast
     for 30 seconds. A group is drained if, for 30 seconds, its requests take over 0.1 seconds and five times as

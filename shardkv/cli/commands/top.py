@@ -134,7 +134,8 @@ class _Table:
         self._rows.append(_Row(tuple(escaped(str(cell)) for cell in cells), style, weight))
 
     def shortened(self, max_rows: int | None) -> _Table:
-        if max_rows is None or len(self._rows) <= max_rows:
+        # The remark about omitted rows needs a line too, so omitting a single row would save nothing.
+        if max_rows is None or len(self._rows) <= max_rows + 1:
             return self
         table = _Table(*self._headers)
         table._rows = heapq.nlargest(max_rows, self._rows, key=lambda row: row.weight)
@@ -179,8 +180,8 @@ def _groups_table(overview: Overview, loads: Mapping[int, Load]) -> _Table:
 
 
 def _group_weight(overview: Overview, gid: int, load: Load) -> tuple[float, ...]:
-    """The totals come first, then the groups without a leader, and then the busiest."""
-    return not gid, not overview.leader(gid), (load.reads or 0) + (load.writes or 0)
+    """The totals come first, then the groups without a leader, then the busiest, and then the largest."""
+    return not gid, not overview.leader(gid), (load.reads or 0) + (load.writes or 0), load.size
 
 
 def _nodes_table(overview: Overview) -> _Table:
