@@ -4,8 +4,7 @@ Each group has one replica on disk. One clerk loads hashed keys under one prefix
 them over all groups. A backup begins once half of the groups have keys, while the load and the moves go on. It
 is restored into a second cluster of the same size, and both clusters are compared with what was written.
 
-The balancer's sizes and the write buffers are divided by 64, so that shards split at 4 MiB. The groups do not
-report their machine, because the balancer would not spread a load over one whose processors are all busy.
+The first cluster splits its shards at 4 MiB (`scaled_server.py`).
 The exit status is 1 if a key differs, or if a group has got no keys.
 """
 
@@ -21,7 +20,7 @@ from hashlib import shake_128
 from pathlib import Path
 from random import Random
 
-from bench.command import Command, positive, seconds
+from bench.command import ROOT, Command, positive, seconds
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.shardctrler.client import ControllerClient
@@ -35,22 +34,7 @@ NUMBER_BYTES = 8  # A value begins with the number of its key.
 BATCH_SECONDS = 1.0  # The load leaves processor time for the moves and the backup.
 PROGRESS_SECONDS = 30.0
 CALL_SECONDS = 60.0
-# The sizes are not settings of the product, so this program changes them before it runs a server. The write
-# buffer shrinks too, because a group finds the middle of a shard only in data that it has flushed.
-SCALED_SERVER = """
-import functools, runpy
-from shardkv.process import group_process, run
-from shardkv.server.reports import load_reports
-from shardkv.shardctrler.balance import options
-for name in "split_bytes", "max_merged_bytes", "min_size_difference_bytes":
-    vars(options.OPTIONS)[name] //= 64
-for name in "min_bytes_for_median", "max_unflushed_bytes", "tiny_bytes":
-    vars(load_reports.OPTIONS)[name] //= 64
-write_buffer_bytes = run.RocksOptions().write_buffer_bytes // 64
-run.RocksOptions = functools.partial(run.RocksOptions, write_buffer_bytes=write_buffer_bytes)
-group_process.GroupProcess.sample_cpu = lambda self: (0, 0, 0)
-runpy.run_module("shardkv.cli.main", run_name="__main__")
-"""
+SCALED_SERVER = f"import sys; sys.path.append({str(ROOT)!r}); from bench.scaled_server import serve; serve()"
 
 
 def pair(number: int) -> tuple[bytes, bytes]:

@@ -29,6 +29,7 @@ USUAL_WORK = SATURATED_WORK / 5  # The mean load of a group after the bulk load.
 HOT_WORK = 3 * USUAL_WORK
 RESTART_SECONDS = 2.0  # All clients start within this time.
 CLIENT_TIMEOUT_SECONDS = 10.0
+MEAN_SHARD_BYTES = 250e6  # A skipped load leaves shards of about this size.
 SPLITS_AT_ONCE = 50
 
 
@@ -49,7 +50,12 @@ class Result:
 
 
 def _windows_of_at_least(seconds):
-    return mock.patch.dict(vars(BALANCER), min_window_ms=max(BALANCER.min_window_ms, round(1000 * seconds)))
+    window_ms = round(1000 * seconds)
+    return mock.patch.dict(
+        vars(BALANCER),
+        min_window_ms=max(BALANCER.min_window_ms, window_ms),
+        max_window_ms=max(BALANCER.max_window_ms, window_ms),
+    )
 
 
 class Scenario:
@@ -141,19 +147,24 @@ class Scenario:
         await self._request([pb.AdminRequest(set_auto={"mode": "off"})])
         data.bytes = 0.0  # So migrations take no time.
         await self._request([])
-        while splits := [self._split_of(shard) for shard in data.shards.values() if self._pieces_of(shard) > 1]:
+        while splits := [self._split_of(shard) for shard in data.shards.values() if self._is_too_large(shard)]:
             await self._request(splits)
         await self._request([pb.AdminRequest(rebalance={})])
         data.bytes = self._size.bytes
         await self._request([pb.AdminRequest(set_auto={"mode": "on"})])
         await cluster.run_for(BALANCER.window_while_off_ms / 1000)
 
-    def _pieces_of(self, shard):
-        return math.ceil(shard.width * self._size.bytes / BALANCER.split_bytes)
+    def _is_too_large(self, shard):
+        return shard.width * self._size.bytes > BALANCER.split_bytes
 
     def _split_of(self, shard):
-        pieces = self._pieces_of(shard)
-        key = key_at(shard.low + shard.width * (pieces // 2) / pieces)
+        size = shard.width * self._size.bytes
+        pieces = math.ceil(size / MEAN_SHARD_BYTES)
+        fraction = (pieces // 2) / pieces
+        if pieces == 2:  # Shards of one size would later all be split at the same moment.
+            max_fraction = BALANCER.split_bytes / size
+            fraction = self.cluster.rng.triangular(1 - max_fraction, max_fraction)
+        key = key_at(shard.low + shard.width * fraction)
         return pb.AdminRequest(split={"shard": shard.id, "key": key, "force": True})
 
     async def _request(self, requests):

@@ -30,14 +30,14 @@ class Size:
     bytes: float
     shortcuts: Shortcuts
     hot_bytes: float = 3e9
-    steady_seconds: float = 5 * MINUTE  # The load stays as it is for this long after it has been balanced.
+    steady_seconds: float = 3 * MINUTE  # The load stays as it is for this long after it has been balanced.
     clients: int = 1000
     charges_cpu: bool = True  # While the clients restart, the controllers' real CPU time delays them.
 
 
 RARE_POLLS = NodeOptions(heartbeat_seconds=5.0, busy_round_seconds=3.0, idle_round_seconds=15.0)
 QUICK_MACHINES = Shortcuts(
-    nodes=RARE_POLLS, machine_window_seconds=10.0, fast_forward=60, replace_after_seconds=MINUTE
+    nodes=RARE_POLLS, machine_window_seconds=30.0, fast_forward=60, replace_after_seconds=MINUTE
 )
 # The key is the number of groups.
 SIZES = {
@@ -46,6 +46,6 @@ SIZES = {
         machines=30,
         slots=15,
         bytes=10e12,
-        shortcuts=replace(QUICK_MACHINES, load_seconds=20 * MINUTE, hot_window_seconds=10.0),
+        shortcuts=replace(QUICK_MACHINES, load_seconds=10 * MINUTE, hot_window_seconds=10.0),
     ),
 }
