@@ -13,6 +13,7 @@ from unittest import mock
 from shardkv.process.group_process import GroupProcess
 from shardkv.server.reports.load_reports import OPTIONS as REPORTS
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER
+from shardkv.state.shard_load import MIN_STRIDE
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.ingest import TABLE_BYTES
 
@@ -28,11 +29,12 @@ def scaled_rocks_options(options: RocksOptions, cache: Any) -> Any:
 
 
 def serve() -> None:
-    for name in "split_bytes", "max_merged_bytes", "min_size_difference_bytes", "min_load":
+    for name in "split_bytes", "max_merged_bytes", "min_size_difference_bytes", "min_load", "move_cooldown_ms":
         vars(BALANCER)[name] //= SCALE
     for name in "min_bytes_for_median", "max_unflushed_bytes", "tiny_bytes":
         vars(REPORTS)[name] //= SCALE
     with (
+        mock.patch("shardkv.state.shard_load.MIN_STRIDE", MIN_STRIDE // SCALE),
         mock.patch("shardkv.storage.rocks.rocks_options", scaled_rocks_options),
         # The balancer does not spread a load over groups that share a machine without an idle processor.
         mock.patch.object(GroupProcess, "sample_cpu", return_value=UNKNOWN_MACHINE),
