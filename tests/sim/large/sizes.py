@@ -41,7 +41,7 @@ QUICK_MACHINES = Shortcuts(
 )
 # The key is the number of groups.
 SIZES = {
-    "30": Size(machines=3, slots=30, bytes=1e12, shortcuts=QUICK_MACHINES),
+    "30": Size(machines=3, slots=30, bytes=1e12, shortcuts=replace(QUICK_MACHINES, load_seconds=20 * MINUTE)),
     "150": Size(
         machines=30,
         slots=15,
