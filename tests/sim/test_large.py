@@ -22,7 +22,7 @@ REDUCED = Size(
     bytes=25e9,
     shortcuts=replace(QUICK_MACHINES, load_seconds=MINUTE, hot_window_seconds=5.0),
     hot_bytes=1e9,
-    steady_seconds=MINUTE,
+    steady_seconds=2 * MINUTE,
     clients=50,
     charges_cpu=False,
 )
@@ -47,7 +47,7 @@ def test_a_bulk_load_and_a_shifting_hot_range_spread_over_all_groups():
     assert results["bulk load"].figures["groups used"] == 6
     for name in "hot range", "hot range shifts":
         assert 0 < results[name].moved_bytes <= 2 * results[name].min_moved_bytes
-    assert not results["load stays"].operations["move"]
+    assert results["load stays"].figures["moves in the second half"] == 0
     assert results["clients restart"].figures["clients with a map"] == REDUCED.clients
     assert [name for name, result in results.items() if result.elections] == ["founding"]
 

@@ -19,7 +19,6 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.large.cluster import POLL_SECONDS, LargeCluster
 from tests.sim.large.data import SATURATED_WORK, WRITE_RATE, HotRange, key_at
 from tests.sim.large.groups import CALL_SECONDS
-from tests.sim.large.reports import LOAD_NOISE
 from tests.sim.large.sizes import HOUR, MINUTE, Size
 from tests.sim.loop import world_time
 
@@ -204,7 +203,7 @@ class Scenario:
         return max(works) * len(works) / sum(works)
 
     def _is_balanced(self):
-        return not self._data.migrating and self._imbalance() <= BALANCER.overload_ratio * (1 + LOAD_NOISE)
+        return not self._data.migrating and self._imbalance() <= BALANCER.overload_ratio
 
     def _min_bytes_to_balance(self):
         """What must move if each overloaded group gives away exactly its excess, hottest keys first."""
@@ -234,7 +233,11 @@ class Scenario:
     async def _keep_load(self):
         with self._phase("load stays") as result:
             result.min_moved_bytes = self._min_bytes_to_balance()
-            await self.cluster.run_for(self._size.steady_seconds)
+            # A relief goes on to somewhat below the threshold, so its last moves may come in the first half.
+            await self.cluster.run_for(self._size.steady_seconds / 2)
+            moves = self._data.operations["move"]
+            await self.cluster.run_for(self._size.steady_seconds / 2)
+            result.figures["moves in the second half"] = self._data.operations["move"] - moves
             result.figures["% of the mean load at the busiest group"] = 100 * self._imbalance()
 
     # ---- The clients
