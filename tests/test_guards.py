@@ -61,7 +61,7 @@ def test_the_jobs_of_the_workflow_add_up_to_the_ci_script():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["targets"]
     script = (ROOT / ".ci/run").read_text()
-    targets = set(re.findall(r"(?m)^(?:in_idle_time )?make (?!prepare-)([\w-]+(?: \w+=\w+)?)", script))
+    targets = set(re.findall(r"(?m)^(?:in_idle_time )?make (?!prepare-)([\w-]+(?: \w+=\w+)*)", script))
     assert {job.partition(" PART=")[0] for job in jobs} == targets
     parts = [job.partition(" PART=")[2] for job in jobs if " PART=" in job]
     assert parts == [f"{number + 1}/{len(parts)}" for number in range(len(parts))]

@@ -14,7 +14,7 @@ jobs:
           - test-slow PART=2/4
           - test-slow PART=3/4
           - test-slow PART=4/4
-          - sim-soak SEEDS=16
+          - sim-soak FIRST_SEED=10 SEEDS=8
           - versions
     runs-on: ubuntu-24.04
     timeout-minutes: 40

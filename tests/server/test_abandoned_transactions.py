@@ -78,6 +78,8 @@ class Leader:
     async def query(self, *_: object) -> Config:
         return MAP
 
+    query_groups = query
+
     async def call(self, *_: object) -> bytes:
         await asyncio.sleep(0.1)
         raise Unreachable("dead")

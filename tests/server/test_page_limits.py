@@ -106,11 +106,11 @@ async def test_the_gets_of_a_snapshot_end_at_the_size_of_a_page(page_bytes, gets
 
 
 @in_virtual_time
-async def test_a_read_of_a_snapshot_has_one_page_or_the_gets_of_one_time_slice():
+async def test_a_read_of_a_snapshot_has_the_pages_or_gets_of_one_time_slice():
     replica, store = with_snapshot()
-    assert (await answered(store), await answered(store, RANGE)) == (len(KEYS), 1)
+    assert (await answered(store), await answered(store, RANGE)) == (len(KEYS), len(KEYS))
     replica.wall_ms = count(0, SLICE_MS).__next__
-    assert await answered(store) == 2
+    assert (await answered(store), await answered(store, RANGE)) == (2, 1)
 
 
 @in_virtual_time
