@@ -112,6 +112,9 @@ def _median_group_latency(newest: Mapping[Gid, Sequence[Window]], measure: Laten
 
 def _sustained_latency(now_ms: int, windows: Sequence[Window], measure: LatencyMetric, limit: float) -> float:
     """The median latency, if it has exceeded the limit for long enough and still does. Otherwise 0."""
+    newest_first = (latency for latency in map(measure, reversed(windows)) if latency is not None)
+    if next(newest_first, 0.0) <= limit:
+        return 0.0
     since_ms = now_ms - OPTIONS.very_slow_period_ms
     measured = [window for window in windows if window.at_ms > since_ms and measure(window) is not None]
     if len(measured) < OPTIONS.decision_windows:
@@ -122,7 +125,7 @@ def _sustained_latency(now_ms: int, windows: Sequence[Window], measure: LatencyM
         return 0.0
     times = _latencies(measured, measure)
     too_long = [latency for latency in times if latency > limit]
-    if times[-1] <= limit or len(too_long) < OPTIONS.very_slow_fraction * len(times):
+    if len(too_long) < OPTIONS.very_slow_fraction * len(times):
         return 0.0
     return _median(times)
 
