@@ -15,9 +15,14 @@ have to return to it.
 
 from __future__ import annotations
 
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Gid, ShardId
+
+RECORDS_PER_STEP = 5000  # A record takes a few microseconds.
 
 
 class Cooldowns:
@@ -32,12 +37,27 @@ class Cooldowns:
         self.sources: set[Gid] = set()  # Groups that have given up a shard within the last 10 minutes.
         # For each shard, the groups that it has left, each with the largest size at which it left.
         self._former_groups: dict[ShardId, dict[Gid, int]] = {}
-        for record in auto.operations:
+        self._now_ms, self._redistributed_num = now_ms, auto.redistributed_num
+        self._replay(auto.operations)
+
+    @classmethod
+    def in_steps(cls, auto: BalancerState, now_ms: int) -> Generator[None, None, Cooldowns]:
+        """Like the constructor. An hour of a bulk load leaves tens of thousands of records."""
+        cooldowns = cls(replace(auto, operations=[]), now_ms)
+        records = list(auto.operations)
+        for first in range(0, len(records), RECORDS_PER_STEP):
+            if first:
+                yield
+            cooldowns._replay(records[first : first + RECORDS_PER_STEP])
+        return cooldowns
+
+    def _replay(self, records: Sequence[OperationRecord]) -> None:
+        for record in records:
             # Most records of a growing cluster are splits of shards that have not moved.
             if record.source or record.shard in self._former_groups or record.other in self._former_groups:
                 self._carry_over(record)
-            if record.source and record.num > auto.redistributed_num:
-                self._record_move(record, now_ms - record.at_ms)
+            if record.source and record.num > self._redistributed_num:
+                self._record_move(record, self._now_ms - record.at_ms)
 
     def _carry_over(self, record: OperationRecord) -> None:
         """Carry a shard's cooldowns over to the shard that has its keys after a split or merge."""

@@ -103,7 +103,7 @@ def decide_in_steps(statistics: ClusterStatistics) -> Steps[Decision]:
     if len(late) == len(present):
         return Decision(None, notes, late_reason)
     newest = {gid: statistics.windows[gid][-1] for gid in present if gid not in late}
-    cooldowns = Cooldowns(statistics.auto, statistics.now_ms)
+    cooldowns = yield from Cooldowns.in_steps(statistics.auto, statistics.now_ms)
     yield
     limits = MoveLimits(statistics, newest)
     yield
