@@ -70,7 +70,8 @@ def test_heartbeats_keep_an_idle_watch_open_behind_haproxy(live: LiveCluster, tm
         channel = RealChannel([f"127.0.0.1:{port}"], retries=False)
         requests = [pb.WatchRequest(start=b"idle", end=b"idlf", heartbeat_ms=ms) for ms in (200, 0)]
         beating = channel.stub.Watch(requests[0], timeout=SECONDS)
-        reset = await beating.read()
+        while not (reset := await beating.read()).HasField("reset"):
+            pass  # If the watch starts slowly, heartbeats come first.
         plain = channel.stub.Watch(requests[1], timeout=SECONDS)
         assert [await first_reply(plain), await first_reply(plain)] == ["reset", "cut off"]
         await channel.call("Put", pb.PutRequest(key=b"idle"), SECONDS)
