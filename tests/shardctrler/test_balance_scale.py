@@ -148,3 +148,28 @@ def test_records_are_kept_for_an_hour():
     for at_ms in (0, 1, 1, 2, HOUR_MS + 1):
         auto.record(OperationRecord(at_ms, 1, "split", 1))
     assert [record.at_ms for record in auto.operations] == [2, HOUR_MS + 1]
+
+
+def test_an_overload_without_a_healthy_target_is_explained():
+    scene = Scene([500] * 10, [0], [0])
+    decision = scene.decide(excluded=ExcludedGroups(busy=frozenset({2, 3})))
+    assert not decision.operations and "slow, busy or short of space" in decision.wait_reason
+
+
+@pytest.mark.parametrize(("source_busy", "target_busy", "targets"), [(0, 0, {2, 3}), (1, 0, {3}), (0, 1, {3})])
+def test_load_moves_within_a_machine_only_if_both_groups_saw_an_idle_processor(
+    source_busy, target_busy, targets
+):
+    scene = Scene([500] * 10, [0], [0])
+    scene.fields[1].update(machine=7, processors=8, busy=source_busy)
+    scene.fields[2].update(machine=7, processors=8, busy=target_busy)
+    assert {target for _, target in scene.routes()} == targets
+
+
+def test_a_shard_with_little_load_per_byte_does_not_move_while_the_others_may_not_return():
+    scene = Scene([100] * 30 + [1], [0] * 31, size=200 * MB)
+    left_at_ms = START_MS - HOUR_MS // 4
+    scene.auto.operations = [OperationRecord(left_at_ms, 2, "move", id, source=2) for id in range(1, 31)]
+    assert not scene.routes()
+    del scene.auto.operations[0]
+    assert [each.shard for each in scene.decide().operations] == [1]
