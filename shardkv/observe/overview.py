@@ -327,10 +327,10 @@ async def _add_node_reports(overview: Overview, dialer: Dialer, fan_out: FanOut,
         return
     present = [status for status in listed.nodes if status.node.state != Node.REMOVED]
     # A node whose heartbeats have stopped would only cost another timeout.
-    heard = sorted({each.node.address for each in present if each.silent_ms < 1000 * OPTIONS.call_seconds})
-    reports = await asyncio.gather(*map(fetch_report, heard))
+    alive = sorted({each.node.address for each in present if each.silent_ms < 1000 * OPTIONS.call_seconds})
+    reports = await asyncio.gather(*map(fetch_report, alive))
     overview.reports = dict.fromkeys(each.node.address for each in present)
-    overview.reports.update(zip(heard, reports, strict=True))
+    overview.reports.update(zip(alive, reports, strict=True))
     if listed.is_recovering and not overview.config.groups:  # A rebuild needs the groups' leaders.
         hosted = [each for report in reports if report for each in report.replicas if each.gid]
         statuses = await asyncio.gather(*(fetch_replica(each.address) for each in hosted))
