@@ -13,6 +13,7 @@ import pytest
 
 from bench.live import Appenders, LiveCluster, attempt
 from shardkv.server.migration.options import DEFAULT_OPTIONS
+from shardkv.wire.kv.features import LEVEL
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of, run_with
 
@@ -102,20 +103,20 @@ def test_an_upgraded_group_can_be_rolled_back_until_an_operator_raises_its_level
         cluster.run("admin", "transfer-leader", "2", "1")
         check_group_2_is_refused("the replica at")
         partly = attempt(cluster, "admin", "raise-level")
-        assert partly.returncode == 1 and "group 1 has risen from level 4 to 7" in partly.stdout, partly
-        wait_for_levels(cluster, {"1": {7}, "2": {4}})
+        assert partly.returncode == 1 and f"group 1 has risen from level 4 to {LEVEL}" in partly.stdout, partly
+        wait_for_levels(cluster, {"1": {LEVEL}, "2": {4}})
         upgrade(cluster, {(2, 1)})
 
         assert cluster.json("admin", "raise-level")["groups"] == [
-            {"gid": 1, "level": 7, "changed": False},
-            {"gid": 2, "level": 7, "changed": True},
+            {"gid": 1, "level": LEVEL, "changed": False},
+            {"gid": 2, "level": LEVEL, "changed": True},
         ]
-        wait_for_levels(cluster, {"1": {7}, "2": {7}})
+        wait_for_levels(cluster, {"1": {LEVEL}, "2": {LEVEL}})
         cluster.run("admin", "move", "1", "1", "--wait")
         assert dict(clerk.scan()) == PAIRS and 800 < clerk.ttl(b"k0007") <= 1000
         plan = cluster.cluster()
         target = [process for process in plan.processes if process.gid == 2]
-        assert any("kv.raise_level 7" in Path(each.data, "audit.log").read_text() for each in target)
+        assert any(f"kv.raise_level {LEVEL}" in Path(each.data, "audit.log").read_text() for each in target)
         plan.kill(target[-1])
         assert "start the newer version again" in run_with(old, plan.command(target[-1])).stderr
 
@@ -130,7 +131,7 @@ def test_a_large_shard_moves_between_a_group_of_0_5_and_one_that_uses_tables(
         monkeypatch.delenv("PYTHONPATH")
         upgrade(cluster, {(2, 0)})
         cluster.run("admin", "raise-level", "2")
-        wait_for_levels(cluster, {"1": {4}, "2": {7}})
+        wait_for_levels(cluster, {"1": {4}, "2": {LEVEL}})
         for key in pairs:
             clerk.put(key, value)
         for gid in ("2", "1"):
