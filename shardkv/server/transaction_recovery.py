@@ -5,8 +5,8 @@ As in CockroachDB's Parallel Commits, there is no stored decision: a transaction
 participants have prepared. When a participant stays prepared for longer than a live clerk would need, the
 group's leader *resolves* it. It sends a query-or-abort to every other participant; one that has not voted yet
 can then never vote yes. From these statuses the leader decides for its own shard, and every other leader would
-decide the same (`decide` in `state/txn/participant.py`). A committed participant is *garbage-collected* once no
-key of the whole transaction is undecided anywhere. Each step may be interrupted or run twice.
+decide the same (`decide` in `state/txn/participant.py`). Each step may be interrupted or run twice.
+Committed participants lock nothing, and `participant_collector.py` deletes them.
 
 If a group is unreachable, its transactions stay undecided and their keys stay locked until it replies.
 
@@ -27,26 +27,19 @@ from random import Random
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
-from shardkv.server.peers import CALL_SECONDS, PeerClient
+from shardkv.server.participant_client import ParticipantClient, Request
+from shardkv.server.participant_collector import ParticipantCollector
 from shardkv.server.service import CallHandler, Service, StatusRequest
-from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Gid
-from shardkv.shardctrler.shared_map import SharedMap
-from shardkv.state import commands
+from shardkv.shardctrler.client import ControllerClient
 from shardkv.state.machine import ShardMachine
-from shardkv.state.txn.participant import Participant, ParticipantState, decide
+from shardkv.state.txn.participant import PREPARED, Participant, ParticipantState, decide
 from shardkv.wire.calls import Dialer, ok_reply
-from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import SETTLE, WRITE, MalformedFrame, SectionStatus, Status, version_for
+from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     ResolveAction,
-    pack_resolve,
-    unpack_participant_reply,
-    unresolved_start,
 )
 from shardkv.wire.status import ReplicaStatus, Undecided
-from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
@@ -64,6 +57,8 @@ class RecoveryOptions:
     scan_seconds: float = 0.1
     # The scan interval grows by one step for this many participants.
     participants_per_interval: int = 4000
+    # A scan only steps over committed participants, so this many of them count as one.
+    committed_per_prepared: int = 10
     # The number of participants that a scan checks per event loop iteration.
     participants_per_iteration: int = 1000
     # A live clerk decides a prepared participant within this time. If clerks are currently slow because of
@@ -75,16 +70,10 @@ class RecoveryOptions:
     slowest_decay: float = 0.96
     # After this long, the status reports a prepared transaction as stuck.
     stuck_seconds: float = 10.0
-    # A live clerk acknowledges a committed participant within this time.
-    committed_seconds: float = 60.0
     # The number of recovery tasks that run at a time.
     max_tasks: int = 64
-    # After this many rejected or failed calls, a task ends, so that another participant gets its turn.
-    max_attempts: int = 5
     # The minimum interval between the starts of two tasks for the same participant.
     retry_seconds: float = 1.0
-    # The first and the maximum delay between the attempts of a call.
-    backoff_seconds: tuple[float, float] = (0.01, 0.5)
     # A reply lists at most this many participants, the oldest ones.
     max_listed: int = 1000
     # Keys in a reply are truncated to this length.
@@ -97,10 +86,6 @@ OPTIONS = RecoveryOptions()
 
 # The shard, the session, the participant's number and its state.
 ParticipantKey = tuple[int, bytes, int, ParticipantState]
-
-
-def _is_prepared(key: ParticipantKey) -> bool:
-    return key[3] is ParticipantState.PREPARED
 
 
 class _GroupUnreachable(Exception):
@@ -132,10 +117,11 @@ class TransactionResolver(Service):
     ) -> None:
         """`is_arriving` returns whether the transaction with a session and part number is still arriving."""
         self._replica, self._machine = replica, machine
-        self._controller, self._rng = controller, rng
-        self._peers = PeerClient(dialer, rng)
+        self._client = ParticipantClient(machine.gid, replica, controller, dialer, rng)
+        self._collector = ParticipantCollector(machine, self._client)
+        self._collector_task: asyncio.Task[None] | None = None  # It runs for as long as the scan does.
         self._scan_task: asyncio.Task[None] | None = None
-        # When this leader first saw each participant in its current state.
+        # When this leader first saw each prepared participant.
         self._first_seen_at: dict[ParticipantKey, float] = {}
         # A decaying maximum of the seconds that clerks took to decide a participant.
         self._slowest_seconds = 0.0
@@ -143,7 +129,6 @@ class TransactionResolver(Service):
         self._due: list[ParticipantKey] = []  # The overdue participants, as a stack: the last one is next.
         self._tried_at: dict[ParticipantKey, float] = {}  # When the last task for each participant started.
         self._findings: dict[ParticipantKey, Findings] = {}
-        self._map = SharedMap()  # The cached shard map, which routes the queries.
         self._is_arriving = is_arriving
         self.decided = Counter[str]()  # Counts the COMMIT and ABORT decisions of recovery since the start.
 
@@ -157,7 +142,7 @@ class TransactionResolver(Service):
 
     async def stop(self) -> None:
         self._due = []
-        await cancel_and_wait(*self._tasks.values(), self._scan_task)
+        await cancel_and_wait(*self._tasks.values(), self._scan_task, self._collector_task)
 
     def stuck(self) -> Undecided:
         """Summarize the stuck transactions that lock keys here: their number, the oldest one, and the reason.
@@ -165,9 +150,7 @@ class TransactionResolver(Service):
         """
         now = asyncio.get_running_loop().time()
         overdue = [
-            (since, key)
-            for key, since in self._first_seen_at.items()
-            if _is_prepared(key) and now - since >= OPTIONS.stuck_seconds
+            (since, key) for key, since in self._first_seen_at.items() if now - since >= OPTIONS.stuck_seconds
         ]
         if not overdue:
             return Undecided()
@@ -207,30 +190,39 @@ class TransactionResolver(Service):
 
     async def _scan(self) -> None:
         """Start tasks for overdue participants, while there are participants and this replica leads."""
+        self._collector_task = asyncio.get_running_loop().create_task(self._collector.run())
         try:
             while self._replica.is_leader and self._machine.participants.by_shard:
                 now = asyncio.get_running_loop().time()
-                participants = self._served_participants()
-                first_seen_at, overdue = await self._find_overdue(participants, now)
+                prepared, committed_count = self._served_participants()
+                first_seen_at, overdue = await self._find_overdue(prepared, now)
                 self._record_scan(first_seen_at, now)
                 # Recently tried participants come last, because thousands may be waiting for a dead group.
                 self._due = sorted(overdue, key=lambda key: self._tried_at.get(key, -inf), reverse=True)
                 self._start_due()
-                intervals = 1 + len(participants) // OPTIONS.participants_per_interval
+                cost = len(prepared) + committed_count // OPTIONS.committed_per_prepared
+                intervals = 1 + cost // OPTIONS.participants_per_interval
                 await asyncio.sleep(OPTIONS.scan_seconds * intervals)
         finally:
             self._first_seen_at = {}
             self._due = []
             self._scan_task = None
-            cancel(*self._tasks.values())
+            cancel(*self._tasks.values(), self._collector_task)
 
-    def _served_participants(self) -> list[ParticipantKey]:
-        found: list[ParticipantKey] = []
+    def _served_participants(self) -> tuple[list[ParticipantKey], int]:
+        """The prepared participants of the served shards, and the number of the committed ones."""
+        prepared: list[ParticipantKey] = []
+        committed_count = 0
         for shard, participants in self._machine.participants.by_shard.items():
             descriptor = self._machine.ownership.descriptors.get(shard)
-            if descriptor is not None and descriptor.serves:
-                found += [(shard, *each) for each in participants.states()]
-        return found
+            if descriptor is None or not descriptor.serves:
+                continue
+            for session, number, state in participants.states():
+                if state is PREPARED:
+                    prepared.append((shard, session, number, state))
+                else:
+                    committed_count += 1
+        return prepared, committed_count
 
     async def _find_overdue(
         self, participants: list[ParticipantKey], now: float
@@ -238,7 +230,6 @@ class TransactionResolver(Service):
         """Return when each participant was first seen, and those that need a task now."""
         prepared_seconds = max(OPTIONS.prepared_seconds, 2 * self._slowest_seconds)
         prepared_seconds = min(prepared_seconds, OPTIONS.max_prepared_seconds)
-        min_seconds = min(prepared_seconds, OPTIONS.committed_seconds)
         first_seen_at: dict[ParticipantKey, float] = {}
         overdue: list[ParticipantKey] = []
         visited: set[tuple[bytes, int, ParticipantState]] = set()
@@ -250,14 +241,13 @@ class TransactionResolver(Service):
             if without_shard in visited:
                 continue
             visited.add(without_shard)
-            session, number, state = without_shard
+            session, number, _ = without_shard
             since = first_seen_at[key] = self._first_seen_at.get(key, now)
             age = now - since
-            if age < min_seconds or self._is_arriving(session, number):
+            if age < prepared_seconds or self._is_arriving(session, number):
                 continue
-            timeout = prepared_seconds if state is ParticipantState.PREPARED else OPTIONS.committed_seconds
             is_cooling_down = now - self._tried_at.get(key, -inf) < OPTIONS.retry_seconds
-            if age >= timeout and not is_cooling_down and key not in self._tasks:
+            if not is_cooling_down and key not in self._tasks:
                 overdue.append(key)
         return first_seen_at, overdue
 
@@ -265,7 +255,7 @@ class TransactionResolver(Service):
         """Measure how long clerks took for the participants that are gone now, and forget those."""
         # If recovery has tried a participant, its age says nothing about the speed of live clerks.
         ended_by_clerks = self._first_seen_at.keys() - first_seen_at.keys() - self._tried_at.keys()
-        waited = [now - self._first_seen_at[key] for key in ended_by_clerks if _is_prepared(key)]
+        waited = [now - self._first_seen_at[key] for key in ended_by_clerks]
         self._slowest_seconds = max([*waited, OPTIONS.slowest_decay * self._slowest_seconds])
         self._first_seen_at = first_seen_at
         self._tried_at = {key: at for key, at in self._tried_at.items() if key in first_seen_at}
@@ -290,20 +280,10 @@ class TransactionResolver(Service):
         self._start_due()
 
     async def _run(self, key: ParticipantKey) -> ResolveAction | None:
-        """Resolve or garbage-collect a participant. Returns the decision, if one was made."""
+        """Resolve a participant. Returns the decision, if one was made."""
         try:
-            if _is_prepared(key):
-                return await self._resolve(key)
-            await self._garbage_collect(key)
-            return None
-        except (
-            RaftError,
-            ControllerUnavailable,
-            AccessDenied,
-            BadQuery,
-            MalformedFrame,
-            _GroupUnreachable,
-        ) as error:
+            return await self._resolve(key)
+        except (RaftError, MalformedFrame, _GroupUnreachable) as error:
             # The next scan tries again.
             shard, _, number, _ = key
             log.debug("cannot resolve participant %d of a transaction in shard %d: %s", number, shard, error)
@@ -320,11 +300,15 @@ class TransactionResolver(Service):
             if number == participant.number:
                 continue
             start, _ = participant.participant_list.span(number)
-            try:
-                status, _ = await self._query(key, participant, number, start, ResolveAction.QUERY_OR_ABORT)
-                statuses[number] = status
-            except _GroupUnreachable as error:
-                unreachable = error
+            query = Request(
+                participant.session, number, participant.issued_ms, start, ResolveAction.QUERY_OR_ABORT
+            )
+            replies = await self._client.query([query])
+            if query in replies.statuses:
+                statuses[number], _ = replies.statuses[query]
+            else:
+                self._findings.setdefault(key, Findings()).reason = replies.reason
+                unreachable = _GroupUnreachable(replies.reason)
         action = decide(statuses.values())
         has_committed_elsewhere = ParticipantStatus.COMMITTED in statuses.values()
         if unreachable is not None and action is ResolveAction.COMMIT and not has_committed_elsewhere:
@@ -344,25 +328,6 @@ class TransactionResolver(Service):
         self.decided[action.name] += 1
         return action
 
-    async def _garbage_collect(self, key: ParticipantKey) -> None:
-        """Delete a committed participant if the transaction is decided for all of its keys, in all groups."""
-        participant = self._find(*key)
-        if participant is None:
-            return
-        for number in participant.participant_list.numbers:
-            start, end = participant.participant_list.span(number)
-            next_key: bytes | None = start
-            while next_key is not None:
-                status, decided_until = await self._query(
-                    key, participant, number, next_key, ResolveAction.QUERY_UNDECIDED
-                )
-                if status is not ParticipantStatus.SETTLED:
-                    return  # Another shard still waits for the decision.
-                next_key = unresolved_start(decided_until, end)
-        participant = self._find(*key)  # It may have been deleted or migrated during the queries.
-        if participant is not None:
-            await self._resolve_in_all_shards(participant, ResolveAction.FORGET)
-
     def _find(self, shard: int, session: bytes, number: int, state: ParticipantState) -> Participant | None:
         """The participant, if it is still in that state and this group serves its shard."""
         descriptor = self._machine.ownership.descriptors.get(shard)
@@ -372,56 +337,6 @@ class TransactionResolver(Service):
         participant = participants.find(session, number)
         return participant if participant is not None and participant.state is state else None
 
-    async def _query(
-        self,
-        resolving: ParticipantKey,
-        participant: Participant,
-        number: int,
-        key: bytes,
-        action: ResolveAction,
-    ) -> tuple[ParticipantStatus, bytes]:
-        """Query the status of participant `number` at the shard that holds `key`, whichever group serves it.
-        Raises _GroupUnreachable.
-        """
-        backoff = OPTIONS.backoff_seconds[0]
-        failures = 0
-        hint = None  # The group and addresses to which the last reply has redirected.
-        while True:
-            config = self._map.config
-            if config is None or failures > 1:
-                config = await self._map.update(self._controller, CALL_SECONDS)
-            shard = config.lookup(key)
-            gid, addresses = hint or self._route(shard.gid)
-            hint = None
-            if gid == self._machine.gid:
-                body: bytes | None = await self._propose_action(shard.id, participant, number, key, action)
-            elif addresses:
-                frame = _frame(shard.id, participant, number, key, action)
-                body = await self._peers.call(gid, addresses, "shard.settle", frame)
-            else:
-                body = None
-            if body is not None:
-                reply = frames.unpack_reply(body)[1][0]
-                if reply.status is SectionStatus.OK and reply.statuses == bytes([Status.OK]):
-                    return unpack_participant_reply(reply.values[0])
-                if reply.status is SectionStatus.OK and reply.statuses == bytes([Status.KEY_SIZE]):
-                    return ParticipantStatus.ABORTED, b""  # No participant can have such a key.
-                if reply.status is SectionStatus.WRONG_GROUP and reply.gid and reply.addresses:
-                    hint = reply.gid, reply.addresses
-            failures += 1
-            if failures >= OPTIONS.max_attempts:
-                failure = self._peers.describe_failure(gid)
-                reason = f"group {gid} {failure} for shard {shard.id}, where the transaction has keys too"
-                self._findings.setdefault(resolving, Findings()).reason = reason
-                raise _GroupUnreachable(reason)
-            await asyncio.sleep(with_jitter(backoff, self._rng))
-            backoff = next_delay(backoff, OPTIONS.backoff_seconds)
-
-    def _route(self, gid: Gid) -> tuple[Gid, tuple[str, ...]]:
-        assert self._map.config is not None
-        group = self._map.config.groups.get(gid)
-        return gid, group.addresses if group is not None else ()
-
     async def _resolve_in_all_shards(self, participant: Participant, action: ResolveAction) -> None:
         """Apply a resolve action to a participant in all shards of this group that hold keys of it."""
         for shard, participants in list(self._machine.participants.by_shard.items()):
@@ -430,21 +345,8 @@ class TransactionResolver(Service):
                 continue
             # The list of shards is from before the earlier proposals, so check that this one is still served.
             if self._find(shard, participant.session, participant.number, piece.state) is piece:
-                await self._propose_action(shard, piece, piece.number, piece.first_key, action)
-
-    async def _propose_action(
-        self, shard: int, participant: Participant, number: int, key: bytes, action: ResolveAction
-    ) -> bytes:
-        return await self._replica.propose(commands.frame(_frame(shard, participant, number, key, action), 0))
-
-
-def _frame(shard: int, participant: Participant, number: int, key: bytes, action: ResolveAction) -> bytes:
-    """Build a resolve request as a clerk would send it, using the session id from the log."""
-    value = pack_resolve(action, participant.issued_ms)
-    section = frames.pack_section(shard, participant.session, 0, bytes([SETTLE]), [number], [key], [value])
-    return frames.pack_frame(
-        WRITE, 0, participant.issued_ms, [section], participant.issued_ms, version_for(bytes([SETTLE]))
-    )
+                request = Request(piece.session, piece.number, piece.issued_ms, piece.first_key, action)
+                await self._client.propose([(shard, request)])
 
 
 # ---- Inspection by operators

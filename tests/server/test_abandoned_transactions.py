@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.server import transaction_recovery
+from shardkv.server import participant_collector, transaction_recovery
 from shardkv.server.transaction_recovery import TransactionResolver, UndecidedTransactions, transaction_name
 from shardkv.server.writes.path import WritePath
 from shardkv.shardctrler.shard_map import Config, Shard
@@ -207,7 +207,7 @@ def test_a_commit_is_remembered_while_another_participant_waits_for_the_decision
 ) -> None:
     """The leader of the waiting participant will query the decision."""
     monkeypatch.setitem(vars(transaction_recovery.OPTIONS), "prepared_seconds", 1e9)
-    monkeypatch.setitem(vars(transaction_recovery.OPTIONS), "committed_seconds", 1.0)
+    monkeypatch.setitem(vars(participant_collector.OPTIONS), "committed_seconds", 1.0)
     leader = Leader()
     for number in (1, 2):
         leader.prepare(1, b"a", b"b", number=number)
