@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -99,6 +100,7 @@ def tables_after_sweep(engine: RocksEngine, directory: Path, delete: Callable[[]
         while engine._is_sweep_scheduled:
             await asyncio.sleep(0.005)
         for _ in range(3):  # Each step queues the next one behind the flushes.
+            await asyncio.wrap_future(engine._background.submit(lambda: None))
             await engine.flush()
 
     asyncio.run(main())
@@ -152,3 +154,16 @@ def test_scattered_deletes_rewrite_nothing_until_they_add_up(
     assert table not in tables_after_sweep(engine, tmp_path, lambda: delete(KEYS[-60:]))
     assert engine._dead.take_due(engine._db, []) is None, "the freed bytes would be compacted again and again"
     engine.close()
+
+
+def test_a_flush_does_not_wait_for_the_compaction_of_a_dropped_range(tmp_path, monkeypatch):
+    """The Raft log cannot be trimmed before the flush returns."""
+    may_end = threading.Event()
+    monkeypatch.setattr(rocks, "compact_dropped", lambda *_: may_end.wait())
+    with closing(RocksEngine(tmp_path)) as engine:
+        engine.write([], {b"d": b""}, META)
+        engine.reclaim(b"e", b"f")
+        try:
+            assert asyncio.run(asyncio.wait_for(engine.flush(), 60)) == META.index
+        finally:
+            may_end.set()
