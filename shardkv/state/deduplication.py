@@ -5,8 +5,10 @@ shard. Decoded entries are cached. All reads go through the batch to the engine,
 entries differently and must still agree. A changed session entry is written once per batch, however many
 operations changed it.
 
-Expired entries are deleted a few at a time (`sweep`), from a cursor in the replicated state. So even with a
-million sessions, no log entry spends more than a fraction of a millisecond on this.
+Expired entries are deleted a page at a time (`sweep`), from a cursor in the replicated state, so the cost of a
+log entry does not depend on the number of sessions. The sweep takes a page at a fixed interval. Short-lived
+clerks can create entries faster than that. So from `Feature.SESSION_SWEEP` on, each new entry adds to a *debt*
+of checks, which the next log entry pays (`pay_debt`), as allocation paces an incremental garbage collector.
 
 After a split, both halves need the session entries, and a merge unites those of two shards. The shard copies
 them page by page (`copy_page`), with one log entry per page. Until that is done, it also reads the other
@@ -24,6 +26,9 @@ from shardkv.storage.engine import WriteBatch
 # The cache is cleared when it exceeds this many session entries.
 MAX_CACHED_SESSIONS = 50_000
 SWEEP_PAGE_SESSIONS = 200  # One step of the sweep checks this many session entries.
+# The debt of a new entry. Under a steady load, every second check then finds an expired entry, so a round takes
+# one TTL, and a third of the stored entries have expired. This value is part of the format.
+CHECKS_PER_NEW_SESSION = 2
 COPY_PAGE_SESSIONS = 200  # One step after a split or merge copies this many session entries.
 # More deleted entries than this trigger a compaction, because a scan over their tombstones takes milliseconds.
 MAX_TOMBSTONES = 10_000
@@ -39,6 +44,8 @@ class SessionStore:
         self._cache: dict[tuple[int, bytes], SessionEntry] = {}  # The keys are (shard, session).
         self._changed: set[tuple[int, bytes]] = set()  # The cached entries that the batch does not have yet.
         self._deleted: list[bytes] = []  # Keys that were deleted since the last compaction request.
+        self.is_paced = False  # Whether the group has `Feature.SESSION_SWEEP`. The state machine sets this.
+        self._debt = int.from_bytes(batch.get(layout.SWEEP_DEBT) or b"", "big")
 
     def find(self, descriptor: ShardDescriptor, session: bytes) -> SessionEntry | None:
         """The session entry, if there is one. A caller that changes it must call `touch`."""
@@ -58,6 +65,7 @@ class SessionStore:
 
     def create(self, shard: int, session: bytes) -> SessionEntry:
         session_entry = self._cache[shard, session] = SessionEntry()
+        self._add_debt(CHECKS_PER_NEW_SESSION)
         return session_entry
 
     def touch(self, shard: int, session: bytes) -> None:
@@ -81,6 +89,19 @@ class SessionStore:
         assert not self._changed
         self._cache.clear()
 
+    def pay_debt(self, clock: SessionClock) -> None:  # Hot path: runs per log entry.
+        """Sweep the whole pages that are owed. The work is proportional to that of the previous log entry."""
+        while self._debt >= SWEEP_PAGE_SESSIONS:
+            assert self.is_paced
+            self.sweep(clock)
+
+    def _add_debt(self, checks: int) -> None:
+        """Change the debt. It is stored, because a restarted replica must sweep at the same log entries."""
+        debt = max(0, self._debt + checks)
+        if self.is_paced and debt != self._debt:
+            self._debt = debt
+            self._batch.put(layout.SWEEP_DEBT, debt.to_bytes(8, "big"))
+
     def sweep(self, clock: SessionClock) -> None:
         """Check the next session entries in key order, and delete those that have expired."""
         self.store()  # An entry that this batch has used must not be judged by its older, stored state.
@@ -95,6 +116,7 @@ class SessionStore:
         # Continue after the last one, or start over.
         is_last = len(page) < SWEEP_PAGE_SESSIONS
         batch.put(layout.SWEEP_CURSOR, low if is_last else page[-1][0] + b"\0")
+        self._add_debt(-SWEEP_PAGE_SESSIONS)
         self._reclaim(MAX_FINAL_TOMBSTONES if is_last else MAX_TOMBSTONES)
 
     def _reclaim(self, max_tombstones: int) -> None:
@@ -132,6 +154,7 @@ class SessionStore:
                 self._deleted.append(key)
             elif own is None:
                 batch.put(own_key, theirs)
+                self._add_debt(CHECKS_PER_NEW_SESSION)
         is_last = len(found) < COPY_PAGE_SESSIONS
         self._reclaim(MAX_FINAL_TOMBSTONES if is_last else MAX_TOMBSTONES)
         if is_last:

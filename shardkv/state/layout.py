@@ -30,6 +30,7 @@ LEVEL = b"mlevel"
 COUNTED_TIME = b"mcounted"
 LAST_TOKEN = b"mfence"  # The last fencing token or version.
 SWEEP_CURSOR = b"mswept"  # The cursor of the sweep for expired session entries.
+SWEEP_DEBT = b"mowed"  # The number of session entries that this sweep owes a check.
 CHANGE_LOG = b"mchanges"  # The retention rule, and the state of the change log.
 CHANGE_LOG_TAIL = b"mchanged"  # The part of that state which changes with every row.
 BARRIER = b"mbarrier"
