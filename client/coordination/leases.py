@@ -280,7 +280,7 @@ class LeaseKeepAlive:
         self._rng = rng
         self._session = LeaseSession(clerk)  # It numbers the renewals and the releases.
         self.loop = asyncio.get_running_loop()
-        self._queues = QueueClient(send_request, router, self._probe, rng)
+        self.lock_queues = QueueClient(send_request, router, self._probe, rng)
         self._leases: dict[Lease, None] = {}
         self._locks: dict[bytes, Lease] = {}  # The newest lease of each lock that is held, by its key.
         self._scheduler = scheduler
@@ -314,7 +314,7 @@ class LeaseKeepAlive:
             # Check the key first: if another client has broken the lock, taking it again is not a reentry.
             if await self._get(own.key, self.loop.time() + request.timeout) == own.value:
                 raise reentry_error(request, caller)
-        place = Place(self._queues, request.raw_name, request.slots, request.keys[0])
+        place = Place(self.lock_queues, request.raw_name, request.slots, request.keys[0])
         try:
             lease = await self._acquire_in_turn(request, place, new_lease)
         except BaseException:
@@ -515,7 +515,7 @@ class LeaseKeepAlive:
     async def close(self, timeout: float) -> None:
         """Release all leases, and wait up to `timeout` seconds for the replies."""
         self._closed = True
-        self._queues.close()
+        self.lock_queues.close()
         for lease in list(self._leases):
             self._lose(lease, is_closing=True)
         if self._releases:

@@ -41,6 +41,12 @@ class SearchOptions:
     watch_seconds: float = 15.0
     # The watch ends earlier if it reports this many new jobs while the worker is not waiting for any.
     max_unused_hints: int = 256
+    # The first of the idle workers confirms its turn at this interval. The leader drops it after a second.
+    confirm_turn_seconds: float = 0.5
+    # An idle worker keeps its place in line for this long between two calls of `take` or `wait`.
+    absence_seconds: float = 0.05
+    # If a reply from the line is overdue by this time, the worker watches without a turn.
+    line_timeout_seconds: float = 1.0
 
 
 SEARCH = SearchOptions()

@@ -12,11 +12,13 @@ emptied shards come first. Scans then begin at a *cursor*, and *rewind* to the h
 The cursor never passes a position at which no job was seen, so one producer's next job always lies ahead of it.
 
 An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
-costs more than a scan.
+costs more than a scan. Several idle workers take turns to watch (`turns.py`). The others *stand by*: they still
+rewind, but ignore due times.
 
 A *hint* is a time at which another scan is worthwhile. `wait` returns at the earliest hint or the next rewind:
 
     a scan stopped before further due jobs, or the watch has ended    now
+    the worker's turn has come                                        now
     a scan reached a delayed job                                      that job's due time
     the watch reported a new job, or the end of a claim               that job's due time
 """
@@ -25,6 +27,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from math import inf
 
@@ -34,6 +37,7 @@ from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, Part, due_ns_of
 from shardkv.client.queues.options import SEARCH
 from shardkv.client.queues.store import JobScan, ListedJob, Store
+from shardkv.client.queues.turns import Turns
 from shardkv.wire.util.tasks import cancel, resolve
 
 KEYS_PER_CLAIMED_JOB = len(Part)
@@ -75,6 +79,9 @@ class Search:
         self._last_scan: ScanResult | None = None
         self._may_watch_at = -inf  # After an error, the worker only polls until this time.
         self._unused_hints = 0  # The free jobs that the watch has reported since the last `wait`, to no waiter.
+        # The line's key follows all jobs, so the group that serves the newest jobs has the line too.
+        lock_queues = store.clerk_core.keep_alive.lock_queues
+        self._turns = Turns(self._loop, lock_queues, jobs.end, self._on_turn_changed)
 
     # ---- Scanning
 
@@ -131,19 +138,43 @@ class Search:
         """Wait until another scan is worthwhile, and return True, or return False at `deadline`."""
         self._unused_hints = 0
         while True:
-            scan_at = min(self._hint_at, self._rewind_at)
+            scan_at = self._next_scan_at()
             if scan_at <= self._loop.time():
                 return True
             if deadline <= self._loop.time():
                 return False
+            self._turns.join()
             self._ensure_watch()
             await self._sleep_until(min(scan_at, deadline))
+
+    def attending(self) -> AbstractContextManager[None]:
+        """Enclose a call that scans or waits, so that the worker keeps its place among the idle ones."""
+        return self._turns.attending()
+
+    def pass_turn(self) -> None:
+        """Let the next idle worker look for jobs."""
+        self._turns.leave()
+        self._wake_waiters()  # They join the line again.
 
     def close(self) -> None:
         """End the watch, and wake all callers."""
         self._may_watch_at = inf
         cancel(self._watching)
+        self._turns.leave()
         self.rewind()
+
+    def _next_scan_at(self) -> float:
+        is_due_time = self._hint_at > -inf
+        if is_due_time and self._turns.is_standing_by:
+            return self._rewind_at  # Otherwise all idle workers would race for a delayed job.
+        return min(self._hint_at, self._rewind_at)
+
+    def _on_turn_changed(self) -> None:
+        if self._turns.is_standing_by:
+            cancel(self._watching)
+            self._watching = None
+        else:
+            self.hint_now()
 
     async def _sleep_until(self, time: float) -> None:
         woken: asyncio.Future[None] = self._loop.create_future()
@@ -173,7 +204,7 @@ class Search:
 
     def _ensure_watch(self) -> None:
         is_watching = self._watching is not None and not self._watching.done()
-        if is_watching or self._loop.time() < self._may_watch_at:
+        if is_watching or self._turns.is_standing_by or self._loop.time() < self._may_watch_at:
             return
         if self._last_scan is None:
             return  # A watch needs the shard map, which the first scan loads.

@@ -97,7 +97,13 @@ class Worker:
         Once the queue has been found empty, the caller has to wait anyway. So from then on, an outage causes an
         error only if it lasts until the end of the wait.
         """
-        deadline = self.loop.time() + wait
+        with self._search.attending():
+            taken = await self._take_before(self.loop.time() + wait, count, timeout)
+            if taken:
+                self._search.pass_turn()
+            return taken
+
+    async def _take_before(self, deadline: float, count: int, timeout: float) -> list[TakenJob]:
         is_waiting = False
         while True:
             try:
@@ -116,7 +122,8 @@ class Worker:
     async def wait(self, seconds: float) -> bool:
         """Wait until a job may be free, and return True, or return False after `seconds`."""
         self._check_open()
-        may_be_free = await self._search.wait(self.loop.time() + seconds)
+        with self._search.attending():
+            may_be_free = await self._search.wait(self.loop.time() + seconds)
         self._check_open()
         return may_be_free
 
@@ -257,6 +264,7 @@ class Worker:
         is_last_attempt = self._options.is_last_attempt(candidate.attempt)
         if is_last_attempt and self._last_attempt is not None:
             self._postponed.add(candidate.job)
+            self._search.pass_turn()  # Another worker may take the job now.
             return None
         claim = JobClaim(
             candidate.job, candidate.attempt, new_stamp(candidate.attempt, self._rng), self._keep_alive
