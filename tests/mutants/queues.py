@@ -24,6 +24,8 @@ def a_claim_counts_as_valid_beyond_its_ttl(patch: pytest.MonkeyPatch) -> None:
 def finishing_ignores_the_stamp(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(JobClaim, "expect_in", lambda self, transaction: None)
     patch.setattr(ClaimKeepAlive, "_extend", lambda self, claim, sent_at: None)  # Otherwise rule 3 fails first.
+    # Otherwise releasing a finished job leaves a stamp behind, and the run times out before its checks.
+    patch.setattr(claims, "release_writes", lambda rng: claims.abandon_writes)
 
 
 def finishing_expects_the_value_of_the_stamp(patch: pytest.MonkeyPatch) -> None:

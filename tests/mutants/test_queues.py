@@ -13,7 +13,7 @@ pytestmark = pytest.mark.costly
 MUTANTS = [
     (queues.a_claim_ignores_other_claims, 2, "has the valid claims"),
     (queues.a_claim_counts_as_valid_beyond_its_ttl, 4, "has the valid claims"),
-    (queues.finishing_ignores_the_stamp, 3, "had been superseded|finished more than once"),
+    (queues.finishing_ignores_the_stamp, 4, "had been superseded|finished more than once"),
     (queues.finishing_expects_the_value_of_the_stamp, 7, "had been superseded"),
     (queues.finishing_leaves_the_job, 2, "finished more than once"),
     (queues.a_retry_drops_the_job, 3, "was lost"),
