@@ -50,7 +50,7 @@ class MigrationService(Service):
                 return reject(Code.NOT_LEADER, self._replica.leader_address)
             await self._freeze_shard(request.shard, request.epoch, request.attempt)
         with self._replica.guard_read():
-            if source.sends_table(self._machine, request):
+            if source.sends_table(self._machine, request, self._options):
                 check_serving = self._replica.check_serving
                 reply = await source.pull_table(self._machine, request, self._options, check_serving)
             else:
