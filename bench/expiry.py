@@ -1,8 +1,9 @@
-"""Measures keys that expire: `python -m bench.expiry [lateness|migrating|cpu]…`.
+"""Measures keys that expire: `python -m bench.expiry [lateness|migrating|cpu|steady]…`.
 
 lateness   How late keys with TTLs from 1 ms to 2 s expire in a group of three replicas.
 migrating  The same while their shard migrates between two groups, again and again.
 cpu        CPU time of all replicas and the clerk for a put with a TTL, alone and in batches.
+steady     How late keys expire while batches of puts with TTLs saturate a group, and how long a renewal takes.
 
 A clerk polls the keys that are about to expire. Lateness runs from the put's reply plus the TTL to the first
 reply without the key. A key is early if it is gone before the put was sent plus the TTL.
@@ -16,6 +17,7 @@ import asyncio
 import random
 import sys
 import time
+from statistics import median
 
 from bench.command import chosen_scenarios
 from bench.live import LiveCluster
@@ -104,7 +106,57 @@ async def _measure_cpu(cluster: LiveCluster, ttl: float, size: int, seconds: flo
         return 1e6 * (time.process_time() + sum(map(cpu_seconds, pids)) - before) / count
 
 
+def steady(seconds: float = 30.0, ttl: float = 1.0, replicas: int = 3) -> None:
+    with LiveCluster(groups=1, shards=1, controllers=1, replicas=replicas) as cluster:
+        asyncio.run(_measure_steady_load(cluster, seconds, ttl))
+
+
+async def _measure_steady_load(cluster: LiveCluster, seconds: float, ttl: float) -> None:
+    end = time.monotonic() + seconds
+    puts = 0
+    late: list[float] = []
+    renewals: list[float] = []
+
+    async def write() -> None:
+        nonlocal puts
+        while time.monotonic() < end:
+            async with clerk.batch() as batch:
+                for _ in range(256):
+                    batch.put(random.randbytes(16), bytes(50), ttl=ttl)
+            puts += 256
+
+    async def probe() -> None:
+        while time.monotonic() < end:
+            await other.put("probe", "x", ttl=0.1)
+            due_at = seen_at = asked_at = time.monotonic() + 0.1
+            await asyncio.sleep(0.1)
+            while await other.get("probe"):
+                seen_at = asked_at
+                await asyncio.sleep(0.02)
+                asked_at = time.monotonic()
+            late.append(seen_at - due_at)
+
+    async def renew() -> None:
+        while (sent_at := time.monotonic()) < end:
+            await other.put("renewed", "x", ttl=10)
+            renewals.append(time.monotonic() - sent_at)
+            await asyncio.sleep(0.05)
+
+    controllers = cluster.controllers
+    async with AsyncShardClerk(controllers, 60) as clerk, AsyncShardClerk(controllers, 60) as other:
+        await asyncio.gather(probe(), renew(), *(write() for _ in range(16)))
+    print(
+        f"{puts / seconds:,.0f} puts/s: keys are at most {max(late):.1f} s late; a renewal takes "
+        f"{1000 * median(renewals):.0f} ms (p50), {1000 * max(renewals):.0f} ms (max)"
+    )
+
+
 if __name__ == "__main__":
-    BENCHMARKS = {"lateness": lateness, "migrating": lambda: lateness(migrates=True), "cpu": cpu}
+    BENCHMARKS = {
+        "lateness": lateness,
+        "migrating": lambda: lateness(migrates=True),
+        "cpu": cpu,
+        "steady": steady,
+    }
     for name in chosen_scenarios(__doc__, BENCHMARKS):
         BENCHMARKS[name]()

@@ -371,12 +371,26 @@ class Inherit(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., **kwargs) -> None: ...
 
 class Tick(_message.Message):
-    __slots__ = ("passed_ms", "most_keys")
+    __slots__ = ("passed_ms", "most_keys", "sweep_timers")
     PASSED_MS_FIELD_NUMBER: _ClassVar[int]
     MOST_KEYS_FIELD_NUMBER: _ClassVar[int]
+    SWEEP_TIMERS_FIELD_NUMBER: _ClassVar[int]
     passed_ms: int
     most_keys: int
-    def __init__(self, passed_ms: _Optional[int] = ..., most_keys: _Optional[int] = ...) -> None: ...
+    sweep_timers: int
+    def __init__(self, passed_ms: _Optional[int] = ..., most_keys: _Optional[int] = ..., sweep_timers: _Optional[int] = ...) -> None: ...
+
+class TimerSweep(_message.Message):
+    __slots__ = ("low", "high", "cursor", "repeats")
+    LOW_FIELD_NUMBER: _ClassVar[int]
+    HIGH_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_FIELD_NUMBER: _ClassVar[int]
+    low: bytes
+    high: bytes
+    cursor: bytes
+    repeats: bool
+    def __init__(self, low: _Optional[bytes] = ..., high: _Optional[bytes] = ..., cursor: _Optional[bytes] = ..., repeats: bool = ...) -> None: ...
 
 class Elapsed(_message.Message):
     __slots__ = ("elapsed_ms",)

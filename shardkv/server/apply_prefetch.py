@@ -123,7 +123,10 @@ def _sample(entries: Sequence[Entry], any_ttls: bool, retained: tuple[bytes, ...
 
 
 def _prefetch_tick(machine: ShardMachine, entry: Entry) -> asyncio.Future[None] | None:
-    """Load the expiry entries of the keys that are due, and their values, whose sizes the engine samples."""
+    """Load the expiry entries of the keys that are due, and their values, whose sizes the engine samples.
+
+    The entries that the tick's sweep of stale timers reads are loaded too.
+    """
     prefetcher = machine.engine.prefetcher
     command = entry.data[STAMP.size :]
     tick = pb.Tick.FromString(command[1:])  # The first byte is the command's kind.
@@ -134,10 +137,13 @@ def _prefetch_tick(machine: ShardMachine, entry: Entry) -> asyncio.Future[None] 
         due = machine.expiry.keys_due(passed_ms, min_keys)
         for key in due[min_keys - 1 :]:
             prefetcher.sample((layout.expiry_key(key), layout.data_key(key)))
+        if tick.sweep_timers:
+            prefetcher.sample(machine.expiry.sweep.next_reads(TRIAL_KEYS))
         if not prefetcher.is_active:
             return None
     keys = machine.expiry.keys_due(passed_ms, tick.most_keys)
     items = [*map(layout.expiry_key, keys), *map(layout.data_key, keys)]
+    items += machine.expiry.sweep.next_reads(tick.sweep_timers)
     loading = prefetcher.load(prefetcher.cold_keys(items), is_urgent=True)
     if loading is not None:
         machine.tick_began_ms = machine.now_ms()  # The wait counts towards the duration of the tick.

@@ -18,7 +18,8 @@ from collections.abc import Sequence
 from shardkv import shardkv_pb2 as pb
 from shardkv.state.change_buffer import RangeRestored, ShardLeft
 from shardkv.state.codec import peer_from_pb, peer_to_pb
-from shardkv.state.expiry import EXPIRY_ENTRY, Expiry
+from shardkv.state.expiry import Expiry
+from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.values import ValueBatch
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.history import PreviousTtl

@@ -194,9 +194,10 @@ def trim_changes(max_bytes: int) -> bytes:
     return bytes([TRIM_CHANGES]) + max_bytes.to_bytes(8, "big")
 
 
-def tick(passed_ms: int, max_keys: int) -> bytes:
-    """Count time for TTLs, and process at most `max_keys` expiry timers (`expiry.py`)."""
-    return bytes([TICK]) + pb.Tick(passed_ms=passed_ms, most_keys=max_keys).SerializeToString()
+def tick(passed_ms: int, max_keys: int, sweep_timers: int = 0) -> bytes:
+    """Count time for TTLs, process at most `max_keys` due timers (`expiry.py`), and sweep some others."""
+    message = pb.Tick(passed_ms=passed_ms, most_keys=max_keys, sweep_timers=sweep_timers)
+    return bytes([TICK]) + message.SerializeToString()
 
 
 def read_snapshot(request: bytes) -> bytes:

@@ -28,6 +28,7 @@ DESCRIPTOR = b"mrow"
 LEVEL = b"mlevel"
 # The time that the group has counted for TTLs.
 COUNTED_TIME = b"mcounted"
+TIMER_SWEEP = b"mtimers"  # The progress of the sweep for stale timers, while there is one.
 LAST_TOKEN = b"mfence"  # The last fencing token or version.
 SWEEP_CURSOR = b"mswept"  # The cursor of the sweep for expired session entries.
 SWEEP_DEBT = b"mowed"  # The number of session entries that this sweep owes a check.

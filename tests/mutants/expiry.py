@@ -11,7 +11,8 @@ from shardkv.server.migration import source
 from shardkv.server.writes import admission
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.state import commands, expiry
-from shardkv.state.expiry import EXPIRY_ENTRY, Expiry
+from shardkv.state.expiry import Expiry
+from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.txn.group_participants import GroupParticipants
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
@@ -46,9 +47,9 @@ def deadlines_migrate_unconverted(patch: pytest.MonkeyPatch) -> None:
 
     def left_ms(self: Expiry, keys):  # type: ignore[no-untyped-def]
         held = self._batch.get_many([b"x" + key for key in keys])
-        return [0 if time is None else EXPIRY_ENTRY.unpack(time)[0] for time in held]
+        return [0 if time is None else EXPIRY_ENTRY.unpack(time)[0] for time in held], self.fencing_tokens(keys)
 
-    patch.setattr(Expiry, "remaining_ms", left_ms)
+    patch.setattr(Expiry, "remaining_and_tokens", left_ms)
 
 
 def an_expiry_is_not_in_the_journal(patch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from shardkv.storage.memory import MemoryEngine
 from tests.sim.invariants import Invariants
 from tests.sim.network import SimDialer
 from tests.sim.processes import CONTROLLER, Process, Settings
+from tests.sim.timer_rules import check_timers
 
 
 class Inspection:
@@ -164,6 +165,7 @@ class Inspection:
             assert log <= bound, f"{process.address} has {log} bytes of log"
             assert process.raft.backlog.size_bytes <= bound, f"{process.address} retains an endless backlog"
             if isinstance(server, GroupServer):
+                check_timers(server.machine)
                 rows = [row for row in server.machine.ownership.descriptors.values() if row.serves]
                 for key, _ in server.machine.engine.scan(b"", b"\xff"):
                     # An expiry record belongs to its key.
@@ -185,6 +187,8 @@ class Inspection:
                 at = (process.gid, machine.applied.index)
                 assert isinstance(machine.engine, MemoryEngine)
                 state = machine.engine.dump()
+                if at not in states:
+                    check_timers(machine)
                 assert states.setdefault(at, state) == state, f"{process.address} differs at entry {at[1]}"
                 compared += 1
         return compared

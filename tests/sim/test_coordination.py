@@ -12,9 +12,10 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.state import expiry, locks
-from shardkv.state.expiry import EXPIRY_ENTRY, Expiry
+from shardkv.state.expiry import Expiry
 from shardkv.state.locks import Locks
 from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.wire.kv.frames import RELEASE, RENEW
 from shardkv.wire.kv.ttl import pack_release
 from tests.cases import cases

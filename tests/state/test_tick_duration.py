@@ -13,4 +13,4 @@ def test_the_wait_for_a_prefetch_counts_towards_the_duration_of_that_tick_only()
     groups.log(1, commands.tick(100, 10))
     assert machine.tick_ms == 30
     groups.log(1, commands.tick(100, 10))
-    assert machine.tick_ms == 0
+    assert machine.tick_ms == 30

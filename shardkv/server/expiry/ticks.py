@@ -5,12 +5,11 @@ but at most one per `MIN_INTERVAL_SECONDS`, and every entry carries the elapsed 
 that level, a tick carries the time since the previous tick, by the leader's monotonic clock. A new leader
 starts to count at its election.
 
-A tick waits until the previous one is applied. Otherwise a disk that hangs for an hour would let an hour pass
-at once.
+A tick expires a limited number of keys, so that other writes are not delayed. If more are due, the leader
+proposes *rounds* of one or more ticks until none is left (`pacing.py`).
 
-A tick expires a limited number of keys, so that other writes are not delayed. If more are due, the next tick
-follows after a sleep as long as the last one took to apply. The limit adapts to that time too, because each key
-takes longer on a busy machine.
+A round waits until the previous one is applied. Otherwise a disk that hangs for an hour would let an hour pass
+at once.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from math import inf
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.expiry.pacing import ExpiryPacer
 from shardkv.server.service import Service, StatusRequest
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
@@ -30,9 +30,8 @@ from shardkv.wire.util.tasks import cancel_and_wait
 # The maximum and the minimum interval between two ticks, unless expired keys are left over.
 TICK_SECONDS = 0.5
 MIN_INTERVAL_SECONDS = 0.02
-INITIAL_KEYS, MIN_KEYS, MAX_KEYS = 200, 50, 2000  # The initial limit on keys per tick, and its bounds.
-# The bounds of the target time for applying a tick. The target is higher if other writes are slow anyway.
-WORK_SECONDS = 0.005, 0.01
+# While stale timers are being swept (`state/timers.py`), a round examines this many, in a few milliseconds.
+SWEEP_TIMERS = 1000
 
 
 class ExpiryTicker(Service):
@@ -41,7 +40,8 @@ class ExpiryTicker(Service):
     def __init__(self, replica: Replica, machine: ShardMachine) -> None:
         self._replica, self._machine = replica, machine
         self._task: asyncio.Task[None] | None = None
-        self._max_keys = INITIAL_KEYS
+        self._pacer = ExpiryPacer()
+        self._ttls_set = 0  # The value of `Expiry.ttls_set` after the last round.
         self._ticked_at = -inf  # When the last tick was proposed, by the loop's clock.
         self._scheduled_ms: int | None = None  # The deadline for which the next tick is scheduled.
         self._reschedule = asyncio.Event()
@@ -65,11 +65,12 @@ class ExpiryTicker(Service):
     async def _tick(self, term: int) -> None:
         clock = asyncio.get_running_loop().time
         counted = clock()  # Below feature level 3, the ticks so far cover the time up to this reading.
-        backlog_sleep = None  # It is set while expired keys are left over.
+        self._pacer.end_backlog()  # What an earlier term has measured is outdated.
+        self._ttls_set = self._machine.expiry.ttls_set
         try:
             while True:
-                if backlog_sleep is not None:
-                    await asyncio.sleep(backlog_sleep)
+                if self._pacer.has_backlog:
+                    await asyncio.sleep(self._pacer.sleep_seconds)
                 elif self._machine.expiry.is_exact:
                     await self._wait_for_deadline()
                 else:
@@ -79,12 +80,36 @@ class ExpiryTicker(Service):
                 now = self._ticked_at = clock()
                 passed_ms = 0 if self._machine.expiry.is_exact else int((now - counted) * 1000)
                 counted += passed_ms / 1000
-                has_more = await self._replica.propose(commands.tick(passed_ms, self._max_keys))
-                backlog_sleep = self._adapt(clock() - now) if has_more else None
+                await self._run_round(passed_ms)
         except RaftError:
             pass  # The next state change starts the task again.
         finally:
             self._task = None
+
+    async def _run_round(self, passed_ms: int) -> None:
+        """Propose the ticks that the pacer has planned, and report their outcome to it."""
+        machine, pacer = self._machine, self._pacer
+        # A backlog comes first, and the sweep would distort the measured cost of its keys.
+        sweeps = machine.expiry.sweep.is_running and not pacer.has_backlog
+        first = commands.tick(passed_ms, pacer.max_keys, SWEEP_TIMERS if sweeps else 0)
+        tick_ms_before = machine.tick_ms
+        if pacer.ticks == 1:
+            has_more = await self._replica.propose(first)
+        else:
+            others = [commands.tick(0, pacer.max_keys)] * (pacer.ticks - 1)
+            *_, has_more = await asyncio.gather(*map(self._replica.propose, [first, *others]))
+
+        new_ttls = machine.expiry.ttls_set - self._ttls_set
+        self._ttls_set = machine.expiry.ttls_set
+        if not has_more:
+            pacer.end_backlog()
+            return
+        pacer.record_full_round(
+            elapsed_seconds=asyncio.get_running_loop().time() - self._ticked_at,
+            apply_seconds=(machine.tick_ms - tick_ms_before) / 1000,
+            late_seconds=machine.expiry.late_ms / 1000,
+            new_ttls=new_ttls,
+        )
 
     async def _wait_for_deadline(self) -> None:
         """Sleep until the next tick is due, following changes of the earliest deadline."""
@@ -103,15 +128,3 @@ class ExpiryTicker(Service):
                     await self._reschedule.wait()
             if not self._reschedule.is_set() or clock() >= tick_at:
                 return
-
-    def _adapt(self, elapsed: float) -> float:
-        """Adapt the limit on keys after a full tick that took `elapsed` seconds from proposal to reply. Returns
-        the sleep before the next tick.
-        """
-        # The bounds guard against jumps of the wall clock.
-        apply_seconds = min(max(self._machine.tick_ms, 1) / 1000, max(elapsed, 0.001))
-        min_seconds, max_seconds = WORK_SECONDS
-        target_seconds = min(max((elapsed - apply_seconds) / 4, min_seconds), max_seconds)
-        change = min(max(target_seconds / apply_seconds, 0.5), 2.0)
-        self._max_keys = round(min(max(self._max_keys * change, MIN_KEYS), MAX_KEYS))
-        return apply_seconds

@@ -4,8 +4,9 @@ From feature level 3 on, each entry carries the milliseconds that have elapsed s
 (`commands.with_elapsed`). The group's count (`state/expiry.py`) is thus current whenever an entry starts a TTL.
 
 A new leader starts at zero, so time without a leader does not count. At most `MAX_TICK_MS` count between two
-ticks (the log entries that expire keys, `ticks.py`), and a tick waits until the previous one is applied. So a
-stalled disk or process stops the count too, and locks do not expire while their holders cannot renew them.
+ticks (the log entries that expire keys, `ticks.py`), and a round of ticks waits until the previous one is
+applied. So a stalled disk or process stops the count too, and locks do not expire while their holders cannot
+renew them.
 """
 
 from __future__ import annotations

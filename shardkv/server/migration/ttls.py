@@ -35,7 +35,7 @@ def round_up_prepared(items: Items, expiry: Expiry, target_level: int) -> None:
 def add_ttls(reply: pb.PullReply, items: Sequence[bytes], expiry: Expiry, target_level: int) -> None:
     """At the source: add the remaining time and the fencing token of each item, given by its engine key."""
     keys = [item[1:] for item in items]
-    left_ms, tokens = expiry.remaining_ms(keys), expiry.fencing_tokens(keys)
+    left_ms, tokens = expiry.remaining_and_tokens(keys)
     if expiry.is_exact and expiry.uncounted_ms is not None:
         min_ms = 1 if target_level >= Feature.EXACT_DEADLINES.level else COARSE_MIN_MS
         left_ms = _deduct(left_ms, tokens, int(expiry.uncounted_ms()), min_ms)

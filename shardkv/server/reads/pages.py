@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from shardkv.state import layout
-from shardkv.state.expiry import EXPIRY_ENTRY
 from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.values import value_in, version_in
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import WireEntry, pack_entry
