@@ -1,14 +1,20 @@
 """Turns buried jobs into failed tasks.
 
 A queue buries a job that has no attempts left. Its task would stay PENDING, and its chain or chord would wait
-for ever. So each worker checks its queues for buried jobs, records their failure, and then deletes them. If it
+for ever. So each worker checks its queues for buried jobs, records their failure, and then marks them. If it
 dies between these steps, another worker repeats the first, so an error callback runs at least once.
+
+A buried job stays until it is put back or discarded. Its mark is a key that is named after its *position*, the
+last part of the job's key. Putting a job back changes its position, so a second burial is reported too.
 """
 
 from __future__ import annotations
 
 import logging
+import re
+from collections import Counter
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -16,13 +22,17 @@ from celery.worker.request import Request
 from celery.worker.strategy import proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 
-from shardkv import BuriedJob, LockTimeout
+from shardkv import LockTimeout
 from shardkv.celery import messages
 from shardkv.celery.errors import TaskBuried
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
-from shardkv.celery.outages import OUTAGE_ERRORS, is_terminating
+from shardkv.celery.outages import OUTAGE_ERRORS, is_terminating, outlast_outage
 from shardkv.celery.store import Store
+
+# A check lists all buried jobs of a queue. To keep the cost level, one check is skipped for each this many.
+JOBS_PER_CHECK = 1000
+_POSITION = re.compile(rb"[0-9a-f]{36}")
 
 log = logging.getLogger(__name__)
 
@@ -36,29 +46,55 @@ class Burials:
         self._consumer = consumer
         self._app = consumer.app
         self._channel = channel
+        self._checks_to_skip: Counter[str] = Counter()
 
     def fail_buried_tasks(self, name: str) -> None:
-        """Fail and delete the buried tasks of the queue, unless another worker is doing so."""
-        with self._store.queue(name, self._options) as queue:
-            if next(queue.buried(), None) is None:
-                return
-            lock = self._store.clerk.lock(self._store.key("burials", name), ttl=self._options.claim_ttl, wait=0)
-            with suppress(LockTimeout), lock:
-                for job in queue.buried():
-                    self._fail(job)
-                    if is_terminating():  # Celery then records no failures, so another worker has to.
-                        return
-                    queue.discard(job)
+        """Fail and mark the newly buried tasks of the queue, unless another worker is doing so."""
+        if self._checks_to_skip[name]:
+            self._checks_to_skip[name] -= 1
+            return
+        clerk = self._store.clerk
+        marks = self._store.folder("reported", name)
+        jobs = self._store.folder("queues", name, "dead")
+        # The marks are read first. A job precedes its mark, so a mark without a job is then truly obsolete.
+        marked = self._positions_in(marks)
+        buried = self._positions_in(jobs)
+        self._checks_to_skip[name] = len(buried) // JOBS_PER_CHECK
+        if marked == buried:
+            return
+        lock = clerk.lock(self._store.key("burials", name), ttl=self._options.claim_ttl, wait=0)
+        with suppress(LockTimeout), lock:
+            for position in sorted(buried - marked):
+                if is_terminating() or lock.lost.is_set():
+                    return
+                self._report(jobs + position, marks + position)
+            for position in marked - buried:
+                clerk.delete(marks + position)
 
-    def _fail(self, job: BuriedJob[bytes]) -> None:
-        envelope = messages.decode(job.payload)
+    def _positions_in(self, folder: str) -> set[str]:
+        keys = self._store.clerk.scan(prefix=folder, keys_only=True)
+        endings = [key.removeprefix(folder.encode()) for key in keys]
+        return {ending.decode() for ending in endings if _POSITION.fullmatch(ending)}
+
+    def _report(self, job_key: str, mark_key: str) -> None:
+        found = self._store.clerk.multi_get([job_key, mark_key])
+        payload = found[job_key]
+        if payload is None or found[mark_key] is not None:  # It has changed before this worker got the lock.
+            return
+        self._fail(job_key, payload)
+        if not is_terminating():  # In a cold shutdown, Celery records no failures, so another worker has to.
+            outlast_outage(partial(self._store.clerk.put, mark_key, b""))
+
+    def _fail(self, job_key: str, payload: bytes) -> None:
+        envelope = messages.decode(payload)
         task_id = None if envelope is None else messages.task_id(envelope)
         if envelope is None or task_id is None:
-            log.error("the buried job %s is not a Celery task, and is deleted: %r", job.id, job.payload[:200])
+            log.error("the buried job %s is not a Celery task: %r", job_key, payload[:200])
             return
         error = TaskBuried(
             f"task {task_id} has used up its deliveries (max_attempts is {self._options.max_attempts}): "
-            "each time, its worker died or it was rejected with requeue"
+            "each time, its worker died or it was rejected with requeue. Its job stays buried until "
+            "`shardkv queue` puts it back or discards it"
         )
         try:
             # Celery's own handler stores the failure, passes it on to the task's chain, chord and error

@@ -37,9 +37,10 @@ from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
 from shardkv.celery.outages import outlast_outage_in_task
-from shardkv.celery.queues import Outcome, TaskQueues
+from shardkv.celery.queues import TaskQueues
 from shardkv.celery.revocations import Revocations
 from shardkv.celery.routes import Route, Routes
+from shardkv.celery.settlements import Outcome
 from shardkv.celery.store import Store
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,10 @@ class Channel(virtual.Channel):
         self._tasks = TaskQueues(store, options, self._revocations, inbox)
         self._background = BackgroundPublisher(store)
         self._stops: dict[str, list[Callable[[], None]]] = {}  # The functions that end a consumer, by its tag.
+
+    @property
+    def task_queues(self) -> TaskQueues:
+        return self._tasks
 
     def close(self) -> None:
         # A forked child has none of the channel's threads, and its parent still holds the tasks.

@@ -15,7 +15,7 @@ class TooLarge(ValueTooLarge, EncodeError):
 
 
 class TaskBuried(Exception):
-    """The result of a task that was delivered `max_attempts` times without being acknowledged."""
+    """The result of a task that has used up its attempts. Its job stays until it is put back or discarded."""
 
 
 def too_large(what: str, cause: ValueTooLarge) -> TooLarge:

@@ -9,6 +9,7 @@ from typing import Any
 from celery.exceptions import ImproperlyConfigured
 
 DAY = 86_400
+MAX_ATTEMPTS = 1_000_000  # The highest value that a queue accepts.
 # kombu itself reads these options, which control how it retries a connection.
 KOMBU_OPTIONS = frozenset(
     {
@@ -35,7 +36,7 @@ class BrokerOptions:
 
     # The tasks of a dead worker return to their queue after about this many seconds.
     claim_ttl: float = 15
-    # A task fails once it has been delivered this often without an acknowledgement.
+    # A task fails once this many attempts have ended without an acknowledgement (`attempts.py`).
     max_attempts: int = 5
     # A revocation is stored until this many seconds after its task is due.
     revocation_ttl: float = 7 * DAY
@@ -44,7 +45,7 @@ class BrokerOptions:
 
     def __post_init__(self) -> None:
         _check_number("claim_ttl", self.claim_ttl, (int, float), 2, 3600)
-        _check_number("max_attempts", self.max_attempts, (int,), 1, 1_000_000)
+        _check_number("max_attempts", self.max_attempts, (int,), 1, MAX_ATTEMPTS)
         _check_number("revocation_ttl", self.revocation_ttl, (int, float), 1, 365 * DAY)
         if not isinstance(self.event_exchange, str) or not self.event_exchange:
             raise _bad_value("event_exchange", self.event_exchange, "the name of an exchange")
@@ -57,10 +58,15 @@ class Tuning:
     # The pause after a failed request. The clerk has already retried that request until its timeout.
     retry_seconds: float = 1.0
     # The pause between two batches of acknowledgements or events. A commit costs as much CPU as several
-    # whole tasks cost the worker. Nothing waits for these writes, so larger batches are nearly free.
+    # whole tasks cost the worker. A task that waits for its acknowledgement ends the pause.
     batch_pause_seconds: float = 0.025
     # The most tasks that one transaction claims.
     max_batch: int = 64
+    # A message may kill its worker before its task starts, for example while it is decoded. So a task is also
+    # buried after this many deliveries beyond `max_attempts`, even if it has never started.
+    spare_deliveries: int = 100
+    # The count of a task's attempts expires after this time, in case its job was purged.
+    attempts_ttl_seconds: float = 30 * DAY
     # The most messages of one kind that wait in a process's memory, unless a prefetch limit says otherwise.
     max_buffered: int = 10_000
     # A subscriber that is disconnected for longer than this misses commands and events.

@@ -31,6 +31,7 @@ class Outbox(Generic[T]):
         self._lock = threading.RLock()  # Celery's signal handlers may add an item while their thread adds one.
         self._is_scheduled = False  # Whether a flush is queued that has not yet taken the items.
         self._closed = threading.Event()
+        self._hurried = threading.Event()  # It ends the pause between two batches.
         # An executor starts its thread on first use, and finishes its queued work before the program exits.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="shardkv-celery-outbox")
 
@@ -41,9 +42,14 @@ class Outbox(Generic[T]):
         if not is_scheduled and not self._closed.is_set():
             self._send_items()  # Executors accept no work once the main thread has ended.
 
+    def hurry(self) -> None:
+        """Send the items without the usual pause, because something waits for them."""
+        self._hurried.set()
+
     def close(self) -> None:
         """Wait until each item has been tried at least once."""
         self._closed.set()
+        self.hurry()
         self._executor.shutdown()
         if self._is_scheduled:  # An exception from a signal handler has interrupted `_schedule`.
             self._send_items()
@@ -62,11 +68,14 @@ class Outbox(Generic[T]):
         return True
 
     def _flush(self) -> None:
+        self._hurried.clear()
         has_unsent = self._send_items()
-        # The pause follows a batch instead of preceding it, so that a single item is never delayed.
-        self._closed.wait(TUNING.retry_seconds if has_unsent else TUNING.batch_pause_seconds)
         if has_unsent:
+            self._closed.wait(TUNING.retry_seconds)
             self._schedule()
+        elif not self._closed.is_set():
+            # The pause follows a batch instead of preceding it, so that a single item is never delayed.
+            self._hurried.wait(TUNING.batch_pause_seconds)
 
     def _send_items(self) -> bool:
         """Send all items once. Keep those to try again, and return whether there are any."""

@@ -13,49 +13,37 @@ A message passes through three threads:
                       each, and puts the deliveries into the inbox (`inbox.py`).
     the connection's  `_deliver` passes the message to Celery. Later, `settle` frees its slot, and puts its
                       outcome into the outbox (`outbox.py`).
-    the outbox's      `_send_settlements` reports the outcomes to the cluster.
+    the outbox's      `_send` reports the outcomes to the cluster (`settlements.py`).
+
+In a worker, a task also passes through the dispatcher (`dispatcher.py`) between `_deliver` and `settle`.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
-from enum import Enum, auto
+from dataclasses import dataclass, replace
 from functools import partial
 
 from celery.worker import state as worker_state
 from kombu.utils.uuid import uuid
 
-from shardkv import ClaimLost, ClerkClosed, Job, Queue, ShardKVError, ValueTooLarge
+from shardkv import ClerkClosed, Job, Queue, ShardKVError, ValueTooLarge
 from shardkv.celery import messages
+from shardkv.celery.attempts import read_attempts
 from shardkv.celery.errors import too_large
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
-from shardkv.celery.options import TUNING, BrokerOptions
+from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
 from shardkv.celery.outbox import Outbox
 from shardkv.celery.prefetch import Prefetch
 from shardkv.celery.revocations import Revocations
+from shardkv.celery.settlements import HeldJob, Outcome, Settlement, send_settlements
+from shardkv.celery.starts import Start, put_again, send_starts
 from shardkv.celery.store import Store
 
 log = logging.getLogger(__name__)
-
-
-class Outcome(Enum):
-    FINISH = auto()  # The job is deleted.
-    RETRY = auto()  # The job returns to its queue, and the attempt counts.
-    RELEASE = auto()  # The job returns to its queue, and the attempt does not count.
-
-
-@dataclass(frozen=True, slots=True)
-class Settlement:
-    """The outcome of a job, which the cluster has yet to learn."""
-
-    queue: Queue[bytes]
-    job: Job[bytes]
-    outcome: Outcome
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,13 +65,15 @@ class TaskQueues:
         self._queues: dict[str, Queue[bytes]] = {}
         self._prefetch = Prefetch()
         # The unacknowledged jobs by delivery tag. Each occupies one slot of `_prefetch`.
-        self._held: dict[str, tuple[Queue[bytes], Job[bytes]]] = {}
-        self._outbox = Outbox(_send_settlements)
+        self._held: dict[str, HeldJob] = {}
+        self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
+        self._counts_starts = False
+        self._queue_options = options
 
     def queue(self, name: str) -> Queue[bytes]:
         if name not in self._queues:
             # If two threads get here, both use the queue that was stored first.
-            self._queues.setdefault(name, self._store.queue(name, self._options))
+            self._queues.setdefault(name, self._store.queue(name, self._queue_options))
         return self._queues[name]
 
     def set_prefetch_limit(self, count: int) -> None:
@@ -104,7 +94,7 @@ class TaskQueues:
         queue = self.queue(name)
         while jobs := queue.take(1, wait=0):
             self._prefetch.overdraw()
-            envelope = self._hold(queue, jobs[0])
+            envelope = self._hold(HeldJob(name, queue, jobs[0]))
             if envelope is not None:
                 return envelope
         return None
@@ -119,26 +109,52 @@ class TaskQueues:
     def settle(self, delivery_tag: str, outcome: Outcome) -> None:
         """Report the outcome of a delivery in the background. A broadcast has no job, and is ignored."""
         held = self._held.pop(delivery_tag, None)
-        if held is not None:
-            self._outbox.add(Settlement(*held, outcome))
-            self._prefetch.release(1)
+        if held is None:
+            return
+        if not (held.is_finished and outcome is Outcome.FINISH):
+            self._outbox.add(Settlement(held, outcome))
+        self._prefetch.release(1)
 
     def close(self) -> None:
-        """Send the remaining acknowledgements, and release all other jobs."""
+        """Send the remaining acknowledgements, and give all other jobs back."""
         self._outbox.close()
-        self._held.clear()
+        unsettled, self._held = self._held, {}
+        # Closing a queue releases its jobs, but knows nothing of the writes that precede a start.
+        prepared = [held for held in list(unsettled.values()) if held.is_finished or held.attempts is not None]
+        self._send([Settlement(held, Outcome.RELEASE) for held in prepared])
         for name, queue in self._queues.items():
             try:
                 queue.close()
             except ShardKVError as error:
                 log.warning("the tasks of queue %r return only when their claims expire: %s", name, error)
 
+    # ---- For a worker's dispatcher
+
+    def count_attempts_by_starts(self) -> None:
+        """Let `attempts.py` decide about burials instead of the queues. Call this before `consume`."""
+        self._counts_starts = True
+        max_deliveries = min(self._options.max_attempts + TUNING.spare_deliveries, MAX_ATTEMPTS)
+        self._queue_options = replace(self._options, max_attempts=max_deliveries)
+        self._queues.clear()
+
+    def held(self, delivery_tag: str) -> HeldJob | None:
+        return self._held.get(delivery_tag)
+
+    def start(self, start: Start) -> None:
+        """Commit the writes that precede a task's start in the background, after all earlier outcomes."""
+        self._outbox.add(start)
+        self._outbox.hurry()
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Call the function on the connection's thread."""
+        self._inbox.put_tasks([function])
+
     # ---- The thread of a consumer
 
     def _fetch(self, name: str, consumer: Consumer) -> None:
         while slots := self._prefetch.acquire(consumer.stopped):
             try:
-                if not self._claim(consumer, slots):
+                if not self._claim(name, consumer, slots):
                     # An idle queue waits without slots, so that the other queues can use them.
                     consumer.queue.wait(self._options.claim_ttl)
             except ClerkClosed:  # The channel is closed, or the program is exiting.
@@ -148,16 +164,18 @@ class TaskQueues:
                     log.warning("cannot take tasks from queue %r, and will try again: %r", name, error)
                 consumer.stopped.wait(TUNING.retry_seconds)
 
-    def _claim(self, consumer: Consumer, slots: int) -> bool:
+    def _claim(self, name: str, consumer: Consumer, slots: int) -> bool:
         """Claim jobs for the acquired slots, put them into the inbox, and return whether there were any."""
         jobs: list[Job[bytes]] = []
         try:
             jobs = consumer.queue.take(slots, wait=0)
         finally:
             self._prefetch.release(slots - len(jobs))
-        held = [self._hold(consumer.queue, job) for job in jobs]
-        envelopes = [envelope for envelope in held if envelope is not None]
+        decoded = [self._hold(HeldJob(name, consumer.queue, job)) for job in jobs]
+        envelopes = [envelope for envelope in decoded if envelope is not None]
         try:
+            if self._counts_starts:
+                envelopes = self._bury_exhausted(name, jobs, envelopes)
             revoked = self._revoked_among(envelopes)
         except BaseException:
             for envelope in envelopes:
@@ -166,10 +184,11 @@ class TaskQueues:
         self._inbox.put_tasks([partial(self._deliver, consumer, envelope, revoked) for envelope in envelopes])
         return bool(jobs)
 
-    def _hold(self, queue: Queue[bytes], job: Job[bytes]) -> Envelope | None:
+    def _hold(self, held: HeldJob) -> Envelope | None:
         """Give the job a delivery tag, and return its envelope. Delete a job that is not a message."""
         tag = uuid()
-        self._held[tag] = queue, job
+        self._held[tag] = held
+        job = held.job
         envelope = messages.decode(job.payload)
         if envelope is None:
             log.error("job %s is not a Celery message, and is deleted: %r", job.id, job.payload[:200])
@@ -179,6 +198,22 @@ class TaskQueues:
         envelope["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
         return envelope
 
+    def _bury_exhausted(self, name: str, jobs: list[Job[bytes]], envelopes: list[Envelope]) -> list[Envelope]:
+        """Read the jobs' counts, bury those without attempts left, and return the envelopes of the others."""
+        counts = read_attempts(self._store, name, jobs, self._options.max_attempts)
+        remaining = []
+        for envelope in envelopes:
+            tag = envelope["properties"]["delivery_tag"]
+            held = self._held.get(tag)
+            if held is None:  # The channel has been closed.
+                continue
+            held.attempts = counts.get(held.job.id)
+            if held.attempts is not None and held.attempts.is_exhausted:
+                self.settle(tag, Outcome.RETRY)
+            else:
+                remaining.append(envelope)
+        return remaining
+
     def _revoked_among(self, envelopes: list[Envelope]) -> set[str]:
         task_ids = [messages.task_id(envelope) for envelope in envelopes]
         return self._revocations.among(filter(None, task_ids))
@@ -187,7 +222,8 @@ class TaskQueues:
 
     def _deliver(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
         tag = envelope["properties"]["delivery_tag"]
-        if consumer.stopped.is_set():
+        held = self._held.get(tag)
+        if consumer.stopped.is_set() or held is None or not held.job.held:
             self.settle(tag, Outcome.RELEASE)
             return
         task_id = messages.task_id(envelope)
@@ -202,36 +238,16 @@ class TaskQueues:
             self.settle(tag, Outcome.RETRY)
             raise
 
+    # ---- The thread of the outbox
 
-def _send_settlements(settlements: list[Settlement]) -> list[Settlement]:
-    """Send the outcomes in as few transactions as possible, and return those that must be sent again.
-
-    Repeating one is safe, because the queue applies it only while this worker has the job's claim.
-    """
-    groups: defaultdict[tuple[Queue[bytes], Outcome], list[Settlement]] = defaultdict(list)
-    for settlement in settlements:
-        groups[settlement.queue, settlement.outcome].append(settlement)
-    unsent = []
-    for (queue, outcome), group in groups.items():
-        # A queue retries only one job at a time.
-        batches = [[each] for each in group] if outcome is Outcome.RETRY else [group]
-        for batch in batches:
-            try:
-                _apply(queue, outcome, [each.job for each in batch])
-            except ClaimLost as error:
-                lost = ", ".join(job.id for job in error.jobs)
-                log.warning("the claims of these jobs have ended, so their tasks may run again: %s", lost)
-            except ShardKVError as error:
-                log.warning("cannot acknowledge tasks, and will try again: %s", error)
-                unsent += batch
-    return unsent
-
-
-def _apply(queue: Queue[bytes], outcome: Outcome, jobs: list[Job[bytes]]) -> None:
-    match outcome:
-        case Outcome.FINISH:
-            queue.finish(*jobs)
-        case Outcome.RETRY:
-            queue.retry(*jobs)
-        case Outcome.RELEASE:
-            queue.release(*jobs)
+    def _send(self, items: list[Settlement | Start]) -> list[Settlement | Start]:
+        """Send the outcomes first, because a task that starts may block this process or kill it."""
+        settlements, starts = [], []
+        for item in items:
+            if isinstance(item, Start):
+                starts.append(item)
+            elif not item.held.is_finished:
+                settlements.append(item)
+            elif not item.held.has_started:
+                put_again(self._store.clerk, item.held)
+        return [*send_settlements(self._store, settlements), *send_starts(self._store.clerk, starts)]

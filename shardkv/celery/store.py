@@ -9,6 +9,8 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
     broadcasts/EXCHANGE/KEY/ID      a command, a reply or an event, with a TTL
     revoked/TASK                    a revocation, with a TTL
     delayed/TASK                    a task with a distant ETA; it expires at that time
+    attempts/QUEUE/JOB              the number of failures of a redelivered task, with a TTL
+    reported/QUEUE/POSITION         marks a buried job whose failure has been reported
     burials/QUEUE                   the lock of the worker that is failing the queue's buried tasks
     results/TASK, groups/GROUP      results, until `result_expires`
     chords/GROUP/…                  the state of a chord, with a TTL

@@ -11,10 +11,13 @@ from celery.exceptions import ImproperlyConfigured
 from celery.worker.consumer.mingle import Mingle
 
 from shardkv.celery.burials import Burials
+from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.transport import Transport
 
 # A buried task fails within this share of `claim_ttl`.
 BURIAL_CHECK_SHARE = 1 / 3
+# The dispatcher notices within this time that the pool has grown, or that a deadline has passed.
+DISPATCH_CHECK_SECONDS = 0.5
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +30,10 @@ def prepare_worker(sender: Any, **_: Any) -> None:
 
 
 class WorkerStep(bootsteps.StartStopStep):
-    """Fails buried tasks, and hides the token from `inspect stats`. Each method gets the worker's consumer."""
+    """Installs the dispatcher, fails buried tasks, and hides the token from `inspect stats`.
+
+    Each method gets the worker's consumer.
+    """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -40,9 +46,15 @@ class WorkerStep(bootsteps.StartStopStep):
                 f"the setting event_exchange is {event_exchange!r}, which shardkv must know too: set "
                 "event_exchange in broker_transport_options to the same name"
             )
+        self._dispatcher = Dispatcher(consumer.pool, consumer.conninfo.transport.options.claim_ttl)
+        self._dispatch_check: Any = None
+        # Celery's step `Tasks` copies this attribute when it starts, which is before this step does.
+        consumer.on_task_request = self._dispatcher.submit
 
     def start(self, consumer: Any) -> None:
         self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
+        self._dispatcher.connect(consumer.task_consumer.channel.task_queues)
+        self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, self._dispatcher.wake)
         transport = consumer.connection.transport
         burials = Burials(transport.store, transport.options, consumer, consumer.task_consumer.channel)
         interval = transport.options.claim_ttl * BURIAL_CHECK_SHARE
@@ -53,9 +65,11 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def stop(self, consumer: Any) -> None:
         self._stopped.set()
+        if self._dispatch_check is not None:
+            self._dispatch_check.cancel()
 
     def shutdown(self, consumer: Any) -> None:
-        self._stopped.set()
+        self.stop(consumer)
 
     def info(self, consumer: Any) -> dict[str, Any]:
         """Replace the entry of Celery's connection step, whose host name is the whole URL."""

@@ -11,7 +11,6 @@ from celery import Celery, chord, signals
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.worker import state as worker_state
 
-import shardkv
 from shardkv import ShardClerk, Unavailable
 from shardkv.celery import TaskBuried, worker
 from shardkv.celery.burials import Burials
@@ -33,6 +32,8 @@ def consumer(app, connection):
         conninfo=app.connection(),
         connection=connection,
         task_consumer=app.amqp.TaskConsumer(connection),
+        pool=Mock(),
+        timer=Mock(),
         event_dispatcher=Mock(),
     )
 
@@ -43,12 +44,12 @@ def burials(consumer, connection):
     return Burials(transport.store, transport.options, consumer, connection.default_channel)
 
 
-def bury(app):
+def bury(app, total=1):
     with app.connection() as connection:
         receiver = Receiver(connection, "celery")
         receiver.next().requeue()
         receiver.next().requeue()
-    assert stats(app).buried == 1
+    assert stats(app).buried == total
 
 
 def test_only_a_worker_with_this_broker_gets_the_step(app):
@@ -75,7 +76,7 @@ def test_the_statistics_have_no_token(app, consumer, url):
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-def test_a_buried_task_fails_and_is_deleted(app, burials, consumer, clerk, tmp_path, protocol):
+def test_a_buried_task_fails_once_and_stays(app, burials, consumer, clerk, tmp_path, protocol):
     app.conf.task_protocol = protocol
     result = app.tasks["add"].s(1, 2).on_error(app.tasks["on_error"].s()).delay()
     bury(app)
@@ -85,7 +86,7 @@ def test_a_buried_task_fails_and_is_deleted(app, burials, consumer, clerk, tmp_p
         result.get(0)
     assert len(runs(tmp_path / "journal", f"errback-{result.id}")) == 1
     assert consumer.event_dispatcher.send.call_args.args == ("task-failed",)
-    assert keys(clerk, "queues/") == []
+    assert stats(app).buried == 1
 
 
 def test_a_buried_task_fails_its_chain_and_its_chord(app, burials):
@@ -96,18 +97,18 @@ def test_a_buried_task_fails_its_chain_and_its_chord(app, burials):
     assert isinstance(result.get(0, propagate=False), ChordError | TaskBuried)
 
 
-def test_an_unknown_task_fails_too_and_another_message_is_only_deleted(app, burials, connection, clerk):
+def test_an_unknown_task_fails_too_and_another_message_is_only_marked(app, burials, connection, clerk):
     result = app.send_task("unknown")
     bury(app)
     burials.fail_buried_tasks("celery")
     assert isinstance(result.result, TaskBuried)
     connection.Producer().publish("no task", routing_key="celery")
-    bury(app)
+    bury(app, total=2)
     burials.fail_buried_tasks("celery")
-    assert keys(clerk, "queues/") == [] and len(keys(clerk, "results/")) == 1
+    assert len(keys(clerk, "reported/")) == 2 and len(keys(clerk, "results/")) == 1
 
 
-def test_a_buried_task_stays_until_one_worker_has_recorded_its_failure(app, burials, fail, monkeypatch):
+def test_a_buried_task_is_not_marked_until_its_failure_is_recorded(app, clerk, burials, fail, monkeypatch):
     app.tasks["add"].delay(1, 2)
     bury(app)
     with monkeypatch.context() as patch:
@@ -119,7 +120,31 @@ def test_a_buried_task_stays_until_one_worker_has_recorded_its_failure(app, buri
     fail(ShardClerk, "cas", Unavailable("down"))
     with pytest.raises(Unavailable):
         burials.fail_buried_tasks("celery")
-    assert stats(app).buried == 1
+    assert stats(app).buried == 1 and not keys(clerk, "reported/")
+
+
+def test_each_burial_is_reported_once_and_its_mark_ends_with_it(app, burials, consumer, clerk, fail):
+    queue = clerk.queue("celery/queues/celery")
+    app.tasks["add"].delay(1, 2)
+    for count, remove in enumerate([queue.put_back, queue.discard], 1):
+        bury(app)
+        failures = fail(ShardClerk, "put", Unavailable("down"))
+        for _ in range(2):
+            burials.fail_buried_tasks("celery")
+        assert failures and consumer.event_dispatcher.send.call_count == count
+        assert remove(*queue.buried()) == 1
+    burials.fail_buried_tasks("celery")
+    assert not keys(clerk, "reported/")
+
+
+def test_a_long_list_of_buried_jobs_is_checked_less_often(app, burials, clerk, monkeypatch):
+    monkeypatch.setattr("shardkv.celery.burials.JOBS_PER_CHECK", 2)
+    marks = []
+    for total in range(1, 5):
+        clerk.put(f"celery/queues/celery/dead/{total:036}", "no task")
+        burials.fail_buried_tasks("celery")
+        marks.append(len(keys(clerk, "reported/")))
+    assert marks == [1, 2, 2, 4]
 
 
 @pytest.mark.parametrize("end", ["stop", "shutdown"])
@@ -127,7 +152,7 @@ def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, mon
     monkeypatch.setattr(worker, "BURIAL_CHECK_SHARE", 0.005)
     result = app.tasks["add"].delay(1, 2)
     bury(app)
-    fail(shardkv.Queue, "buried", Unavailable("down"))
+    fail(ShardClerk, "scan", Unavailable("down"))
     step = WorkerStep(consumer)
     step.stop(consumer)  # Celery stops and starts its steps when it reconnects.
     step.start(consumer)

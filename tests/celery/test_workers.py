@@ -90,6 +90,10 @@ def test_a_buried_task_fails_with_its_chain_its_chord_and_its_errback(site):
     assert isinstance(chained.parent.get(WAIT, propagate=False), TaskBuried)
     error = joined.get(WAIT, propagate=False)
     assert isinstance(error, ChordError) and "TaskBuried" in str(error)
+    store = site.app.connection().transport.store
+    until(lambda: store.clerk.count(prefix=store.folder("reported")) == 2)
+    queue = store.clerk.queue("celery/queues/main")
+    assert queue.discard(*queue.buried()) == 2
     until(lambda: site.is_empty("main"))
     assert len(site.runs("poison")) == len(site.runs("rejects")) == 3
     assert len(site.runs(f"errback-{chained.parent.id}")) == 1

@@ -1,0 +1,315 @@
+"""When a worker starts a task: its claim, its acknowledgement, and the count of its attempts."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from celery.concurrency.thread import ApplyResult
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+
+from shardkv import Job, OutcomeUnknown, Queue, SessionExpired, ShardClerk, Unavailable
+from shardkv.celery import dispatcher
+from shardkv.celery.dispatcher import Dispatcher
+from shardkv.celery.options import TUNING
+from tests.celery.helpers import keys, stats
+from tests.waiting import until
+
+pytestmark = pytest.mark.versions
+
+EARLY, LATE = "note", "gated"  # Only the second task has `acks_late`.
+DRAIN_SECONDS = 10
+
+
+class Worker:
+    """A dispatcher with Celery's requests. It is also the pool, whose tasks end when a test says so."""
+
+    def __init__(self, app, connection, slots):
+        self.app, self.connection, self.num_processes = app, connection, slots
+        self.clerk = connection.transport.store.clerk
+        self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
+        self.result = None
+        self.dispatcher = Dispatcher(self, DRAIN_SECONDS)
+        self.tasks = connection.default_channel.task_queues
+        self.dispatcher.connect(self.tasks)
+        self.consumer = app.amqp.TaskConsumer(connection, on_message=self._receive)
+        self.consumer.consume()
+
+    def _receive(self, message):
+        request = Request(message, app=self.app, on_ack=message.ack_log_error)
+        self.requests[request.id] = request
+        worker_state.task_reserved(request)
+        self.dispatcher.submit(request)
+
+    def apply_async(self, target, correlation_id, **callbacks):
+        self.started.append(correlation_id)
+        self.callbacks[correlation_id] = callbacks
+        self.stored_at_start[correlation_id] = stats(self.app).running
+        return self.result
+
+    def run_until(self, condition):
+        def step():
+            self.dispatcher.wake()
+            with suppress(TimeoutError):
+                while True:
+                    self.connection.drain_events(timeout=0.002)
+            return condition()
+
+        until(step)
+
+    def expect(self, started, waiting=""):
+        """Each letter is the id of a task."""
+        self.run_until(lambda: len(self.started) >= len(started) and set(waiting) <= set(self.requests))
+        assert "".join(self.started) == started
+        assert "".join(request.id for request in self.dispatcher._waiting) == waiting
+
+    def accept(self, task_id):
+        self.callbacks[task_id]["accept_callback"](1, 0)
+
+    def end(self, task_id):
+        self.accept(task_id)
+        self.callbacks[task_id]["callback"]((False, None, 0))
+
+    def die(self):
+        """Leave the keys as a crash does once the claims have expired."""
+        stored = dict(self.clerk.scan(prefix="celery/"))
+        self.connection.close()
+        self.clerk.delete_prefix("celery/")
+        for key, value in stored.items():
+            if not key.endswith(b"/c"):
+                self.clerk.put(key, value)
+
+
+@pytest.fixture
+def new_worker(app):
+    def make(slots=1, max_attempts=2):
+        connection = app.connection(transport_options={"claim_ttl": 600, "max_attempts": max_attempts})
+        return Worker(app, stack.enter_context(connection), slots)
+
+    with ExitStack() as stack:
+        yield make
+    worker_state.reset_state()
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(dispatcher, "time", clock)
+    return clock
+
+
+def send(app, name, task_ids):
+    for task_id in task_ids:
+        app.tasks[name].apply_async([task_id], task_id=task_id)
+
+
+def set_deliveries_of_last_job(clerk, count):
+    clerk.put(keys(clerk, "queues/")[-1] + "/n", f"{count} 0")
+
+
+# ---- Slots and claims
+
+
+@pytest.mark.parametrize(("name", "stored"), [(EARLY, 2), (LATE, 3)])
+def test_only_a_task_with_a_slot_is_acknowledged_and_started(app, new_worker, clerk, name, stored):
+    send(app, name, "abc")
+    worker = new_worker()
+    worker.expect("a", waiting="bc")
+    assert worker.stored_at_start["a"] == stored and not keys(clerk, "attempts/")
+    worker.end("a")
+    worker.expect("ab", waiting="c")
+    worker.num_processes = 2
+    worker.expect("abc")
+
+
+def test_a_task_that_is_revoked_or_ends_without_a_callback_frees_its_slot(app, new_worker):
+    send(app, LATE, "abcd")
+    worker_state.revoked.add("a")
+    worker = new_worker()
+    thread = worker.result = ApplyResult(Future())
+    worker.expect("b", waiting="cd")
+    greenlet = worker.result = Mock()
+    thread.f.set_exception(MemoryError())
+    worker.expect("bc", waiting="d")
+    greenlet.link.call_args.args[0](greenlet)
+    worker.expect("bcd")
+
+
+@pytest.mark.parametrize(("name", "is_noticed"), [(EARLY, False), (EARLY, True), (LATE, True)])
+def test_a_task_that_another_worker_has_run_is_dropped(app, new_worker, clerk, monkeypatch, name, is_noticed):
+    send(app, name, "abc")
+    worker = new_worker(slots=0)
+    worker.expect("", waiting="abc")
+    lost = keys(clerk, "queues/")[3]
+    clerk.delete_prefix(lost)
+    if is_noticed:
+        monkeypatch.setattr(Job, "held", property(lambda job: not lost.endswith(job.id)))
+    worker.num_processes = 2
+    worker.expect("ac")
+    assert "b" not in worker_state.requests and worker.requests["b"] not in worker_state.reserved_requests
+
+
+@pytest.mark.parametrize("name", [EARLY, LATE])
+def test_a_task_whose_claim_has_merely_expired_is_delivered_again(app, new_worker, monkeypatch, name):
+    send(app, name, "a")
+    worker = new_worker(slots=0)
+    worker.expect("", waiting="a")
+    first = worker.requests["a"]
+    expired = worker.tasks.held(first.message.delivery_tag).job
+    monkeypatch.setattr(Job, "held", property(lambda job: job is not expired))
+    worker.num_processes = 1
+    worker.expect("a")
+    assert worker.requests["a"] is not first and not worker.requests["a"].delivery_info["redelivered"]
+
+
+@pytest.mark.parametrize(
+    ("finisher", "answer", "started"),
+    [
+        ("this worker", True, "a"),
+        ("nobody", False, "a"),
+        ("another worker", False, "b"),
+        ("this worker", SessionExpired("forgotten"), "a"),
+    ],
+)
+def test_an_unknown_acknowledgement_is_resolved(app, new_worker, monkeypatch, finisher, answer, started):
+    finish = Queue.finish
+
+    def lose_reply(queue, *jobs, atomic):
+        monkeypatch.setattr(Queue, "finish", finish)
+        if finisher != "nobody":
+            finish(queue, *jobs)
+        unknown = OutcomeUnknown("no reply")
+        unknown.claim = Mock()
+        raise unknown
+
+    monkeypatch.setattr(Queue, "finish", lose_reply)
+    monkeypatch.setattr(ShardClerk, "settle", Mock(side_effect=[Unavailable("down"), answer]))
+    send(app, EARLY, "ab")
+    worker = new_worker()
+    waiting = "b" if started == "a" else ""
+    worker.expect(started, waiting)
+    assert worker.stored_at_start[started] == len(waiting)
+
+
+def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_worker, monkeypatch, fail):
+    send(app, EARLY, "abc")
+    worker = new_worker(slots=2)
+    worker.expect("ab", waiting="c")
+    worker.requests["a"].acknowledge = Mock()  # Celery's loop ends before it passes this on.
+    worker.accept("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(worker_state, "should_stop", 0)
+        worker.num_processes = 3
+        worker.expect("ab", waiting="c")
+        fail(Queue, "put", Unavailable("down"))
+        worker.connection.close()
+    assert stats(app).waiting == 2
+    new_worker(slots=3).expect("cb")
+
+
+def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
+    send(app, LATE, "abc")
+    worker = new_worker(slots=2)
+    worker.expect("ab", waiting="c")
+    worker.accept("a")
+    worker.dispatcher.connect(worker.tasks)
+    send(app, LATE, "de")
+    worker.expect("abd", waiting="e")
+
+
+# ---- Attempts
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 3])
+def test_tasks_that_kill_workers_are_buried_without_those_that_wait(app, new_worker, clerk, max_attempts):
+    send(app, LATE, "abc")
+    # The first delivery of the second task counts although it has only waited, unless it is the only one.
+    for killer, waiting, deaths in [("a", "bc", max_attempts), ("b", "c", max(max_attempts - 1, 1))]:
+        for _ in range(deaths):
+            worker = new_worker(max_attempts=max_attempts)
+            worker.expect(killer, waiting)
+            worker.die()
+    worker = new_worker(max_attempts=max_attempts)
+    worker.expect("c")
+    worker.end("c")
+    until(lambda: stats(app).buried == 2 and not keys(clerk, "attempts/"))
+    queue = clerk.queue("celery/queues/celery")
+    queue.put_back(next(queue.buried()))
+    worker.expect("ca")
+
+
+def test_a_last_attempt_runs_alone_and_is_acknowledged_before_the_next_start(app, new_worker, clerk):
+    send(app, LATE, "ab")
+    set_deliveries_of_last_job(clerk, 1)
+    send(app, LATE, "cd")
+    worker = new_worker(slots=4)
+    worker.expect("a", waiting="bcd")
+    worker.end("a")
+    worker.expect("ab", waiting="cd")
+    worker.end("b")
+    worker.expect("abcd")
+    assert worker.stored_at_start["c"] == 2
+
+
+@pytest.mark.parametrize(("name", "max_attempts"), [(EARLY, 2), (LATE, 1), (LATE, 3)])
+def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_attempts):
+    for task_id in "ab":
+        send(app, name, task_id)
+        set_deliveries_of_last_job(clerk, 1)
+    new_worker(slots=2, max_attempts=max_attempts).expect("ab")
+
+
+def test_a_last_attempt_joins_a_long_task_but_is_buried_only_for_a_crash_of_its_own(
+    app, new_worker, clerk, clock
+):
+    send(app, EARLY, "a")
+    send(app, LATE, "b")
+    set_deliveries_of_last_job(clerk, 1)
+    worker = new_worker(slots=2)
+    for clock.now in (0, DRAIN_SECONDS - 1):
+        worker.expect("a", waiting="b")
+    clock.now = DRAIN_SECONDS
+    worker.expect("ab")
+    worker.die()
+
+    send(app, EARLY, "c")
+    newest = keys(clerk, "queues/")[-1]
+    clerk.put(f"celery/queues/celery/jobs/{0:036}", clerk.get(newest))  # This moves it to the head.
+    clerk.delete(newest)
+    worker = new_worker(slots=2)
+    for clock.now in (100, 1000):
+        worker.expect("c", waiting="b")
+    worker.end("c")
+    worker.expect("cb")
+    worker.die()
+    new_worker().run_until(lambda: stats(app).buried == 1)
+
+
+def test_a_shutdown_does_not_use_up_a_last_attempt(app, new_worker, clerk):
+    send(app, LATE, "a")
+    set_deliveries_of_last_job(clerk, 1)
+    for _ in range(3):
+        worker = new_worker()
+        worker.expect("a")
+        worker.connection.close()
+
+
+def test_each_rejection_counts_even_without_a_start(app, new_worker):
+    send(app, LATE, "a")
+    worker = new_worker(slots=0, max_attempts=3)
+    for _ in range(3):
+        worker.run_until(lambda: worker.requests)
+        worker.requests.pop("a").message.requeue()
+    until(lambda: stats(app).buried == 1)
+
+
+def test_a_message_that_never_reaches_its_start_is_buried_in_the_end(app, new_worker, clerk):
+    for task_id, deliveries in {"a": 2, "b": 1}.items():
+        send(app, LATE, task_id)
+        set_deliveries_of_last_job(clerk, TUNING.spare_deliveries + deliveries)
+    new_worker().expect("b")
+    assert stats(app).buried == 1
