@@ -61,6 +61,7 @@ class Dispatcher:
             if request not in worker_state.active_requests:
                 self._free_slot(request)
         tasks.count_attempts_by_starts()
+        tasks.gather_slots_while(self._has_backlog)
 
     def submit(self, request: Request) -> None:
         self._waiting.append(request)
@@ -69,6 +70,10 @@ class Dispatcher:
     def wake(self) -> None:
         if self._waiting:
             self._tasks.call_soon(self._admit_waiting)
+
+    def _has_backlog(self) -> bool:
+        """Whether requests would still wait if all running tasks ended now."""
+        return len(self._waiting) > (self._pool.num_processes or inf)
 
     # ---- Step 1: waiting for a slot
 

@@ -62,6 +62,8 @@ class Tuning:
     batch_pause_seconds: float = 0.025
     # The most tasks that one transaction claims.
     max_batch: int = 64
+    # While a worker has a backlog, it claims further tasks only this often, or in full batches.
+    gather_seconds: float = 0.5
     # A message may kill its worker before its task starts, for example while it is decoded. So a task is also
     # buried after this many deliveries beyond `max_attempts`, even if it has never started.
     spare_deliveries: int = 100

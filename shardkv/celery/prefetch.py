@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Callable
 
 from shardkv.celery.options import TUNING
 
@@ -18,6 +19,8 @@ class Prefetch:
         self._used = 0  # The slots of unacknowledged tasks, and of claims in progress.
         # The waiting threads in the order of their arrival. Each is identified by the event that stops it.
         self._waiters: deque[threading.Event] = deque()
+        # Whether the consumer has enough tasks for now. Slots may then gather, because a batch is cheaper.
+        self.has_backlog: Callable[[], bool] = lambda: False
 
     def set_limit(self, count: int) -> None:
         """Set the number of slots. As in AMQP, 0 means that the consumer has no limit of its own."""
@@ -32,8 +35,13 @@ class Prefetch:
             is_first = self._waiters[0] is stopped
             return stopped.is_set() or (is_first and self._used < self._limit)
 
+        def has_gathered() -> bool:
+            is_full_batch = self._limit - self._used >= TUNING.max_batch
+            return stopped.is_set() or is_full_batch or not self.has_backlog()
+
         with self._changed:
             self._waiters.append(stopped)
+            self._changed.wait_for(has_gathered, TUNING.gather_seconds)
             self._changed.wait_for(may_proceed)
             self._waiters.remove(stopped)
             self._changed.notify_all()

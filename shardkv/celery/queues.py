@@ -137,6 +137,9 @@ class TaskQueues:
         self._queue_options = replace(self._options, max_attempts=max_deliveries)
         self._queues.clear()
 
+    def gather_slots_while(self, has_backlog: Callable[[], bool]) -> None:
+        self._prefetch.has_backlog = has_backlog
+
     def held(self, delivery_tag: str) -> HeldJob | None:
         return self._held.get(delivery_tag)
 

@@ -6,6 +6,7 @@ import os
 import select
 import threading
 import time
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
@@ -111,6 +112,23 @@ def test_slots_are_taken_in_batches_and_never_beyond_the_limit():
     assert prefetch.acquire(stopped) == 1
     threading.Timer(0.01, prefetch.stop, [stopped]).start()
     assert prefetch.acquire(stopped) == 0
+
+
+@pytest.mark.parametrize("end", ["backlog", "batch", "time"])
+def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
+    tuning = replace(TUNING, gather_seconds=0 if end == "time" else 10 * WAIT, max_batch=3)
+    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", tuning)
+    prefetch, acquired = Prefetch(), []
+    prefetch.set_limit(1)
+    prefetch.has_backlog = Mock(return_value=True)
+    threading.Thread(target=lambda: acquired.append(prefetch.acquire(threading.Event())), daemon=True).start()
+    until(lambda: prefetch.has_backlog.called)
+    slots = {"time": 1, "backlog": 2, "batch": 3}[end]
+    with prefetch._changed:
+        prefetch.has_backlog.return_value = end != "backlog"
+        prefetch.set_limit(slots)
+    until(lambda: acquired)
+    assert acquired == [slots]
 
 
 def test_the_event_loop_is_woken_exactly_while_a_message_waits(app, connection):
