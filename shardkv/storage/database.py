@@ -52,6 +52,7 @@ class RocksOptions:
     block_cache_bytes: int = 64 << 20
     scratch: bool = False  # A temporary database, without file checksums and without Bloom filters.
     open_files: int = 256
+    partitioned: bool = True  # Whether new tables get partitioned indexes and filters (`table_metadata.py`).
 
 
 def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
@@ -88,15 +89,15 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_keep_log_file_num(2)
     rocks.set_max_log_file_size(MAX_LOG_BYTES)
     rocks.set_max_open_files(options.open_files)
+    # With several shards, the cache of open tables would round the limit up, and yet close tables below it.
+    rocks.set_table_cache_num_shard_bits(0)
     table = BlockBasedOptions()
     table.set_format_version(TABLE_FORMAT_VERSION)
-    if options.scratch:
-        # An open table keeps its filter and the top level of its index in memory. Without a filter and with a
-        # partitioned index, that takes only kilobytes, and so reopening a table is cheap too.
-        table.set_index_type(BlockBasedIndexType.two_level_index_search())
-        rocks.set_table_cache_num_shard_bits(0)  # Each shard of that cache would round `open_files` up.
-    else:
+    if not options.scratch:
         table.set_bloom_filter(10, False)
+    if options.partitioned:
+        table.set_index_type(BlockBasedIndexType.two_level_index_search())
+        table.set_partition_filters(True)
     if cache is not None:
         table.set_block_cache(cache)
     rocks.set_block_based_table_factory(table)

@@ -199,8 +199,10 @@ class AcceptorOptions:
     # Descriptors reserved for log segments, event loops, pipes, standard streams, listeners and outgoing
     # connections.
     reserved_descriptors: int = 64
-    # The maximum number of table files that RocksDB keeps open.
-    max_tables: int = 256
+    # Up to this many of RocksDB's table files get their descriptors before the clients do.
+    priority_tables: int = 256
+    # The maximum number of open tables. They hold about 256 GB, and each takes up to 25 KB outside the cache.
+    max_tables: int = 4096
     # A process accepts at most this many connections from other processes of the cluster.
     max_peers: int = 4096
     # A process accepts at most this many authenticated clients.
@@ -277,19 +279,18 @@ class DescriptorBudget:
                 f"RLIMIT_NOFILE is {limit}, but this process needs at least {OPTIONS.min_descriptors} file "
                 "descriptors: raise the limit (ulimit -n, or LimitNOFILE= in systemd)"
             )
-        tables = min(OPTIONS.max_tables, limit // 8)
+        tables = min(OPTIONS.priority_tables, limit // 8)
         peers = min(OPTIONS.max_peers, limit // 8)
         pages = min(64, limit // 32)
         for_clients = limit - OPTIONS.reserved_descriptors - 2 * tables - peers - 2 * pages
         unauthenticated = min(OPTIONS.max_unauthenticated, for_clients // 3)
-        return cls(
-            limit,
-            tables,
-            peers,
-            min(OPTIONS.max_clients, for_clients - unauthenticated),
-            unauthenticated,
-            pages,
-        )
+        clients = min(OPTIONS.max_clients, for_clients - unauthenticated)
+        # Further tables take no descriptor from a client that has logged in. They get up to half of the others.
+        spare = for_clients - clients
+        wanted_tables = min(OPTIONS.max_tables, limit // 8)
+        further_tables = min(wanted_tables - tables, spare // 4)
+        unauthenticated = min(unauthenticated, spare - 2 * further_tables)
+        return cls(limit, tables + further_tables, peers, clients, unauthenticated, pages)
 
 
 class MemoryBudget:
