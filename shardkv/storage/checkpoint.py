@@ -4,9 +4,12 @@
     head       magic "SKVCHKP1" (the last character is the format's version), length of the manifest (u64)
     manifest   JSON {"applied": [index, term], "files": [[name, bytes, hash, hash of the tail], ...]}
 
-Neither end trusts the other end or its own disk. The sender reads and checks every block and every byte before
-it sends the first chunk, and sends nothing if anything is corrupt. The receiver compares each file with its
-hash, and checks every block too. The hashes go into the new database's SUMS file (`checksums.py`).
+Neither end trusts the other end or its own disk. The sender compares every table with its stored hash before it
+sends the first chunk, and sends nothing if one differs. The receiver compares each file with its hash, and
+checks every block. The hashes go into the new database's SUMS file (`checksums.py`).
+
+A table that was damaged before it was first hashed passes the sender's check, but not the receiver's. So if the
+receiver asks for a complete stream again, the sender checks every block too, and thus finds its own corruption.
 
 An interrupted transfer is resumed file by file. The receiver skips each table whose hash it already has, from
 an earlier transfer or in its own database (`ReusableTables`), and compares it with that hash again at the end.
@@ -56,6 +59,7 @@ from shardkv.storage.tables import (
     Throttle,
     classify_error,
     no_throttle,
+    opened_read_only,
     read_applied,
     verify_blocks,
 )
@@ -88,7 +92,12 @@ class CheckpointSource:
     """A verified checkpoint as one stream of bytes. Closing it deletes the checkpoint's directory."""
 
     def __init__(
-        self, path: Path, meta: SnapshotMeta, files: Mapping[str, FileChecksum], database: Path | None = None
+        self,
+        path: Path,
+        meta: SnapshotMeta,
+        files: Mapping[str, FileChecksum],
+        database: Path | None = None,
+        options: RocksOptions | None = None,
     ) -> None:
         """`database` is the original database. Errors name it, since the checkpoint hard-links its tables."""
         self._path, self.meta, self._database = path, meta, database or path
@@ -99,6 +108,10 @@ class CheckpointSource:
         self._files = [(name, files[name].size) for name in sorted(files)]
         self._offsets = list(accumulate((size for _, size in self._files), initial=0))
         self.size = len(self._head) + self._offsets[-1]
+        self._options = options or RocksOptions()
+        self._has_reached_end = False
+        self._are_blocks_verified = False
+        self._is_closed = False
 
     @classmethod
     def verified(
@@ -111,11 +124,16 @@ class CheckpointSource:
     ) -> CheckpointSource:
         """Read the whole checkpoint, and compare the tables shared with the database to their `known` hashes.
 
-        Run this on a thread, because it takes seconds per gigabyte. On failure it deletes the directory, and
-        raises CorruptState, OSError or Interrupted.
+        If a table has no known hash, the blocks are checked as well. Run this on a thread, because it takes
+        seconds per gigabyte. On failure it deletes the directory, and raises CorruptState, OSError or
+        Interrupted.
         """
         try:
-            meta = verify_blocks(path, options, throttle)
+            if all(table.name in known for table in path.glob("*.sst")):
+                with opened_read_only(path, options) as opened:
+                    meta = read_applied(opened)
+            else:
+                meta = verify_blocks(path, options, throttle)
             files = {
                 file.name: hash_file(file, throttle=throttle)
                 for file in path.iterdir()
@@ -129,11 +147,30 @@ class CheckpointSource:
         except BaseException:
             shutil.rmtree(path, ignore_errors=True)
             raise
-        return cls(path, meta, files, database)
+        return cls(path, meta, files, database, options)
 
     async def read(self, offset: int, length: int) -> bytes:
-        """Read a part of the stream. Raises CorruptState if the disk can no longer read it, and OSError."""
-        return await asyncio.get_running_loop().run_in_executor(None, self._read, offset, length)
+        """Read a part of the stream. Raises CorruptState and OSError."""
+        loop = asyncio.get_running_loop()
+        was_refused = offset == 0 and self._has_reached_end
+        if was_refused and not self._are_blocks_verified:
+            await loop.run_in_executor(None, self._verify_blocks)
+            self._are_blocks_verified = True
+        if offset + length >= self.size:
+            self._has_reached_end = True
+        return await loop.run_in_executor(None, self._read, offset, length)
+
+    def _verify_blocks(self) -> None:
+        try:
+            verify_blocks(self._path, self._options, self._check_closed)
+        except CorruptState as error:
+            original = error.file.replace(str(self._path), str(self._database))
+            raise CorruptState(original, error.reason) from None
+
+    def _check_closed(self, count: int) -> None:
+        """Stop the thread of a read that was cancelled."""
+        if self._is_closed:
+            raise Interrupted
 
     def _read(self, offset: int, length: int) -> bytes:
         parts = [self._head[offset : offset + length]]
@@ -157,6 +194,7 @@ class CheckpointSource:
         return b"".join(parts)
 
     def close(self) -> None:
+        self._is_closed = True
         remove_in_background(self._path)
 
 
@@ -389,7 +427,7 @@ class CheckpointSink:
             raise ValueError("the stream ended before all files of its manifest")
         try:
             self._check_reused()
-            applied = verify_blocks(self.path, self._options, self._check_aborted)
+            applied = verify_blocks(self.path, self._options, self._check_aborted, is_urgent=True)
         except (CorruptState, NewerFormat) as error:
             raise ValueError(str(error)) from None
         except Interrupted:

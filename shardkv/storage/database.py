@@ -34,6 +34,7 @@ log = logging.getLogger("shardkv.storage.tables")  # Users may have configured t
 # A table is compacted at once if 90% of this many consecutive keys are tombstones.
 TOMBSTONE_WINDOW_KEYS = 2000
 MAX_LOG_BYTES = 4 << 20  # RocksDB's file LOG is rotated at this size.
+BLOOM_BITS_PER_KEY = 10  # A filter then lets 1% of the absent keys pass.
 MERGED_MEMTABLES = 16  # This many memtables are merged in one flush.
 SYNC_BYTES = 1 << 20  # A table or a received file is synced whenever this many bytes are unsynced.
 OPTIONS = Path(__file__).with_name("rocksdb")  # A directory with a RocksDB options file.
@@ -94,7 +95,7 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     table = BlockBasedOptions()
     table.set_format_version(TABLE_FORMAT_VERSION)
     if not options.scratch:
-        table.set_bloom_filter(10, False)
+        table.set_bloom_filter(BLOOM_BITS_PER_KEY, False)
     if options.partitioned:
         table.set_index_type(BlockBasedIndexType.two_level_index_search())
         table.set_partition_filters(True)

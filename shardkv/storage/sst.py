@@ -14,6 +14,7 @@ from pathlib import Path
 
 import google_crc32c
 from rocksdict import (
+    BlockBasedOptions,
     IngestExternalFileOptions,
     Options,
     Rdict,
@@ -22,7 +23,7 @@ from rocksdict import (
 
 from shardkv.raft.errors import StorageError
 from shardkv.storage.checksums import HASH_BYTES
-from shardkv.storage.database import open_database
+from shardkv.storage.database import BLOOM_BITS_PER_KEY, open_database
 from shardkv.storage.engine import Table
 from shardkv.storage.tables import check_ended, classify_error, read_to_end
 from shardkv.wire.util.platform import scratch_file, sync_file
@@ -75,6 +76,10 @@ def _opened(table: Table) -> Iterator[Rdict]:
     options = Options(raw_mode=True)
     options.set_max_file_opening_threads(1)
     options.set_manifest_preallocation_size(0)
+    # Without a filter policy, RocksDB would not read the filter's partitions, which the real ingest checks.
+    with_filter = BlockBasedOptions()
+    with_filter.set_bloom_filter(BLOOM_BITS_PER_KEY, False)
+    options.set_block_based_table_factory(with_filter)
     with scratch_directory(2 * len(table.data)) as directory:
         try:
             (directory / "table.sst").write_bytes(table.data)

@@ -17,6 +17,8 @@ import struct
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -44,6 +46,8 @@ log = logger_with_aliases(__name__, "shardkv.storage.faults")
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")
 VERIFY_PIECE_SECONDS = 0.0005  # Verification holds the GIL for this long at a time.
+URGENT_PIECE_SECONDS = 0.005  # The same limit at a replica that cannot catch up until it has finished.
+ONE_PASS_OPEN_FILES = 20  # This is RocksDB's minimum. One pass in key order never returns to a table.
 # When an iterator misses the cache, it reads this much instead of one block of 4 KiB. That costs 20 µs if the
 # operating system has the file cached. RocksDB reads ahead only forwards.
 READ_AHEAD_BYTES = 128 << 10
@@ -83,31 +87,45 @@ def tables_in(database: Rdict, start: bytes, end: bytes) -> set[str]:
     }
 
 
-def open_iterator(database: Rdict, end: bytes | None = None, max_tombstones: int = 0) -> Any:
+def open_iterator(
+    database: Rdict, end: bytes | None = None, max_tombstones: int = 0, fills_cache: bool = True
+) -> Any:
     """An iterator that stops before `end`, or after so many consecutive tombstones. 0 means no limit."""
     read_options = ReadOptions()
     read_options.set_verify_checksums(True)
     read_options.set_readahead_size(READ_AHEAD_BYTES)
     read_options.set_max_skippable_internal_keys(max_tombstones)
+    if not fills_cache:
+        read_options.fill_cache(False)
     if end is not None:
         read_options.set_iterate_upper_bound(end)
     return database.iter(read_options)
 
 
-def verify_blocks(path: Path, options: RocksOptions, throttle: Throttle = no_throttle) -> SnapshotMeta:
-    """Read every key of the database at `path`, which must not be written meanwhile. Returns the applied entry.
-
-    This reads and checks every data block. Raises CorruptState, OSError, Interrupted.
-    """
+@contextmanager
+def opened_read_only(path: Path, options: RocksOptions) -> Iterator[Rdict]:
+    """The database at `path`, which must not be written meanwhile. Raises CorruptState, OSError."""
+    for_one_pass = replace(options, open_files=ONE_PASS_OPEN_FILES)
     try:
-        database = open_database(path, rocks_options(options, None), is_read_only=True)
+        database = open_database(path, rocks_options(for_one_pass, None), is_read_only=True)
         try:
-            verify_range(database, b"", None, throttle)
-            return read_applied(database)
+            yield database
         finally:
             database.close()
     except Exception as error:
         raise classify_error(error, path) from None
+
+
+def verify_blocks(
+    path: Path, options: RocksOptions, throttle: Throttle = no_throttle, is_urgent: bool = False
+) -> SnapshotMeta:
+    """Read every key of the database at `path`, which must not be written meanwhile. Returns the applied entry.
+
+    This reads and checks every data block; see `verify_range`. Raises CorruptState, OSError, Interrupted.
+    """
+    with opened_read_only(path, options) as database:
+        verify_range(database, b"", None, throttle, is_urgent)
+        return read_applied(database)
 
 
 def read_durable_value(directory: Path, key: bytes) -> tuple[SnapshotMeta, bytes]:
@@ -138,22 +156,26 @@ def read_durable_value(directory: Path, key: bytes) -> tuple[SnapshotMeta, bytes
             raise fault from None
 
 
-def verify_range(database: Rdict, start: bytes, end: bytes | None, throttle: Throttle = no_throttle) -> None:
+def verify_range(
+    database: Rdict, start: bytes, end: bytes | None, throttle: Throttle = no_throttle, is_urgent: bool = False
+) -> None:
     """Read every key in [start, end), as of the time of the call. Raises RocksDB's errors, and Interrupted.
 
     The database may be written meanwhile. The work is done in small pieces, each followed by a sleep of the
-    same length, so that other threads can run.
+    same length, so that other threads can run. With `is_urgent`, the pieces are longer and the sleeps are not.
     """
-    iterator = open_iterator(database, end)
+    piece_seconds = URGENT_PIECE_SECONDS if is_urgent else VERIFY_PIECE_SECONDS
+    max_sleep_seconds = VERIFY_PIECE_SECONDS if is_urgent else 0.01
+    iterator = open_iterator(database, end, fills_cache=False)
     iterator.seek(start)
     valid, move = iterator.valid, iterator.next
     while valid():
         throttle(0)
         began = time.perf_counter()
         move()
-        while valid() and time.perf_counter() - began < VERIFY_PIECE_SECONDS:
+        while valid() and time.perf_counter() - began < piece_seconds:
             move()
-        time.sleep(min(0.01, time.perf_counter() - began))
+        time.sleep(min(max_sleep_seconds, time.perf_counter() - began))
     check_ended(iterator)
 
 

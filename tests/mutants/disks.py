@@ -30,7 +30,9 @@ from tests.raft import test_incarnations
 
 
 def received_blocks_are_not_verified(patch: pytest.MonkeyPatch) -> None:
-    def unread(path: Path, options: RocksOptions, throttle: Throttle = no_throttle) -> SnapshotMeta:
+    def unread(
+        path: Path, options: RocksOptions, throttle: Throttle = no_throttle, is_urgent: bool = False
+    ) -> SnapshotMeta:
         database = open_database(path, rocks_options(options, None), is_read_only=True)
         try:
             return read_applied(database)

@@ -20,6 +20,7 @@ from rocksdict import DbClosedError, Rdict
 
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.storage import checkpoint, rocks
 from shardkv.storage.checkpoint import (
     CheckpointSink,
@@ -32,7 +33,7 @@ from shardkv.storage.checksums import PIECE_BYTES, Checksums, FileChecksum, hash
 from shardkv.storage.database import RocksOptions, open_database
 from shardkv.storage.engine import ViewGone
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.tables import verify_range
+from shardkv.storage.tables import Interrupted, verify_range
 from shardkv.wire.util import files as durable_files
 from tests.storage.rocks_files import KEYS, META, check_all, filled, flip, stream_into, table_of
 
@@ -63,6 +64,58 @@ def test_blocks_are_read_also_where_no_hash_is_known(tmp_path: Path) -> None:
     flip(table_of(tmp_path), 100_000, 1)
     with pytest.raises(CorruptState):
         CheckpointSource.verified(tmp_path / "db-1", {}, RocksOptions())
+
+
+def test_a_sender_finds_damage_that_is_older_than_its_hash_once_the_receiver_refuses(tmp_path: Path) -> None:
+    filled(tmp_path / "sender").close()
+    table = table_of(tmp_path / "sender")
+    flip(table, 100_000, 1)
+    Checksums.create(table.parent, Checksums.load(table.parent).files | {table.name: hash_file(table)})
+    sending_engine, receiving_engine = RocksEngine(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
+    receiver = SnapshotReceiver(lambda index: True, receiving_engine.open_sink, receiving_engine.install)
+
+    async def transfer() -> None:
+        chunks = asyncio.Queue()
+        source = await sending_engine.open_snapshot()
+        sender = SnapshotSender(2, source, lambda peer, chunk: chunks.put_nowait(chunk), StreamOptions(), 1)
+
+        async def receive() -> None:
+            while True:
+                sender.on_reply(await receiver.receive(await chunks.get(), 1))
+
+        receiving = asyncio.create_task(receive())
+        with pytest.raises(CorruptState) as raised:
+            await sender.run()
+        receiving.cancel()
+        assert raised.value.file == str(table)
+
+    asyncio.run(transfer())
+    assert "corrupt" in receiver.rejection_reason and receiving_engine.applied.index == 0
+    sending_engine.close()
+    receiving_engine.close()
+
+
+def test_a_sender_checks_its_blocks_only_after_a_refusal_and_only_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, throttles = filled(tmp_path), []
+    monkeypatch.setattr(checkpoint, "verify_blocks", lambda path, options, throttle: throttles.append(throttle))
+
+    async def send() -> None:
+        source = await engine.open_snapshot()
+        for offset in 0, 0, source.size - 11, 0, source.size - 10, source.size - 10:
+            await source.read(offset, 10)
+        assert not throttles, "a retransmission is no refusal"
+        for _ in range(2):
+            await source.read(0, source.size)
+            assert len(throttles) == 1
+        throttles[0](0)
+        source.close()
+        with pytest.raises(Interrupted):
+            throttles[0](0)
+
+    asyncio.run(send())
+    engine.close()
 
 
 def test_a_complete_snapshot_stream_becomes_the_same_database(tmp_path: Path) -> None:

@@ -175,6 +175,18 @@ def test_a_range_is_verified_in_pieces_of_time_with_as_long_a_sleep_after_each(
     assert len(sleeps) == pieces and sleeps[0] >= 4 * step
 
 
+def test_an_urgent_verification_sleeps_a_tenth_of_the_time_and_leaves_the_cache_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, sleeps = count(0, 2**-13), list[float]()
+    monkeypatch.setattr(tables, "time", SimpleNamespace(perf_counter=clock.__next__, sleep=sleeps.append))
+    with closing(filled(tmp_path)) as engine:
+        cached_bytes = engine.property("block-cache-usage")
+        tables.verify_range(engine._db, b"", None, is_urgent=True)
+        assert engine.property("block-cache-usage") == cached_bytes
+    assert 0.08 < sum(sleeps) / next(clock) < 0.12
+
+
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

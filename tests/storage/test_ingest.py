@@ -177,7 +177,7 @@ def test_the_check_rejects_bad_tables_and_accepts_the_next_one(engine) -> None:
     for at in (*range(0, size, 4000), *range(size - 1500, size, 60)):
         bad[f"byte {at - size}"] = with_data(flipped(at))
     accepted = [table for table in bad.values() if asyncio.run(engine.check_table(table))]
-    # The check does not read the Bloom filter, which has ten bits per key. RocksDB ignores a corrupt one.
+    # RocksDB ignores a Bloom filter whose list of partitions is corrupt, and so does the check.
     assert len(accepted) <= 3 and all(table.data[:-1500] == good.data[:-1500] for table in accepted)
     for table in accepted:
         assert len(table.data) == size and table.data != good.data

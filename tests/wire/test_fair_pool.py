@@ -77,11 +77,26 @@ def test_descriptors_are_kept_for_files_and_peers_whatever_the_limit() -> None:
         TooFewDescriptors, match=f"RLIMIT_NOFILE is 100, .* at least {ACCEPTOR_OPTIONS.min_descriptors}"
     ):
         DescriptorBudget.divide(100)
-    for limit in (ACCEPTOR_OPTIONS.min_descriptors, 256, 1024, 20_000, 1 << 20):
+    for limit in (ACCEPTOR_OPTIONS.min_descriptors, 256, 1024, 2056, 4096, 20_000, 30_000, 1 << 20):
         divided = DescriptorBudget.divide(limit)
         clients = divided.clients + divided.unauthenticated + 2 * divided.pages
         assert clients + divided.peers + 2 * divided.tables + ACCEPTOR_OPTIONS.reserved_descriptors <= limit
         assert min(divided.clients, divided.unauthenticated, divided.peers, divided.pages) >= 6, divided
+
+
+@pytest.mark.parametrize(
+    ("limit", "tables", "clients", "unauthenticated"),
+    [
+        (192, 24, 30, 14),
+        (1024, 128, 342, 170),
+        (4096, 496, 1920, 480),
+        (20_000, 1955, 10_000, 3398),
+        (65_536, 4096, 10_000, 6000),
+    ],
+)
+def test_open_tables_grow_with_the_limit_and_leave_room_for_clients(limit, tables, clients, unauthenticated):
+    divided = DescriptorBudget.divide(limit)
+    assert (divided.tables, divided.clients, divided.unauthenticated) == (tables, clients, unauthenticated)
 
 
 def test_the_ipv6_network_of_a_machine_is_one_source() -> None:
