@@ -32,7 +32,8 @@ async def query_replicas(
     This includes members that are not in the shard map yet. Rejected logins are added to `rejections`. Raises
     Failed if every running replica rejects the login.
     """
-    overview = await session.overview(timeout)
+    # A request for sizes would make the leader of every group scan its data.
+    overview = await session.overview(timeout, with_sizes=False)
     if gid and gid not in overview.config.groups:
         raise Failed(
             f"configuration {overview.config.num} has no group {gid}; `shardkv admin query` lists the groups"
