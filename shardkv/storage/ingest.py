@@ -27,8 +27,7 @@ reading from it, and release it before step 2, which therefore drops M.
 If ordinary compactions join the two sides again, the gap is reopened. Tables that arrive meanwhile are written
 key by key. The gap affects only speed: if it cannot be opened, the data is the same.
 
-**Many small tables.** An entry of the Raft log holds only a few megabytes, but RocksDB keeps few files open,
-and listing them takes time. So runs of ingested tables are merged later.
+Ingested tables are small, so `small_tables.py` merges them once there are too many.
 """
 
 from __future__ import annotations
@@ -36,41 +35,37 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from rocksdict import DbClosedError, WriteBatch
+from rocksdict import WriteBatch
 
 from shardkv.storage.engine import Table
-from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit, compact, rewrite
+from shardkv.storage.reclaim import CompactionLimit, compact, rewrite
+from shardkv.storage.small_tables import LAST_LEVEL, TableMerger
 from shardkv.storage.sst import ingest_file, read_pairs
 from shardkv.storage.tables import WITHOUT_WAL
 
-LAST_LEVEL = 6
 TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
 MARKER_BYTES = 8 << 20  # While a gap is opened, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
-MAX_SMALL_TABLES = 256  # Ingested tables are merged once there are this many.
+MAX_SMALL_TABLES = 256  # A pass of merges begins whenever this many more tables were ingested.
 # Nothing is ingested while level 0 has this many tables. RocksDB slows down writes at 20.
 CROWDED_TABLES = 8
 POLL_SECONDS = 0.02
-
-
-class _Run(NamedTuple):
-    """Consecutive tables that are not merged yet."""
-
-    start: bytes
-    end: bytes
-    size: int
 
 
 class Ingester:
     """Ingests the tables of one database. Its methods raise RocksDB's errors."""
 
     def __init__(
-        self, limit: CompactionLimit, directory: Path, submit: Callable[[Callable[[], object]], None]
+        self,
+        limit: CompactionLimit,
+        directory: Path,
+        submit: Callable[[Callable[[], object]], None],
+        open_files: int,
     ) -> None:
         """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
         self._database, self._limit, self._directory, self._submit = limit.database, limit, directory, submit
@@ -78,13 +73,14 @@ class Ingester:
         self._opening: set[bytes] = set()
         self._bytes_since_gap = 0
         self._missed_bytes = 0  # The size of the latest tables, as long as they all missed the last level.
-        self._runs: dict[bytes, _Run] = {}  # The run to which each range's next table is added.
-        self._full_runs: list[_Run] = []
-        self._small_count = 0
+        self._merger = TableMerger(limit, open_files, self._usable_bytes, submit)
+        self._small_count = 0  # The tables that were ingested since the last pass of merges began.
+        self._is_merging = False
         self._is_receiving = False
 
     def prepare(self, start: bytes, end: bytes) -> None:
         """Open a gap in the table that spans an empty range, if there is one."""
+        self._merger.boundaries |= {end}  # A merge across the range would close its gap.
         spanning = self._spanning(start, end)
         # Much data in the upper levels would soon be compacted into a spanning table.
         above = sum(table["size"] for table in spanning)
@@ -93,11 +89,15 @@ class Ingester:
             self._open_gap(start, end)
 
     async def wait_until_ready(self, seconds: float) -> None:
-        """Wait at most so long until no gap is being opened, and level 0 has room."""
+        """Wait at most so long until no gap is being opened, level 0 has room, and the merges keep up."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self._opening or self._tables_in(0) >= CROWDED_TABLES:
+                while self._opening or self._tables_in(0) >= CROWDED_TABLES or self._merges_lag():
                     await asyncio.sleep(POLL_SECONDS)
+
+    def _merges_lag(self) -> bool:
+        """Whether the next pass of merges is due, although the last one has not ended."""
+        return self._is_merging and self._small_count >= MAX_SMALL_TABLES
 
     def ingest(self, path: Path, table: Table, end: bytes) -> None:
         """Move the file of a table into the database. The range from its last key to `end` is empty."""
@@ -109,20 +109,17 @@ class Ingester:
         if not self._is_receiving:
             self._is_receiving = True
             self._submit(self._limit_compactions)
+        self._merger.boundaries |= {end}
         before = self._tables_in(LAST_LEVEL)
         following = table.last + b"\0"
         ingest_file(self._database, path)
         self._bytes_since_gap += len(table.data)
         if self._tables_in(LAST_LEVEL) <= before:
             self._on_miss(len(table.data), following, end)
-            return
-        self._missed_bytes = 0
-        first, _, size = self._runs.get(end, (table.first, following, 0))
-        self._runs[end] = run = _Run(min(first, table.first), following, size + len(table.data))
-        if run.size >= STEP_BYTES:
-            self._full_runs.append(self._runs.pop(end))
-        self._small_count += 1
-        if self._small_count >= MAX_SMALL_TABLES:
+        else:
+            self._missed_bytes = 0
+        self._small_count += 1  # A table that has missed the last level may still be moved there as it is.
+        if self._small_count >= MAX_SMALL_TABLES and not self._is_merging:
             self._merge()
 
     def _on_miss(self, size: int, start: bytes, end: bytes) -> None:
@@ -147,7 +144,8 @@ class Ingester:
         self._database.write(batch, WITHOUT_WAL)
 
     def finish(self) -> None:
-        """Merge the remaining tables, because no more are arriving."""
+        """Begin a last pass of merges, because no more tables are arriving."""
+        self._merger.boundaries = frozenset(self._opening)
         self._is_receiving = False
         self._merge()
 
@@ -156,34 +154,13 @@ class Ingester:
         self._limit.keep_small(self._is_receiving)
 
     def _merge(self) -> None:
-        """Merge the ingested tables in the background."""
-        self._merge_later([*self._full_runs, *self._runs.values()])
-        self._runs, self._full_runs, self._small_count = {}, [], 0
+        self._small_count = 0
+        self._is_merging = True
+        self._merger.start_pass(self._on_merged)
 
-    def _merge_later(self, runs: Sequence[_Run]) -> None:
-        """Merge one run at a time, and queue up behind the flushes for the next, which keeps the log short."""
-
-        def merge_first() -> None:
-            # The engine may be closing, or a snapshot may have replaced this database.
-            with suppress(RuntimeError, DbClosedError):
-                if runs:
-                    self._merge_run(runs[0])
-                    self._merge_later(runs[1:])
-                else:
-                    self._limit_compactions()
-
-        self._submit(merge_first)
-
-    def _merge_run(self, run: _Run) -> None:
-        small = [  # Other compactions may have merged a part of the run.
-            (table["start_key"], table["end_key"])
-            for table in self._database.live_files()
-            if table["level"] == LAST_LEVEL and table["size"] < MARKER_BYTES
-            if run.start <= table["start_key"] and table["end_key"] < run.end
-        ]
-        if len(small) > 1 and run.size < self._usable_bytes():
-            with self._limit.small_steps():
-                rewrite(self._database, (min(small)[0], max(small)[1]))
+    def _on_merged(self) -> None:
+        self._is_merging = False
+        self._limit_compactions()
 
     def _tables_in(self, level: int) -> int:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)

@@ -16,12 +16,12 @@ from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.state.incoming_tables import IncomingTables
 from shardkv.state.ownership import DATA, Cursor, ShardDescriptor, State
-from shardkv.storage import ingest
+from shardkv.storage import ingest, small_tables
 from shardkv.storage.checksums import hash_file
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
-from shardkv.storage.reclaim import CompactionLimit, rewrite
+from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import live_tables
@@ -63,6 +63,8 @@ def wait_for_background(engine: RocksEngine) -> None:
 @pytest.fixture
 def engine(tmp_path, monkeypatch):
     monkeypatch.setattr(ingest, "MARKER_BYTES", 256 << 10)
+    monkeypatch.setattr(small_tables, "SMALL_TABLE_BYTES", 256 << 10)
+    monkeypatch.setattr(small_tables, "MAX_TABLES", 0)
     with closing(RocksEngine(tmp_path / "rocks")) as opened:
         faults = []
         opened.on_fault = faults.append
@@ -268,7 +270,7 @@ def test_the_compaction_options_are_restored_after_a_gap_and_after_the_last_tabl
     assert sizes() == before and len(before) == 2
     receive(engine, pairs_of(b"dk"))
     wait_for_background(engine)
-    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in sizes()
+    assert f"max_compaction_bytes={STEP_BYTES}" in sizes()
     receive(engine, pairs_of(b"dk1\xff"))
     engine._clean_up_after_tables()
     for _ in range(2):  # The merge queues the last job.
@@ -297,7 +299,7 @@ def test_tables_and_compactions_go_to_the_database_of_an_installed_snapshot(engi
 def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
     jobs, path = [], tmp_path / "table.sst"
     database = open_database(tmp_path / "db", rocks_options(RocksOptions(), None))
-    ingester = ingest.Ingester(CompactionLimit(database), tmp_path, jobs.append)
+    ingester = ingest.Ingester(CompactionLimit(database), tmp_path, jobs.append, open_files=0)
     for prefix, end in (b"da", b"db"), (b"dk", END):
         path.write_bytes((table := table_of(pairs_of(prefix))).data)
         ingester.ingest(path, table, end)
@@ -341,7 +343,7 @@ def test_a_gap_is_reopened_after_the_first_table_that_misses_the_last_level(engi
         receive(engine, pairs := pairs_of(prefix))
         expected |= pairs
         wait_for_background(engine)
-    assert levels_within(engine)[-1:] == [ingest.LAST_LEVEL] and engine._ingester._small_count == 1
+    assert levels_within(engine)[-1:] == [ingest.LAST_LEVEL] and engine._ingester._missed_bytes == 0
     assert dict(engine.scan(*EVERYTHING)) == expected
 
 
@@ -401,4 +403,4 @@ def test_compactions_stay_small_after_a_manual_one_while_tables_arrive(engine, t
     receive(engine, pairs_of(b"dk1"))
     compact(engine)
     wait_for_background(engine)
-    assert f"max_compaction_bytes={ingest.STEP_BYTES}" in max(tmp_path.rglob("OPTIONS-*")).read_text().split()
+    assert f"max_compaction_bytes={STEP_BYTES}" in max(tmp_path.rglob("OPTIONS-*")).read_text().split()
