@@ -18,6 +18,7 @@ from rocksdict import (
     IngestExternalFileOptions,
     Options,
     Rdict,
+    ReadOptions,
     SstFileWriter,
 )
 
@@ -109,7 +110,9 @@ async def is_valid(table: Table) -> bool:
     if google_crc32c.value(table.data) != table.crc:
         return False
     with suppress(StorageError), _opened(table) as database:
-        keys, readable = database.keys(), 0
+        uncached = ReadOptions()
+        uncached.fill_cache(False)  # Each block is read only once.
+        keys, readable = database.keys(read_opt=uncached), 0
         try:
             while piece := len(list(islice(keys, VERIFY_PIECE_KEYS))):  # This ends at a corrupt block.
                 readable += piece

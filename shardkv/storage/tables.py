@@ -473,6 +473,8 @@ class SizeEstimator:
 
 def overlap_fraction(low: bytes, high: bytes, start: bytes, end: bytes) -> float:
     """The fraction of a table from `low` to `high` that lies in [start, end), assuming evenly spread keys."""
+    if start <= low and high < end:
+        return 1.0  # This holds for nearly all tables of a large shard, which each pull of a migration adds up.
     differences = (at for at, (a, b) in enumerate(zip(low, high, strict=False)) if a != b)
     common = low[: next(differences, min(len(low), len(high)))]
 
