@@ -35,7 +35,7 @@ log = logger_with_aliases(__name__, "raft.disk")
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes this long is logged.
 TEMPORARY_SUFFIX = ".tmp"
-# A file is preallocated with this many bytes of zeros at a time (see `RealFile`).
+# A file is preallocated with up to this many bytes of zeros at a time (see `RealFile`).
 PREALLOCATE_BYTES = 1 << 20
 # Only an append of up to this many bytes preallocates space.
 SMALL_APPEND_BYTES = 64 << 10
@@ -64,6 +64,7 @@ class RealFile:
     ) -> None:
         self._descriptor, self._thread, self._on_append = descriptor, thread, on_append
         self._size = self._allocated = size
+        self._padding_bytes = PREALLOCATE_BYTES  # The size of the next preallocation.
         # A moving average of the append latency. A new file must first prove to be fast.
         self._average_seconds = MAX_BLOCKING_SECONDS
 
@@ -86,8 +87,7 @@ class RealFile:
         began = time.perf_counter()
         end = self._size + len(data)
         if end > self._allocated:
-            # A large append is slow anyway, so padding would not pay off.
-            zeros = PREALLOCATE_BYTES if len(data) <= SMALL_APPEND_BYTES else 0
+            zeros = self._next_padding(len(data))
             self._allocated = end + zeros
             data += bytes(zeros)
         on_start()
@@ -97,6 +97,17 @@ class RealFile:
         elapsed = time.perf_counter() - began
         self._average_seconds += (elapsed - self._average_seconds) / 8
         self._on_append(elapsed)
+
+    def _next_padding(self, append_bytes: int) -> int:
+        """How many zeros follow an append that extends the file."""
+        if append_bytes > SMALL_APPEND_BYTES:
+            # A large append is slow anyway, so padding would not pay off. More of them are likely, as in a
+            # migration, and each would overwrite the zeros before it. So the padding starts small again.
+            self._padding_bytes = SMALL_APPEND_BYTES
+            return 0
+        zeros = self._padding_bytes
+        self._padding_bytes = min(2 * zeros, PREALLOCATE_BYTES)
+        return zeros
 
     def close(self) -> None:
         """Close the file on the append thread, after any running append.
