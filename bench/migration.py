@@ -11,6 +11,10 @@ cluster. Group 2 already has data on both sides of these shards. A scenario may 
 
 `large` runs alone. It loads `--megabytes` into two groups, and then joins a group, replaces a replica and
 removes a group, beside 300 puts a second. Every run ends by checking every key.
+
+Each result has two CPU times: during the command, and for the merges and compactions that follow it within
+about 40 s. Tables are merged only in a group that has hundreds of them, so use several gigabytes to see that
+cost. The scrub is off, because its cost depends on the time that passes.
 """
 
 from __future__ import annotations
@@ -35,13 +39,14 @@ from bench.live import SHARDKV, LiveCluster, free_port_base
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Shard
+from shardkv.storage.rocks import RECLAIM_DELAY_SECONDS
 from shardkv.wire.rpc.dialer import TcpDialer
 
 SCENARIOS = ("idle", "load", "saturated", "leave", "restore", "large")
 KEY_BYTES, KEY_SPACE, STRIDE = 16, 1 << 52, 0x9E3779B97F4A7
 NEIGHBOUR_SHARE = 0.2  # The size of the target's data on each side of the moving shards, relative to one.
 BASELINE_SECONDS = 3.0
-IDLE_CORES = 0.3  # Idle servers use less than this, even while they scrub their files.
+IDLE_CORES = 0.3  # Idle servers use less than this.
 CALL_SECONDS = 30.0
 SATURATING_CALLERS = 64
 LARGE_SHARDS = 12
@@ -158,6 +163,17 @@ def arrange(live: LiveCluster, owners: dict[Part, int]) -> dict[Part, int]:
     return shards
 
 
+def restart_without_scrub(live: LiveCluster, *gids: int) -> None:
+    """Turn the scrub of these groups off, for which `shardkv up` has no option."""
+    cluster = live.cluster()
+    replicas = [process for gid in gids for process in cluster.replicas("group", gid)]
+    commands = [cluster.command(process) for process in replicas]
+    cluster.stop(replicas)
+    for process, command in zip(replicas, commands, strict=True):
+        process.started_as = [*command, "--scrub-rate", "0"]
+        cluster.start(process)
+
+
 def servers_cpu(live: LiveCluster) -> float:
     return sum(cpu_seconds(process.pid) for process in live.cluster().processes if process.running)
 
@@ -179,6 +195,15 @@ def timed(live: LiveCluster, size: int, *command: str) -> str:
     seconds, cpu = time.monotonic() - began, servers_cpu(live) - cpu
     mb = size / 1e6
     return f"{mb:,.0f} MB in {seconds:.1f} s, {mb / seconds:.1f} MB/s, {cpu / mb * 1000:.0f} CPU s/GB"
+
+
+def later_merges(live: LiveCluster, size: int) -> str:
+    """Wait for the work that the servers postpone after copying `size` bytes, and describe its CPU time."""
+    before = servers_cpu(live)
+    time.sleep(max(RECLAIM_DELAY_SECONDS))
+    wait_until_idle(live)
+    cpu = servers_cpu(live) - before
+    return f"; then {cpu / size * 1e9:.0f} CPU s/GB for merges and compactions"
 
 
 def beside_saturation(live: LiveCluster, parts: Sequence[Part], work: Callable[[], str]) -> str:
@@ -214,8 +239,11 @@ def beside_saturation(live: LiveCluster, parts: Sequence[Part], work: Callable[[
 
 def restore(live: LiveCluster, parts: Sequence[Part]) -> str:
     with tempfile.TemporaryDirectory() as store, LiveCluster(groups=2, controllers=1, shards=1) as new:
+        restart_without_scrub(new, 1, 2)
         live.run("backup", "create", f"file://{store}")
-        text = timed(new, sum(part.bytes for part in parts), "restore", f"file://{store}")
+        size = sum(part.bytes for part in parts)
+        text = timed(new, size, "restore", f"file://{store}")
+        text += later_merges(new, size)
         for part in parts:
             part.check(new)
     return text
@@ -252,6 +280,8 @@ def run_scenarios(live: LiveCluster, names: Sequence[str], megabytes: int, value
                 f"{at_source.milliseconds(0.99):.0f} ms at the source, "
                 f"{at_target.milliseconds(0.99):.0f} ms at the target"
             )
+        if name != "restore":
+            text += later_merges(live, size)
         print(f"{name}: {text}", flush=True)
     return list(shards)
 
@@ -263,12 +293,17 @@ def run_large(live: LiveCluster, stack: ExitStack, megabytes: int, value_bytes: 
 
     def step(name: str, *command: str) -> None:
         """Each step copies a third of the data."""
+        size = sum(part.bytes for part in parts) // 3
         with calling(live, *(parts[n::3] for n in range(3))) as callers:
-            text = timed(live, sum(part.bytes for part in parts) // 3, "admin", *command)
+            text = timed(live, size, "admin", *command)
+        text += later_merges(live, size)
         p99, longest = (max(caller.milliseconds(share) for caller in callers) for share in (0.99, 1))
         print(f"{name}: {text}; puts have a p99 of {p99:.0f} ms, and take at most {longest:.0f} ms", flush=True)
 
-    step("join", "join", "3", ",".join(live.start_group(3)), "--wait")
+    joining = live.start_group(3)
+    restart_without_scrub(live, 3)
+    wait_until_idle(live)
+    step("join", "join", "3", ",".join(joining), "--wait")
     cluster, leader, port = live.cluster(), live.leader(2), free_port_base()
     address = f"127.0.0.1:{port}"
     lost = next(
@@ -278,6 +313,7 @@ def run_large(live: LiveCluster, stack: ExitStack, megabytes: int, value_bytes: 
     shutil.rmtree(lost.data)
     serve = ["serve", "group", "--gid", "2", "--id", "4", "--join", address, "--secret-file", live.secret_file]
     serve += ["--data", live.directory / "new", "--controllers", ",".join(live.controllers)]
+    serve += ["--scrub-rate", "0"]
     new = stack.enter_context(subprocess.Popen([*SHARDKV, *map(str, serve)], stderr=subprocess.DEVNULL))
     stack.callback(new.kill)
     with socket.socket() as probe:
@@ -301,6 +337,7 @@ def main() -> None:
         LiveCluster(groups=2, controllers=3 if "large" in names else 1, shards=1) as live,
         ExitStack() as stack,
     ):
+        restart_without_scrub(live, 1, 2)
         if names == ["large"]:
             parts = run_large(live, stack, options.megabytes, options.value_bytes)
         else:
