@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -119,3 +120,23 @@ def test_a_write_begins_before_the_event_loop_does_anything_else(tmp_path, monke
 
     asyncio.run(scenario())
     assert happened == ["write", "other work"]
+
+
+def test_the_padding_starts_small_after_a_large_append_and_doubles_up_to_its_limit(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(disk, "SMALL_APPEND_BYTES", 10)
+    monkeypatch.setattr(disk, "PREALLOCATE_BYTES", 30)
+    sizes = [1, 31, 1, 11, *[10] * 10]
+
+    async def paddings() -> list[int]:
+        found = []
+        directory = disk.RealDirectory(tmp_path)
+        with closing(directory), closing(await directory.create("log", b"")) as file:
+            for size in sizes:
+                await file.append(b"x" * size)
+                found.append(directory.read("log").count(0))
+        return found
+
+    assert asyncio.run(paddings()) == [30, 0, 10, 0, 10, 0, 20, 10, 0, 30, 20, 10, 0, 30]
+    assert (tmp_path / "log").read_bytes().rstrip(b"\0") == b"x" * sum(sizes)
