@@ -85,7 +85,7 @@ class DeadBytes:
         # Each table of the last level is one step, and the steps are widened to cover all keys. Level 0 does
         # not count, because its tables overlap. Without such tables, everything is one step.
         in_last_level = [table for table in tables if table["level"] == last_level] if last_level else []
-        extents = sorted((table["start_key"], table["size"]) for table in in_last_level)
+        extents = _joined_extents(in_last_level)
         starts = [EVERYTHING[0], *(start for start, _ in extents[1:]), EVERYTHING[1]]
         sizes = [size for _, size in extents] or [1]
         # Assume that the memtables and the upper levels are spread over the keys as the last level is.
@@ -119,6 +119,24 @@ class DeadBytes:
             data = path.read_bytes()
             path.unlink()
             self._news += [(bytes.fromhex(key), int(size)) for key, size in parse_json(data)]
+
+
+def _joined_extents(tables: Iterable[Table]) -> list[tuple[bytes, int]]:
+    """The first key and the size of each table of one level, in key order.
+
+    Small neighbours count as one table. Ingested tables may be so small that none would ever reach
+    `MIN_DEAD_BYTES` alone.
+    """
+    min_bytes = MIN_DEAD_BYTES / MIN_DEAD_FRACTION
+    starts: list[bytes] = []
+    sizes: list[int] = []
+    for start, size in sorted((table["start_key"], table["size"]) for table in tables):
+        if sizes and max(sizes[-1], size) < min_bytes:
+            sizes[-1] += size
+        else:
+            starts.append(start)
+            sizes.append(size)
+    return list(zip(starts, sizes, strict=True))
 
 
 class DeletedSpans:

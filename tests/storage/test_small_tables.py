@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.storage import ingest, small_tables
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
-from shardkv.storage.reclaim import CompactionLimit
+from shardkv.storage.reclaim import CompactionLimit, DeadBytes
 from shardkv.storage.tables import live_tables
 from tests.storage.test_ingest import END, pairs_of, table_of
 
@@ -136,3 +136,16 @@ def test_the_number_of_tables_stays_bounded_during_a_long_copy(receiver, monkeyp
         receiver.receive([number])
         assert len(receiver.run_jobs()) < 12 + 8
     assert len(receiver.finish()) <= 12
+
+
+def test_deletes_add_up_over_tables_that_are_too_small_to_be_worth_a_compaction(receiver, monkeypatch):
+    receiver.start(open_files=100)
+    receiver.receive(range(6))
+    receiver.receive([6], keys=100)
+    smallest = min(table["size"] for table in receiver.database.live_files())
+    monkeypatch.setattr("shardkv.storage.reclaim.MIN_DEAD_BYTES", smallest)
+    dead, starts = DeadBytes(), [min(pairs_of(b"dk%03d" % number)) for number in range(7)]
+    samples = [(start, smallest * 3 // 4) for start in starts[:6]]
+    assert dead.take_due(receiver.database, samples) == (b"", starts[4])
+    assert dead.take_due(receiver.database, []) == (starts[4], starts[6])
+    assert dead.take_due(receiver.database, []) is None
