@@ -11,7 +11,7 @@ stores its state. Celery drives it with these calls:
     apply_chord           the sender begins the chord
     set_chord_size        the sender says how many members the header has
     add_to_chord          a running member adds another one
-    on_chord_part_return  a worker has finished a member; whoever finds the chord complete sends the callback
+    on_chord_part_return  a member has finished; the first to find the chord complete sends the callback
 """
 
 from __future__ import annotations
@@ -99,9 +99,26 @@ class Backend(KeyValueStoreBackend):
     def _store_meta(self, task_id: str, result: Any, state: str, traceback: Any, request: Any) -> None:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = task_id
+        try:
+            self._write_meta(task_id, meta)
+        except TooLarge:
+            children = meta["children"]
+            if not children:
+                raise
+            # The task has done its work, and must not fail because of Celery's own list of its subtasks.
+            self._write_meta(task_id, {**meta, "children": []})
+            if state in states.READY_STATES:
+                log.warning(
+                    "the result of task %s has no room for its subtasks (%d), so its `children` is empty: "
+                    "set trail=False on the task, and return the ids that you need",
+                    task_id,
+                    len(children),
+                )
+
+    def _write_meta(self, task_id: str, meta: Meta) -> None:
         write = partial(self._write_unless_successful, self.get_key_for_task(task_id), self.encode(meta))
         try:
-            if state == states.RETRY:
+            if meta["status"] == states.RETRY:
                 # A later state replaces this one. A cold shutdown stores it too, and must not wait or fail.
                 _try_once(write)
             else:
@@ -199,7 +216,10 @@ class Backend(KeyValueStoreBackend):
         except ValueTooLarge as error:
             failure = too_large(f"the result of task {request.id}", error)
             is_complete = self._record_member(chord, request, states.FAILURE, failure)
-        complete = outlast_outage(chord.read, self.max_retries) if is_complete else None
+        if not is_complete:
+            return
+        is_sender = outlast_outage(partial(chord.elect_sender, str(request.id)), self.max_retries)
+        complete = outlast_outage(chord.read, self.max_retries) if is_sender else None
         if complete is not None:
             # The state is deleted last. If this worker dies before that, a redelivery sends the callback again.
             self._send_callback(maybe_signature(request.chord, app=self.app), complete)

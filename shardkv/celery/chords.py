@@ -10,6 +10,7 @@ These keys lie below chords/GROUP/:
     added/TASK          a member that `add_to_chord` has added later
     count               the number of keys in members/, minus the number in added/
     header              the shape of the header, only if that has nested groups
+    sender              the member that sends the callback
     done                the callback has been sent or has failed; all other keys are then deleted
 
 A record and its change of `count` are one transaction, which requires that the record is new. So each call here
@@ -74,6 +75,22 @@ class Chord:
             count = int(values[count_key] or 0)
             size = int(values[size_key] or 0)
         return size > 0 and count == size
+
+    def elect_sender(self, task_id: str) -> bool:
+        """Return whether this member is the one that sends the callback of the complete chord.
+
+        All members that repeat `record` after an outage may find the chord complete. The first to get here
+        wins. It wins again if it is redelivered, because it may have died before it sent the callback.
+        """
+        size = self._clerk.get(self._key("size"))
+        if size is None:
+            return False
+        key = self._key("sender")
+        atomic = self._clerk.atomic().expect_absent(key).expect_absent(self._key("done"))
+        # If `begin` has started a new run meanwhile, a winner from the old one would keep it from finishing.
+        atomic.expect(self._key("count"), size)
+        atomic.put(key, task_id, ttl=self._ttl)
+        return atomic.commit() or self._clerk.get(key) == task_id.encode()
 
     def read(self) -> CompleteChord | None:
         """Read a complete chord. Return None if another worker has finished it, or sent it again."""

@@ -56,6 +56,18 @@ def test_a_result_that_is_too_large_is_an_error_and_such_a_failure_is_shortened(
         app.GroupResult("big", [app.AsyncResult("x" * (1 << 20))]).save(app.backend)
 
 
+@pytest.mark.parametrize(("count", "kept"), [(10, 10), (11, 0)])
+@pytest.mark.parametrize(
+    ("state", "value"), [("SUCCESS", "sent"), ("FAILURE", KeyError("own")), ("PROGRESS", 1)]
+)
+def test_subtasks_that_do_not_fit_are_left_out_of_a_result(app, caplog, count, kept, state, value):
+    request = Context(_children=[app.AsyncResult("x" * 100_000)] * count)
+    app.backend.store_result("id", value, state, request=request)
+    result = app.AsyncResult("id")
+    assert (result.state, repr(result.result), len(result.children)) == (state, repr(value), kept)
+    assert ("trail=False" in caplog.text) == (not kept and result.ready())
+
+
 def test_storing_a_result_waits_out_an_outage_up_to_the_configured_retries(app, fail):
     app.backend.max_retries = 2
     fail(ShardClerk, "cas", DOWN, times=5)
@@ -210,6 +222,20 @@ def test_a_member_is_counted_once_if_the_outcome_of_its_write_is_unknown(members
     members.done(0, 1)
     assert members.callbacks() == []
     members.done(2)
+    assert members.callbacks() == [[0, 1, 2]]
+
+
+def test_only_one_of_the_members_that_find_the_chord_complete_sends_the_callback(members, monkeypatch):
+    """After a stall, each member repeats its record, before the first one has finished the chord."""
+    monkeypatch.setattr(Chord, "finish", lambda chord: None)
+    members.done(0, 1, 2, 0, 1)
+    assert members.callbacks() == [[0, 1, 2]]
+
+
+def test_a_member_of_an_earlier_run_cannot_become_the_sender(app, members):
+    assert not app.backend._chord(members.requests[0].group).elect_sender("earlier")
+    assert not app.backend._chord("not begun").elect_sender("earlier")
+    members.done(0, 1, 2)
     assert members.callbacks() == [[0, 1, 2]]
 
 
