@@ -159,6 +159,8 @@ def find_kinds() -> Iterator[tuple[str, int, str]]:
             yield type(error).__name__, explained[1], ""
     top = Path(shardkv.__file__).parent
     for found in pkgutil.walk_packages([str(top)], "shardkv."):
+        if found.name.startswith("shardkv.celery"):  # No command uses this package.
+            continue
         module = importlib.import_module(found.name)
         for each in vars(module).values():
             if isinstance(each, type) and issubclass(each, Exception) and each.__module__ == found.name:

@@ -1,6 +1,5 @@
 """A broker and a result backend for Celery, built on the clerk's public API. docs/queue.md is their manual.
 
-    broker_transport = "shardkv.celery:Transport"
     broker_url = result_backend = "shardkv://host:7400"
 
 `transport.py` and `channel.py` implement kombu's interfaces, `backend.py` implements Celery's, and `worker.py`
@@ -26,7 +25,7 @@ from shardkv.celery.worker import prepare_worker
 
 __all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
 
-# kombu has no entry point for transports. `inspect conf` and `report` look ours up by the URL's scheme alone.
+# `shardkv/kombu_plugin.py` has done this already, unless the program is bundled without its entry points.
 TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
 # A worker loads its transport, and so this package, just before it sends this signal.
 worker_init.connect(prepare_worker)

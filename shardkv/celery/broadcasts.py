@@ -24,7 +24,18 @@ from functools import partial
 
 from kombu.utils.uuid import uuid
 
-from shardkv import Batch, Change, ClerkClosed, Reset, ShardKVError, Synced, ValueTooLarge, Watch
+from shardkv import (
+    Atomic,
+    Batch,
+    Change,
+    ClerkClosed,
+    Reset,
+    ShardClerk,
+    ShardKVError,
+    Synced,
+    ValueTooLarge,
+    Watch,
+)
 from shardkv.celery import messages
 from shardkv.celery.errors import TooLarge, too_large
 from shardkv.celery.inbox import Inbox
@@ -38,12 +49,32 @@ log = logging.getLogger(__name__)
 
 def add_broadcast(batch: Batch, folder: str, envelope: Envelope) -> None:
     """Add the write of a broadcast to the batch. Raises TooLarge."""
-    # The time keeps the messages in order when a watch has to list them.
-    key = f"{folder}{time.time_ns():016x}{os.urandom(6).hex()}"
     try:
-        batch.put(key, messages.encode(envelope), ttl=TUNING.broadcast_ttl_seconds)
+        batch.put(_new_key(folder), messages.encode(envelope), ttl=TUNING.broadcast_ttl_seconds)
     except ValueTooLarge as error:
         raise too_large(messages.describe(envelope), error) from None
+
+
+def put_broadcast(
+    clerk: ShardClerk,
+    folder: str,
+    envelope: Envelope,
+    *,
+    within: Atomic | None = None,
+    timeout: float | None = None,
+) -> None:
+    """Write one broadcast. This is not safe to repeat (`publications.py`)."""
+    key = _new_key(folder)
+    value = messages.encode(envelope)
+    if within is None:
+        clerk.put(key, value, ttl=TUNING.broadcast_ttl_seconds, timeout=timeout)
+    else:
+        within.put(key, value, ttl=TUNING.broadcast_ttl_seconds)
+
+
+def _new_key(folder: str) -> str:
+    """The time keeps the messages in order when a watch has to list them."""
+    return f"{folder}{time.time_ns():016x}{os.urandom(6).hex()}"
 
 
 class BackgroundPublisher:
@@ -98,9 +129,9 @@ class SeenKeys:
 
 
 class Subscription:
-    """Passes the broadcasts in `folder` to `callback`, through the inbox."""
+    """Passes the broadcasts in `folder` to `callback`, through the inbox. It returns what a `Delivery` does."""
 
-    def __init__(self, store: Store, folder: str, inbox: Inbox, callback: Callable[[Envelope], None]) -> None:
+    def __init__(self, store: Store, folder: str, inbox: Inbox, callback: Callable[[Envelope], bool]) -> None:
         self._watch_folder = partial(store.clerk.watch, folder, synced=True)
         self._timeout = store.clerk.timeout
         self._folder = folder
@@ -160,6 +191,7 @@ class Subscription:
             if self._inbox.put_broadcast(delivery, TUNING.retry_seconds):
                 return
 
-    def _deliver(self, envelope: Envelope) -> None:
-        if not self._stopped.is_set():
-            self._callback(envelope)
+    def _deliver(self, envelope: Envelope) -> bool:
+        if self._stopped.is_set():
+            return False
+        return self._callback(envelope)

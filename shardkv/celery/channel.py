@@ -14,7 +14,8 @@ queues get it (`routes.py`). A task queue stores a message until one consumer ac
     QUEUES    all others, and the default one  tasks for one worker       waits for the cluster
 
 `store.py` lists the keys. A *folder* is a key prefix that ends with "/". `outlast_outage_in_task` repeats a
-call during an outage of the cluster, but only inside a running task (`outages.py`).
+call during an outage of the cluster, but only inside a running task (`outages.py`). `publications.py` sees to
+it that no message is stored twice.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
+from contextvars import ContextVar
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from kombu import serialization
@@ -31,12 +33,15 @@ from kombu.transport import virtual
 from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.uuid import uuid
 
-from shardkv.celery.broadcasts import BackgroundPublisher, Subscription, add_broadcast
+from shardkv import ShardKVError
+from shardkv.celery import messages
+from shardkv.celery.broadcasts import BackgroundPublisher, Subscription, add_broadcast, put_broadcast
 from shardkv.celery.errors import TooLarge
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
 from shardkv.celery.outages import outlast_outage_in_task
+from shardkv.celery.publications import Publication, Write, prepare, raise_earlier_failure
 from shardkv.celery.queues import TaskQueues
 from shardkv.celery.revocations import Revocations
 from shardkv.celery.routes import Route, Routes
@@ -44,6 +49,10 @@ from shardkv.celery.settlements import Outcome
 from shardkv.celery.store import Store
 
 log = logging.getLogger(__name__)
+
+# The id of this thread's last command that expects replies. kombu sends a command on one connection, and then
+# collects its replies on another.
+_awaited_ticket: ContextVar[str | None] = ContextVar("awaited_ticket", default=None)
 
 
 class ExchangeRole(Enum):
@@ -116,9 +125,9 @@ class Channel(virtual.Channel):
         kind = self.typeof(exchange).type
         try:
             if role is ExchangeRole.QUEUES:
-                outlast_outage_in_task(partial(self._routes.bind, exchange, (routing_key, pattern, queue)))
+                prepare(partial(self._routes.bind, exchange, (routing_key, pattern, queue)))
             if role in (ExchangeRole.QUEUES, ExchangeRole.FANOUT) and kind != "direct":
-                outlast_outage_in_task(partial(self._routes.set_type, exchange, kind))
+                prepare(partial(self._routes.set_type, exchange, kind))
         except BaseException:
             # The base class has already noted the binding, and would skip the next attempt to store it.
             self.state.binding_delete(queue, exchange, routing_key)
@@ -129,7 +138,7 @@ class Channel(virtual.Channel):
         self._routes.unbind(exchange, queue, routing_key)
 
     def get_table(self, exchange: str) -> list[Route]:
-        return outlast_outage_in_task(partial(self._routes.table, exchange))
+        return prepare(partial(self._routes.table, exchange))
 
     def exchange_delete(self, exchange: str, *args: Any, **kwargs: Any) -> None:
         self._routes.delete_exchange(exchange)
@@ -165,25 +174,48 @@ class Channel(virtual.Channel):
     # ---- Publishing
 
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        raise_earlier_failure(message)
         if exchange and exchange not in self.state.exchanges:
             # Celery's producers do not declare the exchange of a `Broadcast` queue, or one given by name.
-            kind = outlast_outage_in_task(partial(self._routes.type_of, exchange))
+            kind = prepare(partial(self._routes.type_of, exchange))
             if kind != "direct":
                 self.exchange_declare(exchange, kind, durable=True)
         role = self._role(exchange) if exchange else ExchangeRole.QUEUES
-        if role is ExchangeRole.QUEUES:
-            super().basic_publish(message, exchange, routing_key, **kwargs)
-            return
         command = _decode_command(message) if role is ExchangeRole.COMMANDS else {}
         self._inplace_augment_message(message, exchange, routing_key)
+        if message["properties"].get("priority"):
+            _warn_of_priorities()
+        if role is ExchangeRole.QUEUES:
+            self._enqueue(message, exchange, routing_key)
+            return
         folder = self._broadcast_folder(exchange, routing_key)
-        if role in (ExchangeRole.EVENTS, ExchangeRole.REPLIES) and not self._is_inherited():
-            self._background.publish(folder, message)
-        else:
+        if role is ExchangeRole.FANOUT:
+            write = partial(put_broadcast, self._store.clerk, folder, message)
+            Publication(self._store.clerk, message).send([write])
+        elif role is ExchangeRole.COMMANDS or self._is_inherited():
+            if "ticket" in command:
+                _awaited_ticket.set(command["ticket"])
+            # Only the reads are repeated. A failed write raises BatchError, which does not count as an outage.
             outlast_outage_in_task(partial(self._broadcast, folder, message, command))
+        else:
+            self._background.publish(folder, message)
+
+    def _enqueue(self, message: Envelope, exchange: str, routing_key: str) -> None:
+        """Add a job to each queue of the message."""
+        queues = self._lookup(exchange, routing_key) if exchange else [routing_key]
+        writes: list[Write] = [partial(self._tasks.put, queue, message) for queue in queues]
+        Publication(self._store.clerk, message).send(writes)
+        task_id = messages.task_id(message)
+        if task_id is None:
+            return
+        delay = messages.seconds_until_eta(message)
+        try:
+            outlast_outage_in_task(partial(self._revocations.note_delay, task_id, delay))
+        except ShardKVError as error:  # If this reached kombu, it would publish the task again.
+            log.warning("task %s is sent, but a revocation of it may expire before its ETA: %s", task_id, error)
 
     def _put(self, queue: str, message: Envelope, **kwargs: Any) -> None:
-        outlast_outage_in_task(partial(self._tasks.put, queue, message))
+        self._enqueue(message, "", queue)
 
     def _broadcast(self, folder: str, message: Envelope, command: dict[str, Any]) -> None:
         """Write the broadcast. A command that revokes tasks also stores that (`revocations.py`)."""
@@ -228,11 +260,15 @@ class Channel(virtual.Channel):
         """Deliver the exchange's broadcasts that match `routing_keys`. Return a function that stops."""
         kind = self.typeof(exchange)
         table = [kind.prepare_bind(queue, exchange, routing_key, None) for routing_key in routing_keys]
+        awaited_ticket = _awaited_ticket.get() if self._role(exchange) is ExchangeRole.REPLIES else None
 
-        def deliver_if_bound(envelope: Envelope) -> None:
+        def deliver_if_bound(envelope: Envelope) -> bool:
             routing_key = envelope["properties"]["delivery_info"].get("routing_key") or ""
-            if kind.lookup(table, exchange, routing_key, None):
-                deliver(envelope)
+            if not kind.lookup(table, exchange, routing_key, None):
+                return False
+            deliver(envelope)
+            # kombu sets a late reply to an earlier command aside. It must not use up the caller's `limit`.
+            return awaited_ticket is None or envelope["headers"].get("ticket", awaited_ticket) == awaited_ticket
 
         folder = self._broadcast_folder(exchange, routing_keys[0])
         subscription = Subscription(self._store, folder, self._inbox, deliver_if_bound)
@@ -263,6 +299,14 @@ class Channel(virtual.Channel):
 
     def basic_recover(self, requeue: bool = False) -> None:
         raise NotImplementedError("shardkv does not support basic_recover: close the channel instead")
+
+
+@cache
+def _warn_of_priorities() -> None:
+    """The cache limits this to one warning per process."""
+    log.warning(
+        "shardkv ignores the priority of a task: send urgent tasks to a separate queue that has its own workers"
+    )
 
 
 def _decode_command(message: Envelope) -> dict[str, Any]:

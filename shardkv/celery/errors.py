@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
-from shardkv import ValueTooLarge
+from shardkv import ShardKVError, ValueTooLarge
 
 
 class TooLarge(ValueTooLarge, EncodeError):
     """A message or a result exceeds the cluster's limit for a value, and was not stored.
 
     It is an EncodeError, because Celery then records an ordinary failure of the task that produced the data.
+    """
+
+
+class PublicationFailed(OperationalError, ShardKVError):
+    """The final error of a publication. It is no connection error, so kombu does not publish again.
+
+    `__cause__` is the clerk's error. The task may run only if that is an OutcomeUnknown.
     """
 
 

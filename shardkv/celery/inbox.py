@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
 from shardkv.celery.options import TUNING
 
-Delivery = Callable[[], None]  # It passes one message to its consumer.
+# A delivery passes one message to its consumer. It returns False if nobody waits for that message any more.
+Delivery = Callable[[], bool | None]
 
 
 class Inbox:
@@ -40,14 +42,24 @@ class Inbox:
             return True
 
     def deliver_one(self, timeout: float | None) -> bool:
-        """Run the next delivery on this thread, and return whether one arrived within `timeout` seconds."""
+        """Run the next delivery on this thread, and return whether one arrived within `timeout` seconds.
+
+        A message that nobody waits for does not count, because `ping(limit=1)` makes only one call.
+        """
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while delivery := self._take(deadline):
+            if delivery() is not False:
+                return True
+        return False
+
+    def _take(self, deadline: float | None) -> Delivery | None:
+        timeout = None if deadline is None else max(deadline - time.monotonic(), 0)
         with self._changed:
             if not self._changed.wait_for(self._has_deliveries, timeout):
-                return False
+                return None
             delivery = (self._broadcasts or self._tasks).popleft()
             self._announce()
-        delivery()
-        return True
+            return delivery
 
     def readable_socket(self) -> socket.socket:
         """Return a socket that is readable while a delivery waits."""

@@ -10,7 +10,8 @@ from celery.exceptions import ImproperlyConfigured
 
 DAY = 86_400
 MAX_ATTEMPTS = 1_000_000  # The highest value that a queue accepts.
-# kombu itself reads these options, which control how it retries a connection.
+# kombu itself reads these options, which control how it retries a connection. It also copies the retry
+# policy of each publication into them.
 KOMBU_OPTIONS = frozenset(
     {
         "callback",
@@ -20,6 +21,8 @@ KOMBU_OPTIONS = frozenset(
         "interval_start",
         "interval_step",
         "max_retries",
+        "on_revive",
+        "retry_errors",
     }
 )
 # The advice for options that an application may bring along from Redis.

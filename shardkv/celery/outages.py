@@ -43,10 +43,13 @@ def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
 
 def outlast_outage_in_task(call: Callable[[], T]) -> T:
     """Like `outlast_outage` while a worker runs a task on this thread. Elsewhere, call `call` once."""
+    return outlast_outage(call) if is_in_task() else call()
+
+
+def is_in_task() -> bool:
+    """Return whether a worker runs a task on this thread."""
     task = get_current_worker_task()
-    if task is None or task.request.is_eager:
-        return call()
-    return outlast_outage(call)
+    return task is not None and not task.request.is_eager
 
 
 def is_terminating() -> bool:

@@ -29,10 +29,9 @@ from functools import partial
 from celery.worker import state as worker_state
 from kombu.utils.uuid import uuid
 
-from shardkv import ClerkClosed, Job, Queue, ShardKVError, ValueTooLarge
+from shardkv import Atomic, ClerkClosed, Job, Queue, ShardKVError
 from shardkv.celery import messages
 from shardkv.celery.attempts import read_attempts
-from shardkv.celery.errors import too_large
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
@@ -79,15 +78,12 @@ class TaskQueues:
     def set_prefetch_limit(self, count: int) -> None:
         self._prefetch.set_limit(count)
 
-    def put(self, name: str, envelope: Envelope) -> None:
+    def put(
+        self, name: str, envelope: Envelope, *, within: Atomic | None = None, timeout: float | None = None
+    ) -> None:
+        """Add a job. This is not safe to repeat (`publications.py`)."""
         delay = messages.seconds_until_eta(envelope)
-        try:
-            self.queue(name).put(messages.encode(envelope), delay=delay)
-        except ValueTooLarge as error:
-            raise too_large(messages.describe(envelope), error) from None
-        task_id = messages.task_id(envelope)
-        if task_id is not None:
-            self._revocations.note_delay(task_id, delay)
+        self.queue(name).put(messages.encode(envelope), delay=delay, within=within, timeout=timeout)
 
     def get(self, name: str) -> Envelope | None:
         """Claim one message now, whatever the prefetch limit, or return None if there is none."""

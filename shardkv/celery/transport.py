@@ -18,12 +18,13 @@ from shardkv.celery.channel import Channel
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.masking import without_token
 from shardkv.celery.options import broker_options
-from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage_in_task
+from shardkv.celery.outages import OUTAGE_ERRORS
+from shardkv.celery.publications import prepare
 from shardkv.celery.store import open_store
 
 
 class Transport(virtual.Transport):
-    """The value of Celery's setting `broker_transport`. Raises ImproperlyConfigured for invalid settings."""
+    """The transport for `shardkv://` URLs. Raises ImproperlyConfigured for invalid settings."""
 
     can_parse_url = True  # kombu then passes the whole URL as the host name.
     driver_type = driver_name = "shardkv"
@@ -50,7 +51,7 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Transport:
         """Read a key, so that a wrong address, login or prefix is an error now, and not an idle worker."""
         try:
-            outlast_outage_in_task(partial(self.store.clerk.get, self.store.folder("queues")))
+            prepare(partial(self.store.clerk.get, self.store.folder("queues")))
         except shardkv.PermissionDenied as error:
             advice = f"All keys begin with {self.store.prefix!r}, which the URL's option prefix changes"
             raise shardkv.PermissionDenied(f"{error}. {advice}") from None

@@ -53,6 +53,18 @@ def test_a_caller_gets_the_replies_and_all_that_remains_has_a_ttl(app, connectio
     assert all(clerk.ttl(key) < math.inf for key in keys(clerk))
 
 
+def test_late_and_surplus_replies_do_not_use_up_the_limit_of_a_ping(app, connection):
+    receiver = commands(app, connection)
+    mailbox = app.control.mailbox(connection)
+    with ThreadPoolExecutor(1) as pool:
+        for number in range(3):
+            replies = pool.submit(app.control.ping, limit=1, timeout=WAIT)
+            command = receiver.next().payload
+            for ticket in ("of an earlier command", command["ticket"], command["ticket"]):
+                mailbox._publish_reply({"worker": number}, ticket=ticket, **command["reply_to"])
+            assert replies.result() == [{"worker": number}]
+
+
 def test_a_reply_that_precedes_the_subscription_is_delivered_only_to_its_recipient(app, connection):
     exchange = Exchange("reply.celery.pidbox", durable=False)
     with app.connection() as sender:
@@ -85,7 +97,9 @@ def test_a_cancelled_subscriber_receives_nothing_more(app, connection):
     app.control.heartbeat()
     until(lambda: len(connection.transport._inbox._broadcasts) == 2)
     cancelled.consumer.cancel()
-    connection.drain_events(timeout=0), connection.drain_events(timeout=0)
+    connection.drain_events(timeout=0)
+    with pytest.raises(TimeoutError):  # The cancelled subscriber's message is no event.
+        connection.drain_events(timeout=0)
     assert other.next()
 
 

@@ -50,7 +50,13 @@ LAYERS: dict[str, set[str]] = {
     },
 }
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
-OUTSIDE_LAYERS = {"shardkv/__init__.py", "shardkv/__main__.py", "shardkv/frames.py", "shardkv/testing.py"}
+OUTSIDE_LAYERS = {
+    "shardkv/__init__.py",
+    "shardkv/__main__.py",
+    "shardkv/frames.py",
+    "shardkv/kombu_plugin.py",
+    "shardkv/testing.py",
+}
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
     "shardkv/admin/",
@@ -176,7 +182,7 @@ ALLOWED_IMPORTERS = {
     "grpc": ("shardkv/gateway/", "bench/", "shardkv/cli/commands/health.py"),
     "grpc_health": ("shardkv/gateway/health.py", "shardkv/cli/commands/health.py"),
     "grpc_reflection": ("shardkv/gateway/health.py",),
-    "kombu": ("shardkv/celery/",),
+    "kombu": ("shardkv/celery/", "shardkv/kombu_plugin.py"),
     "matplotlib": ("shardkv/load/plot.py",),
     "isal": ("shardkv/backup/store.py",),
     "obstore": ("shardkv/backup/",),
