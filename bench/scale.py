@@ -373,7 +373,7 @@ async def _expire(controllers: list[str], pids: list[int], keys: int) -> None:
 
         trial = max(1, keys // 20)  # A trial run estimates how long loading all keys will take.
         await asyncio.gather(*(load(part, trial) for part in range(8)))
-        due = time.monotonic() + 30 * (time.monotonic() - began) + 15
+        due = time.monotonic() + 45 * (time.monotonic() - began) + 15
         await asyncio.gather(*(load(part, keys) for part in range(8)))
         assert time.monotonic() < due - 10, "the keys took too long to load: try again on a quiet machine"
         sample = [key(number) for number in range(0, keys, max(1, keys // 500))]

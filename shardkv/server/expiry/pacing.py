@@ -90,8 +90,6 @@ class ExpiryPacer:
         `elapsed_seconds` runs from its proposal to its reply, and includes `apply_seconds`. `late_seconds` is
         how late its last key was. `new_ttls` counts the TTLs that were set since the round before it.
         """
-        # The wall clock has measured this time in whole milliseconds, and may have jumped.
-        apply_seconds = max(min(apply_seconds, elapsed_seconds), 0.001 * self.ticks)
         other_seconds = max(elapsed_seconds - apply_seconds, 0.0)
         tick_seconds = apply_seconds / self.ticks
         key_seconds = tick_seconds / self.max_keys

@@ -15,6 +15,7 @@ at once.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
@@ -45,6 +46,8 @@ class ExpiryTicker(Service):
         self._ticked_at = -inf  # When the last tick was proposed, by the loop's clock.
         self._scheduled_ms: int | None = None  # The deadline for which the next tick is scheduled.
         self._reschedule = asyncio.Event()
+        # Called with the keys of a round that has left due keys, and the seconds that applying it has taken.
+        self.on_full_round: Callable[[int, float], None] = lambda keys, seconds: None
 
     @property
     def _should_tick(self) -> bool:
@@ -104,12 +107,12 @@ class ExpiryTicker(Service):
         if not has_more:
             pacer.end_backlog()
             return
-        pacer.record_full_round(
-            elapsed_seconds=asyncio.get_running_loop().time() - self._ticked_at,
-            apply_seconds=(machine.tick_ms - tick_ms_before) / 1000,
-            late_seconds=machine.expiry.late_ms / 1000,
-            new_ttls=new_ttls,
-        )
+        elapsed_seconds = asyncio.get_running_loop().time() - self._ticked_at
+        # The wall clock has measured the ticks in whole milliseconds, and may have jumped.
+        measured_seconds = (machine.tick_ms - tick_ms_before) / 1000
+        apply_seconds = max(min(measured_seconds, elapsed_seconds), 0.001 * pacer.ticks)
+        self.on_full_round(pacer.ticks * pacer.max_keys, apply_seconds)
+        pacer.record_full_round(elapsed_seconds, apply_seconds, machine.expiry.late_ms / 1000, new_ttls)
 
     async def _wait_for_deadline(self) -> None:
         """Sleep until the next tick is due, following changes of the earliest deadline."""

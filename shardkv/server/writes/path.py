@@ -3,7 +3,7 @@
 A write frame is opaque here. The server validates only its lengths, and proposes its bytes unchanged. It parses
 the operations only if admission control must reject some of them (`admission.py`). Under overload it applies
 backpressure to whole frames (`backpressure.py`). Small frames of different callers share a log entry
-(`group_commit.py`).
+(`group_commit.py`). Large frames that set TTLs are throttled (`expiry/throttle.py`).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.expiry.throttle import TtlThrottle, is_bulk_frame
 from shardkv.server.lock_queues import LockQueues
 from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.service import CallHandler, Service
@@ -73,6 +74,7 @@ class WritePath(Service):
         self._base_latency = BaseLatencyMonitor(replica, self._backlog)
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
+        self.ttl_throttle = TtlThrottle(machine)
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
@@ -187,7 +189,12 @@ class WritePath(Service):
             reason = f"overloaded: writes wait {waited or predicted:.2g} s at this replica"
             retry_after = predicted if obstacles & TOO_LATE else min(waited, MAX_RETRY_AFTER_SECONDS)
             raise Busy(busy_text(reason, retry_after))
-        return await self._commit(frame, header)
+        if header.version < frames.TTL_VERSION or obstacles & FOLLOWER or not is_bulk_frame(frame):
+            return await self._commit(frame, header)
+        self.ttl_throttle.admit()
+        reply = await self._commit(frame, header)
+        await self.ttl_throttle.hold_reply()
+        return reply
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
         """Propose a merged frame, whose parts were admitted when they arrived."""
