@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from math import ceil
 from operator import itemgetter
 
 from shardkv.raft.errors import RaftError
@@ -40,8 +41,10 @@ class CollectorOptions:
     participants_per_pause: int = 4000
     # The participants of one page. Preparing or applying its requests takes a few milliseconds.
     page_participants: int = 128
-    # This many pages are in progress at a time, so that the rate depends little on the latency of a commit.
-    max_pages: int = 16
+    # A round has one worker for this many pages. Clients wait behind the pages in progress, so there are few of
+    # them, but their share of the log grows with the backlog.
+    pages_per_worker: int = 8
+    max_workers: int = 16
 
 
 OPTIONS = CollectorOptions()
@@ -65,7 +68,7 @@ class ParticipantCollector:
             now = asyncio.get_running_loop().time()
             first_seen_at = await self._scan(first_seen_at, now)
             overdue = [key for key, since in first_seen_at.items() if now - since >= OPTIONS.committed_seconds]
-            left_count = len(overdue) - await self._collect(overdue) if overdue else 0
+            left_count = len(overdue) - await self._collect(overdue)
 
     async def _scan(self, earlier: dict[Key, float], now: float) -> dict[Key, float]:
         """Return when each committed participant of a served shard was first seen."""
@@ -89,9 +92,10 @@ class ParticipantCollector:
         size = OPTIONS.page_participants
         pages = (overdue[at : at + size] for at in range(0, len(overdue), size))
         unreachable: set[Gid] = set()  # The round's later pages do not wait for these groups again.
+        wanted_workers = ceil(len(overdue) / (size * OPTIONS.pages_per_worker))
         workers = []
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(OPTIONS.max_pages):
+            for _ in range(min(wanted_workers, OPTIONS.max_workers)):
                 workers.append(tasks.create_task(self._collect_pages(pages, unreachable)))
                 await asyncio.sleep(0)  # Each page begins in a loop iteration of its own.
         return sum(worker.result() for worker in workers)

@@ -70,7 +70,8 @@ class SlowLeader(Leader):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("per_second", [30, 300])
-def test_participants_level_off_under_a_steady_stream_of_clerks(per_second):
+def test_participants_level_off_under_a_steady_stream_of_clerks(options, per_second):
+    options.update(pages_per_worker=1)  # Shorter rounds reach the steady state sooner.
     leader = SlowLeader()
     leader.start_peer()
 
@@ -96,7 +97,7 @@ def test_a_clerk_has_time_to_acknowledge_its_participant(seconds, left):
 
 @pytest.mark.parametrize("has_controllers", [True, False])
 def test_a_dead_group_keeps_only_its_own_transactions_and_delays_a_round_once(options, has_controllers):
-    options.update(page_participants=2, max_pages=1)
+    options.update(page_participants=2, max_workers=1)
     leader = SlowLeader()
     for clerk in range(0, 20, 2):
         leader.leave(clerk, b"a", b"x")
@@ -191,3 +192,13 @@ def test_only_very_many_committed_participants_slow_the_recovery(monkeypatch, co
         SlowLeader.leave(leader, clerk, b"a", b"b")
     leader.prepare(999, b"c", b"d")
     assert (b"c" not in run(leader.work(0.9))) == is_unlocked
+
+
+@pytest.mark.parametrize(("count", "workers"), [(16, 1), (17, 2), (60, 3)])
+def test_the_pages_in_progress_grow_with_the_backlog_up_to_a_limit(options, count, workers):
+    options.update(page_participants=2, max_workers=3)
+    leader = SlowLeader()
+    for clerk in range(count):
+        leader.leave(clerk, b"a", b"b")
+    run(leader.work(3.1))
+    assert leader.proposals == workers

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from shardkv import shardkv_pb2 as kv
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.raft.sessions import DEFAULT_TTL_MS
+from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import history, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
@@ -291,6 +291,14 @@ def test_a_late_retry_gets_the_outcome_of_its_request() -> None:
     asked = AppliedRequests(shards=1)
     first = asked.ask(pb.AdminRequest(join=pb.Join(groups=[far_group(1)])))
     assert not first.refusal and asked.ask_again(clock_ms=2 * DEFAULT_TTL_MS) == first
+
+
+def test_a_controller_drops_all_expired_sessions_at_once() -> None:
+    machine = AppliedRequests(shards=1).machine
+    machine._sessions |= {b"%016d" % n: SessionEntry(used_ms=machine.clock.now_ms) for n in range(5000)}
+    for is_kept in True, True, False:
+        machine._advance_clock(machine.clock.now_ms + DEFAULT_TTL_MS // 2)
+        assert bool(machine._sessions) == is_kept
 
 
 def test_a_controller_drops_replies_that_the_caller_has_acknowledged() -> None:

@@ -18,6 +18,7 @@ META = SnapshotMeta(7, 2)
 def filled(directory: Path) -> RocksEngine:
     """An engine whose keys are all in one table."""
     engine = RocksEngine(directory)
+    engine._background.submit(lambda: None).result()  # Its first work must not race with the test.
     engine.write([], {b"d%06d" % n: b"%d" % n * 20 for n in range(KEYS)}, META)
     asyncio.run(engine.flush())
     return engine

@@ -99,7 +99,7 @@ def tables_after_sweep(engine: RocksEngine, directory: Path, delete: Callable[[]
         assert engine._is_sweep_scheduled
         while engine._is_sweep_scheduled:
             await asyncio.sleep(0.005)
-        for _ in range(3):  # Each step queues the next one behind the flushes.
+        for _ in range(3):  # Each step queues the next one.
             await asyncio.wrap_future(engine._background.submit(lambda: None))
             await engine.flush()
 
