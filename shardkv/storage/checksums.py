@@ -25,6 +25,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection, Set
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -170,14 +171,21 @@ class Checksums:
         `tables` are the tables that are in use and verified. Known hashes stay as they are, because the file
         may be corrupt by now. For `throttle`, see `hash_file`. Raises CorruptState, OSError.
         """
+        # Tables are read without the lock, so that a call without new tables never waits long.
+        new_tables = {}
+        for name in sorted(tables):
+            if name not in self.files:
+                with suppress(FileNotFoundError):  # RocksDB has deleted it meanwhile.
+                    new_tables[name] = self._durable_hash(name, throttle)
         with self._save_lock:
             present = self._present()
+            hashed = new_tables | self.files
             files = {
-                name: known for name, known in self.files.items() if name in present or name in PERMANENT_FILES
+                name: known for name, known in hashed.items() if name in present or name in PERMANENT_FILES
             }
             for name in sorted(present):
                 try:
-                    if self._needs_new_hash(name, tables):
+                    if not TABLE.fullmatch(name) and self._needs_new_hash(name):
                         files[name] = self._durable_hash(name, throttle)
                 except FileNotFoundError:  # RocksDB has deleted it meanwhile.
                     files.pop(name, None)
@@ -202,10 +210,10 @@ class Checksums:
                 sync_file(file.fileno())
         return found
 
-    def _needs_new_hash(self, name: str, tables: Collection[str]) -> bool:
+    def _needs_new_hash(self, name: str) -> bool:
         """Whether the file is new, or RocksDB has extended it. Raises CorruptState for any other change."""
         if name not in self.files:
-            return not TABLE.fullmatch(name) or name in tables
+            return True
         if MANIFEST.fullmatch(name) or name == "CURRENT":
             self.check(name)  # The old prefix must be intact before the new hash covers it.
             return True

@@ -78,6 +78,11 @@ def live_tables(database: Rdict) -> set[str]:
     return {table["name"].lstrip("/") for table in database.live_files()}
 
 
+def size_of_tables(database: Rdict, names: set[str]) -> int:
+    """The total bytes of those named tables that are in use. Raises RocksDB's errors."""
+    return sum(table["size"] for table in database.live_files() if table["name"].lstrip("/") in names)
+
+
 def tables_in(database: Rdict, start: bytes, end: bytes) -> set[str]:
     """The names of the tables in use that may have keys in [start, end). Raises RocksDB's errors."""
     return {
