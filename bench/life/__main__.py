@@ -77,7 +77,7 @@ def run(directory: Path, progress: Progress) -> None:
 def main() -> None:
     command = Command(__doc__)
     command.add_argument("--gb", type=float, default=2.0, help="the amount of data")
-    command.add_argument("--value-bytes", type=positive, default=4000, help="the size of the large values")
+    command.add_argument("--value-bytes", type=positive, default=32_000, help="the size of the large values")
     command.add_argument("--directory", type=absolute_path, help="an empty directory, or that of a failed run")
     options = command.parse()
     if not 0 < options.gb < inf:

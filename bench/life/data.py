@@ -1,7 +1,7 @@
 """The benchmark's data: its generation, the clients that write it, and the digest that checks it.
 
-The data is a sequence of numbered records. Each has a large, incompressible value, and some have a second,
-small key with a TTL. The digest is a sum of checksums, so a writer can update it without reading anything.
+The data is a sequence of numbered records. Each has a large, incompressible value, and a second, small
+key with a TTL. The digest is a sum of checksums, so a writer can update it without reading anything.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from shardkv.client import AsyncShardClerk
 FIRST_BYTES = range(ord("!"), ord("~"))
 START, END = bytes([FIRST_BYTES.start]), bytes([FIRST_BYTES.stop])
 SMALL_VALUE_BYTES = 34  # With its key, a small pair has 50 bytes.
-RECORDS_PER_SMALL_KEY = 4
 RECORDS_PER_UPDATE = 50  # `update` reads and overwrites one in this many records.
 TTL_SECONDS = 7 * 86_400  # No key expires during a run, even if that is continued days later.
 TTL_SAMPLES = 200
@@ -78,10 +77,9 @@ class Dataset:
                     key, value = self._key(number), self._value(number, 0)
                     batch.put(key, value)
                     digest.add(key, value)
-                    if number % RECORDS_PER_SMALL_KEY == 0:
-                        key, value = self._small_key(number), value[:SMALL_VALUE_BYTES]
-                        batch.put(key, value, ttl=TTL_SECONDS)
-                        digest.add(key, value)
+                    key, value = self._small_key(number), value[:SMALL_VALUE_BYTES]
+                    batch.put(key, value, ttl=TTL_SECONDS)
+                    digest.add(key, value)
 
         await _for_each(range(0, self._records, self._batch_records), write_batch)
 
@@ -120,8 +118,8 @@ class Dataset:
         if found != expected:
             raise WrongData(f"a scan of all data found {found} instead of {expected}")
         if expected.pairs:
-            with_ttls = range(0, self._records, RECORDS_PER_SMALL_KEY)
-            await _for_each(with_ttls[:: max(1, len(with_ttls) // TTL_SAMPLES)], check_ttl)
+            stride = max(1, self._records // TTL_SAMPLES)
+            await _for_each(range(0, self._records, stride), check_ttl)
 
 
 async def _for_each(numbers: Iterable[int], work: Callable[[int], Awaitable[None]]) -> None:

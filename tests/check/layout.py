@@ -174,6 +174,7 @@ ALLOWED_IMPORTERS = {
     ),
     "google": ("",),
     "google_crc32c": (
+        "bench/life/data.py",
         "raft/",
         "shardkv/storage/",
         "shardkv/process/identity.py",

@@ -437,9 +437,7 @@ def test_hashing_new_tables_is_throttled_unless_the_database_is_being_closed(
     asyncio.run(engine.flush())
     (table,) = (size for name, size in engine.files().items() if name.endswith(".sst"))
     assert len(rests) >= table / PIECE_BYTES > 3 and set(rests) == {rocks.HASH_SLEEP_SECONDS}
-    assert PIECE_BYTES / rocks.HASH_SLEEP_SECONDS > 100e6, (
-        "log compaction waits for these hashes, so hashing must be fast"
-    )
+    assert PIECE_BYTES / rocks.HASH_SLEEP_SECONDS > 100e6, "hashing must keep up with flushes and compactions"
     monkeypatch.undo()
     monkeypatch.setattr(rocks, "HASH_SLEEP_SECONDS", 600.0)
     engine.write([], {b"key": b"value"}, META)
