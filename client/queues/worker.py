@@ -15,9 +15,10 @@ separate list, which no worker reads. `store.py` sends the requests, and `option
 If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background.
 
 A job that kills its worker uses up an attempt of every job in that worker's batch. So a worker holds only one
-job that is on its last attempt, and *postpones* the others. Then each death of a worker buries at most one
-job. The exception is `max_attempts=1`: a first attempt never counts as the last (`options.py`), so jobs are
-still taken in batches, and a death buries all that the worker holds.
+job that is on its last attempt, and *postpones* the others. That job is also the only one in its batch, so a
+program that works on one batch at a time never buries it for another job's crash. The exception is
+`max_attempts=1`: a first attempt never counts as the last (`options.py`), so jobs are still taken in batches,
+and a death buries all that the worker holds.
 """
 
 from __future__ import annotations
@@ -183,7 +184,10 @@ class Worker:
             for first in range(0, len(batch), JOBS_PER_COMMIT):
                 candidates = await self._read(batch[first : first + JOBS_PER_COMMIT], timeout)
                 await self._bury_exhausted(candidates, timeout)
-                taken += await self._claim(candidates, timeout)
+                end = self._end_of_batch(candidates, is_empty=not taken)
+                taken += await self._claim(candidates[:end], timeout)
+                if end is not None:
+                    break
             self._check_open()
         except BaseException:
             self.release_in_background([each.claim for each in taken])
@@ -194,6 +198,17 @@ class Worker:
         if len(taken) < len(batch):
             self._search.hint_now()  # One conflict fails a whole transaction, so some jobs may still be free.
         return taken
+
+    def _end_of_batch(self, candidates: list[Candidate], is_empty: bool) -> int | None:
+        """Return the index at which the batch must end so that a last attempt is alone, if there is one."""
+        if self._last_attempt is not None:
+            return None  # Further last attempts are postponed.
+        for index, candidate in enumerate(candidates):
+            if self._options.is_last_attempt(candidate.attempt):
+                return index + 1 if is_empty else index
+            if candidate.attempt <= self._options.max_attempts:
+                is_empty = False
+        return None
 
     # ---- Step 2: reading
 

@@ -766,7 +766,8 @@ async def test_a_job_that_kills_its_workers_does_not_bury_its_batch(world: World
     await asyncio.sleep(1.2 * TTL)
 
     await queue.put("fresh")
-    suspect, fresh = await queue.take(16)
+    (suspect,) = await queue.take(16)
+    (fresh,) = await queue.take(16)
     assert payloads([suspect, fresh]) == [b"1", b"fresh"]
     waiting = asyncio.create_task(queue.take(16))
     await asyncio.sleep(1)
@@ -778,6 +779,21 @@ async def test_a_job_that_kills_its_workers_does_not_bury_its_batch(world: World
     (buried,) = [job async for job in queue.buried()]
     assert buried.payload == b"0" and await queue.discard(buried) == 1
     assert (await queue.stats()).buried == 0
+
+
+@in_small_world
+async def test_a_last_attempt_shares_its_batch_with_neither_older_nor_newer_jobs(world: World) -> None:
+    queue = world.clerk().queue("q", max_attempts=2)
+    for older in (1, worker.JOBS_PER_COMMIT):
+        await queue.put("suspect")
+        (failed,) = await queue.take()
+        await put_numbers(queue, older)
+        await queue.retry(failed)
+        await put_numbers(queue, 60)
+        for size in (older, 1, 60):
+            jobs = await queue.take(200, wait=0)
+            assert len(jobs) == size
+            await queue.finish(*jobs)
 
 
 @in_small_world
