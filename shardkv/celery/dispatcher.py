@@ -73,12 +73,12 @@ class Dispatcher:
 
     def _has_backlog(self) -> bool:
         """Whether requests would still wait if all running tasks ended now."""
-        return len(self._waiting) > (self._pool.num_processes or inf)
+        return not _is_stopping() and len(self._waiting) > _slots_of(self._pool)
 
     # ---- Step 1: waiting for a slot
 
     def _admit_waiting(self) -> None:
-        while self._waiting and self._has_free_slot() and not _is_stopping():
+        while self._waiting and not _is_stopping() and self._has_free_slot():
             isolation = self._isolation_of(self._waiting[0])
             if self._must_drain(isolation):
                 return
@@ -89,8 +89,7 @@ class Dispatcher:
             self._prepare(request)
 
     def _has_free_slot(self) -> bool:
-        slots = self._pool.num_processes
-        return self._alone is None and (slots is None or len(self._admitted) < slots)
+        return self._alone is None and len(self._admitted) < _slots_of(self._pool)
 
     def _isolation_of(self, request: Request) -> Isolation:
         held = self._tasks.held(request.message.delivery_tag)
@@ -181,6 +180,12 @@ class Dispatcher:
         self._admitted.discard(request)
         if request is self._alone:
             self._alone = None
+
+
+def _slots_of(pool: Any) -> float:
+    # In Celery 5.5, `num_processes` of gevent's pool counts the running tasks, and nothing public has its size.
+    slots: int | None = pool._pool.size if pool.is_green else pool.num_processes
+    return inf if slots is None else slots
 
 
 def _execute(request: Request, pool: Any, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:

@@ -32,7 +32,7 @@ class Worker:
         self.app, self.connection, self.num_processes = app, connection, slots
         self.clerk = connection.transport.store.clerk
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
-        self.result = None
+        self.result, self.is_green = None, False
         self.dispatcher = Dispatcher(self, DRAIN_SECONDS)
         self.tasks = connection.default_channel.task_queues
         self.dispatcher.connect(self.tasks)
@@ -124,6 +124,17 @@ def test_only_a_task_with_a_slot_is_acknowledged_and_started(app, new_worker, cl
     worker.expect("ab", waiting="c")
     worker.num_processes = 2
     worker.expect("abc")
+
+
+def test_a_pool_of_greenlets_has_as_many_slots_as_its_size(app, new_worker):
+    send(app, LATE, "abcde")
+    worker = new_worker(slots=0)
+    worker._pool, worker.is_green = SimpleNamespace(size=2), True
+    worker.expect("ab", waiting="cde")
+    assert worker.tasks._prefetch.has_backlog()
+    worker.end("a")
+    worker.expect("abc", waiting="de")
+    assert not worker.tasks._prefetch.has_backlog()
 
 
 def test_a_task_that_is_revoked_or_ends_without_a_callback_frees_its_slot(app, new_worker):
