@@ -20,6 +20,7 @@ from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.server.one_replica import OneReplica
 from tests.server.test_retained_changes import retain
+from tests.sim.console import Console
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 from tests.state.one_machine import TWO
@@ -127,3 +128,17 @@ async def test_a_brief_status_has_sums_that_never_shrink_and_are_rounded_for_a_t
     for prefixes, counts in (((), (2, 1)), ((b"app/",), (0, 0)), ((), (2, 1))):
         brief = (await request(leader, BRIEF + KeyVisibility(prefixes).pack())).brief
         assert (brief.reads, brief.writes) == counts
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), replicas=2, controllers=1)
+async def test_a_change_of_members_makes_no_leader_measure_its_shards(world):
+    leader = await world.leader(1)
+    sizes, console = leader.group._sizes, Console(world)
+    (follower,) = {1, 2} - {leader.group.replica.core.id}
+    requested_at = sizes._requested_at
+    result = await console.type("admin", "member", "remove", "1", str(follower))
+    assert result.exit_code == 0, result.output
+    assert sizes._requested_at == requested_at
+    await console.type("status")
+    assert sizes._requested_at > requested_at
