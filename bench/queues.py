@@ -1,33 +1,40 @@
-"""Measures the work queue: `python -m bench.queues [cost|backlog|idle]…`.
+"""Measures the work queue: `python -m bench.queues [cost|backlog|growth|idle]…`.
 
 cost      The servers' CPU time per job, beside that of a lone caller's put, in alternating rounds.
 backlog   The rate of one worker with batches of 16, after each tenth of a backlog of a million jobs.
-idle      The time from `put` until an idle worker has the job, and the servers' CPU time, by number of workers.
+growth    The CPU time per job in a sample, memory and disk, while 10,000 and while a million jobs wait.
+idle      The time from `put` until an idle worker has the job, and the CPU time, by number of worker processes.
 
-Each uses one group of three durable replicas, and payloads of 100 bytes.
+Each uses payloads of 100 bytes, and one group of three durable replicas, or of one for `growth`.
 """
 
 from __future__ import annotations
 
-import asyncio
+import multiprocessing
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
 from statistics import median
 
 from bench.command import chosen_scenarios
 from bench.cpu import cpu_seconds
 from bench.live import LiveCluster
-from shardkv.client import AsyncQueue, Queue, ShardClerk
+from bench.scale import rss_megabytes
+from shardkv.client import Queue, ShardClerk
 from shardkv.client.queues.options import MAX_TAKE
 
 PAYLOAD = bytes(100)
 BATCH = 16
 ROUNDS = 5
-FILL_BATCH = 10_000
+FILL_BATCH = 2000
+WAIT_SECONDS = 300
 
 
-def new_cluster() -> LiveCluster:
-    return LiveCluster(groups=1, shards=1, controllers=1)
+def new_cluster(replicas: int = 3) -> LiveCluster:
+    return LiveCluster(groups=1, shards=1, controllers=1, replicas=replicas)
 
 
 def server_cpu_seconds(cluster: LiveCluster) -> float:
@@ -102,38 +109,87 @@ def _print_rate(cluster: LiveCluster, queue: Queue[bytes], left: int, sample: in
     )
 
 
-def idle(jobs: int = 200) -> None:
+def growth(sizes: Sequence[int] = (10_000, 1_000_000), sample: int = 1600) -> None:
+    with new_cluster(replicas=1) as cluster, cluster.clerk() as clerk:
+        queue, server = clerk.queue("jobs"), cluster.leader()
+        singles = sample // 4
+        # Each step comes with its number of jobs. Together, they leave the queue's length as it was.
+        steps: dict[str, tuple[Callable[[], object], int]] = {
+            "putting a single job": (lambda: fill(clerk, queue, singles, 1), singles),
+            "taking and finishing one": (lambda: drain(queue, singles, 1), singles),
+            f"putting in batches of {BATCH}": (lambda: fill(clerk, queue, sample, BATCH), sample),
+            f"taking and finishing in batches of {BATCH}": (lambda: drain(queue, sample, BATCH), sample),
+        }
+        for before, size in pairwise([0, *sizes]):
+            fill(clerk, queue, size - before, FILL_BATCH)
+            memory, disk = rss_megabytes(server), _disk_megabytes(Path(server.data))
+            print(f"{size:,} jobs wait: {memory:,.0f} MiB of memory, {disk:,.0f} MiB on disk")
+            for name, (step, jobs) in (steps | {"counting": (queue.stats, size)}).items():
+                server_before, own_before = cpu_seconds(server.pid), time.process_time()
+                step()
+                at_server = (cpu_seconds(server.pid) - server_before) / jobs * 1e6
+                own = (time.process_time() - own_before) / jobs * 1e6
+                print(f"  {name}: {at_server:,.1f} µs of CPU per job at the server, {own:,.1f} at the client")
+
+
+def _disk_megabytes(directory: Path) -> float:
+    total = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # A compaction has just removed it.
+            total += path.stat().st_size
+    return total / (1 << 20)
+
+
+def idle(jobs: int = 200, pause_seconds: float = 0.05) -> None:
     with new_cluster() as cluster:
-        for workers in (1, 4, 16):
-            asyncio.run(_measure_idle_workers(cluster, workers, jobs))
+        for workers in (1, 4, 50):
+            with _idle_workers(cluster, workers) as (pids, taken_at), cluster.clerk() as clerk:
+                queue = clerk.queue("jobs")
+                latencies = []
+                servers_before, workers_before = server_cpu_seconds(cluster), sum(map(cpu_seconds, pids))
+                for _ in range(jobs):
+                    time.sleep(pause_seconds)  # The workers become idle again.
+                    began = time.monotonic()
+                    queue.put(PAYLOAD)
+                    latencies.append(taken_at.get(timeout=WAIT_SECONDS) - began)
+                at_servers = (server_cpu_seconds(cluster) - servers_before) / jobs
+                at_workers = (sum(map(cpu_seconds, pids)) - workers_before) / jobs
+            cpu = f"{at_servers * 1e3:.1f} ms of CPU per job at the servers, {at_workers * 1e3:.1f} at the workers"
+            print(f"idle workers: {workers}, median {median(latencies) * 1e3:.1f} ms, {cpu}", flush=True)
 
 
-async def _measure_idle_workers(cluster: LiveCluster, workers: int, jobs: int) -> None:
-    taken_at: asyncio.Queue[float] = asyncio.Queue()
+@contextmanager
+def _idle_workers(cluster: LiveCluster, count: int) -> Iterator[tuple[list[int], multiprocessing.Queue[float]]]:
+    """Start a process for each worker. Yield their ids, and the times at which they take jobs."""
+    context = multiprocessing.get_context("fork")
+    taken_at: multiprocessing.Queue[float] = context.Queue()
+    ready = context.Barrier(count + 1)
 
-    async def work(queue: AsyncQueue[bytes]) -> None:
+    def work() -> None:
+        clerk = cluster.clerk()
+        # A process's first job costs more, because it opens connections and a session.
+        warm_up = clerk.queue(f"warm-up-{os.getpid()}")
+        warm_up.put(PAYLOAD)
+        drain(warm_up, 1, 1)
+        queue = clerk.queue("jobs")
+        ready.wait()
         while True:
-            taken = await queue.take()
+            taken = queue.take()
             now = time.monotonic()
-            await queue.finish(*taken)
-            taken_at.put_nowait(now)
+            queue.finish(*taken)
+            taken_at.put(now)
 
-    producer, *clerks = [cluster.async_clerk() for _ in range(workers + 1)]
-    tasks = [asyncio.create_task(work(clerk.queue("jobs"))) for clerk in clerks]
-    latencies, cpu_before = [], server_cpu_seconds(cluster)
-    for _ in range(jobs):
-        await asyncio.sleep(0.02)  # The workers become idle again.
-        began = time.monotonic()
-        await producer.queue("jobs").put(PAYLOAD)
-        latencies.append(await taken_at.get() - began)
-    cpu = (server_cpu_seconds(cluster) - cpu_before) / jobs
-    figures = f"median {median(latencies) * 1e3:.1f} ms, {cpu * 1e3:.1f} ms of the servers' CPU per job"
-    print(f"idle workers: {workers}, {figures}")
-    for task in tasks:
-        task.cancel()
+    with ExitStack() as stack:
+        processes = [context.Process(target=work) for _ in range(count)]
+        for process in processes:
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+        ready.wait(WAIT_SECONDS)
+        yield [process.pid for process in processes if process.pid is not None], taken_at
 
 
-SCENARIOS: dict[str, Callable[[], None]] = {"cost": cost, "backlog": backlog, "idle": idle}
+SCENARIOS: dict[str, Callable[[], None]] = {"cost": cost, "backlog": backlog, "growth": growth, "idle": idle}
 
 if __name__ == "__main__":
     for name in chosen_scenarios(__doc__, SCENARIOS):
