@@ -5,6 +5,8 @@ Tasks record their runs in a journal file, so that a test can count them without
 
 from __future__ import annotations
 
+import ctypes
+import fcntl
 import os
 import signal
 import time
@@ -49,6 +51,21 @@ def make_app(url: str, journal: Path, **settings: object) -> Celery:
     @task()
     def gated_with_early_ack(tag):
         return pass_gate(tag)
+
+    def keep_gil(tag):
+        """Note the run. The first one waits in a C call, with the GIL, until the test unlocks the journal."""
+        note(tag)
+        if len(runs(journal, tag)) == 1:
+            with journal.open() as file:
+                ctypes.PyDLL(None).flock(file.fileno(), fcntl.LOCK_SH)
+
+    @task(acks_late=True)
+    def keeps_gil(tag):
+        keep_gil(tag)
+
+    @task()
+    def keeps_gil_with_early_ack(tag):
+        keep_gil(tag)
 
     @task(bind=True)
     def gated_then_retried(self, tag):
