@@ -154,8 +154,8 @@ def idle(jobs: int = 200, pause_seconds: float = 0.05) -> None:
                     latencies.append(taken_at.get(timeout=WAIT_SECONDS) - began)
                 at_servers = (server_cpu_seconds(cluster) - servers_before) / jobs
                 at_workers = (sum(map(cpu_seconds, pids)) - workers_before) / jobs
-            cpu = f"{at_servers * 1e3:.1f} ms of CPU per job at the servers, {at_workers * 1e3:.1f} at the workers"
-            print(f"idle workers: {workers}, median {median(latencies) * 1e3:.1f} ms, {cpu}", flush=True)
+            cpu = f"{at_servers * 1e3:.1f} ms at the servers, {at_workers * 1e3:.1f} ms at the workers"
+            print(f"idle workers: {workers}, median {median(latencies) * 1e3:.1f} ms, CPU per job {cpu}")
 
 
 @contextmanager
