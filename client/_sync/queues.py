@@ -246,7 +246,7 @@ class Queue(Generic[ValueT]):
         """Wait until `take` may find a job, and return True, or return False after `timeout` seconds.
 
         It claims nothing, which suits a worker that shares its capacity among several queues. It also returns
-        True five times per TTL, in case a job is free unnoticed. Call `take` before you wait again.
+        True at least once per TTL, in case a job is free unnoticed. Call `take` before you wait again.
         """
         seconds = check_wait(timeout)
         worker = self._workers.worker_for(self._clerk._queue_store())

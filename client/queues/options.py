@@ -27,7 +27,7 @@ class SearchOptions:
     """How a worker looks for free jobs. None of these values affects safety."""
 
     # A worker scans from the head of the queue at least this many times per TTL. So it finds the jobs of a dead
-    # worker within 1.2 TTLs.
+    # worker within 1.2 TTLs. Of several idle workers, only the one whose turn it is does that.
     rewinds_per_ttl: int = 5
     # If no more jobs than this are claimed, every scan begins at the head. Otherwise scans begin at a cursor.
     few_claims: int = 64

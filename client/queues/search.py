@@ -12,8 +12,8 @@ emptied shards come first. Scans then begin at a *cursor*, and *rewind* to the h
 The cursor never passes a position at which no job was seen, so one producer's next job always lies ahead of it.
 
 An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
-costs more than a scan. Several idle workers take turns to watch (`turns.py`). The others *stand by*: they still
-rewind, but ignore due times.
+costs more than a scan. Several idle workers take turns to watch (`turns.py`). The others *stand by*: they
+ignore due times, and rewind only once per TTL.
 
 A *hint* is a time at which another scan is worthwhile. `wait` returns at the earliest hint or the next rewind:
 
@@ -64,6 +64,7 @@ class Search:
     def __init__(self, store: Store, jobs: JobRange, ttl: float) -> None:
         self._store, self._jobs, self._loop = store, jobs, store.loop
         self._clock = store.clerk_core.job_clock
+        self._ttl = ttl
         self._rewind_seconds = ttl / SEARCH.rewinds_per_ttl
         # Where scans begin.
         self._cursor = jobs.start
@@ -164,10 +165,13 @@ class Search:
         self.rewind()
 
     def _next_scan_at(self) -> float:
-        is_due_time = self._hint_at > -inf
-        if is_due_time and self._turns.is_standing_by:
-            return self._rewind_at  # Otherwise all idle workers would race for a delayed job.
-        return min(self._hint_at, self._rewind_at)
+        scan_at = min(self._hint_at, self._rewind_at)
+        is_at_once = scan_at == -inf
+        if is_at_once or not self._turns.is_standing_by:
+            return scan_at
+        # The worker whose turn it is follows the due times. This scan matters only if that one overlooks jobs.
+        last_rewind_at = self._rewind_at - self._rewind_seconds
+        return last_rewind_at + self._ttl
 
     def _on_turn_changed(self) -> None:
         if self._turns.is_standing_by:

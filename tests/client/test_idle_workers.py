@@ -99,7 +99,7 @@ def test_a_job_costs_fifty_idle_workers_at_most_three_times_the_requests_of_one(
 def test_jobs_go_round_the_idle_workers_which_keep_their_places(get_jobs) -> None:
     @in_small_world
     async def scenario(world: World) -> None:
-        crew = await Crew(world, get_jobs, ttl=10).add(3)
+        crew = await Crew(world, get_jobs, ttl=3).add(3)
         await asyncio.sleep(5)
         assert [await crew.taker_of_a_job() for _ in range(6)] == [0, 1, 2, 0, 1, 2]
 
@@ -116,6 +116,14 @@ async def test_a_burst_reaches_all_workers_and_busy_ones_stop_watching(world: Wo
         await crew.producer.put("job")
         await asyncio.sleep(1)
     assert methods(requests).count("kv.watch") == 1  # The first worker has never seen a rival.
+
+
+@in_small_world
+async def test_a_worker_that_stands_by_scans_once_per_ttl(world: World) -> None:
+    await Crew(world, ttl=5).add(2)
+    with count_requests(world) as requests:
+        await asyncio.sleep(5)
+    assert methods(requests).count("kv.read") == SEARCH.rewinds_per_ttl + 1
 
 
 @in_small_world
