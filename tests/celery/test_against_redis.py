@@ -38,7 +38,7 @@ class Row:
 
 TABLE = [
     Row(scenarios.broker_stalls, is_in_slow_tier=True),
-    Row(scenarios.broker_is_killed, is_in_slow_tier=True),
+    Row(scenarios.broker_is_killed),
     Row(scenarios.tasks_end_during_a_stall),
     Row(scenarios.tasks_end_during_an_outage),
     Row(scenarios.worker_is_paused, {"running-late": TWICE}, PAUSE_LIMIT, is_in_slow_tier=True),
