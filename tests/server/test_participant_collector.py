@@ -12,6 +12,7 @@ from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.state import commands
+from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.transactions import only_queries_status
@@ -202,3 +203,17 @@ def test_the_pages_in_progress_grow_with_the_backlog_up_to_a_limit(options, coun
         leader.leave(clerk, b"a", b"b")
     run(leader.work(3.1))
     assert leader.proposals == workers
+
+
+@pytest.mark.parametrize(
+    ("failing", "reason"), [("query", "the shard map is unavailable"), ("query_groups", "group 2 does not")]
+)
+def test_dead_controllers_are_the_reason_only_if_no_group_was_tried(failing, reason):
+    async def fail(*_):
+        raise ControllerUnavailable("dead")
+
+    leader = Leader()
+    setattr(leader, failing, fail)
+    leader.prepare(1, b"a", b"x")
+    assert run(leader.work(2)) == {b"a"}
+    assert leader.resolver.findings((1, b"%016d" % 1, 1, PREPARED)).reason.startswith(reason)
