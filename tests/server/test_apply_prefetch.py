@@ -264,6 +264,15 @@ def test_a_tick_waits_for_the_keys_that_it_will_expire():
     assert sorted(cache.loaded) == [b"dk0000", b"dk0001", b"xk0000", b"xk0001"]
 
 
+def test_a_sweep_of_stale_timers_finds_out_that_the_disk_is_slow_and_waits_for_its_entries():
+    machine = machine_with_ttls(5)
+    machine.expiry.sweep_all_timers()
+    cache = attach_cache(machine, SLOW)
+    assert prefetch(machine, commands.tick(0, 100)) == (1, False)
+    assert prefetch(machine, commands.tick(0, 100, sweep_timers=4)) == (1, True)
+    assert b"xk0003" in cache.loaded and b"xk0004" not in cache.loaded
+
+
 def test_the_time_since_the_previous_entry_counts_for_the_keys_of_a_tick():
     machine = machine_with_ttls(1)
     attach_cache(machine, SLOW, is_known_slow=True)

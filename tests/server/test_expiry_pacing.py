@@ -84,6 +84,7 @@ def test_writers_cannot_outrun_expiry(callers, costs):
 
 
 @pytest.mark.parametrize("callers", [1, 1000, 4000])
+@pytest.mark.costly
 def test_ttls_from_long_ago_expire_in_time_under_another_load(callers):
     rate = 30_000  # Expiry needs 60% of the time.
     leader = Leader().run(callers, earlier=[n / rate for n in range(0, SECONDS * rate, BATCH)])

@@ -51,3 +51,18 @@ def test_keys_that_arrive_for_the_first_time_get_their_ttls_without_a_read():
     assert tokens == [0, 0, 1, 0, 0]
     group.tick()
     check_timers(group.machine)
+
+
+@pytest.mark.parametrize("group_type", [Group, TimedGroup])
+def test_arriving_keys_get_the_same_state_as_from_set_which_earlier_releases_call(group_type):
+    keys, left_ms, tokens = [b"\0", b"a", b"b", b"\xff"], [9000, 1, 9000, 5], [0, 0, 7, 0]
+    old, new = group_type(), group_type()
+    descriptor = old.machine.ownership.descriptors[1]
+    for group in (old, new):
+        group.put(b"other", 5000)
+    old.machine.expiry.set(descriptor, keys, left_ms, tokens)
+    new.machine.expiry.install_new(descriptor, [b"d" + key for key in keys], left_ms, tokens)
+    for group in (old, new):
+        group.write(PUT, b"commits the batch", b"")
+    assert old.machine.engine.dump() == new.machine.engine.dump()
+    assert old.machine.expiry.next_tick_ms == new.machine.expiry.next_tick_ms

@@ -82,8 +82,17 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
         async with clerk.lock("lock"):
             pass
 
+    held = clerk.lock("held")
+    await held.acquire()
     expiry.new_timers += 10**9
     renew_claim = clerk.atomic().put("claim", "", ttl=60).commit
     for call in (lambda: put_many(None), lambda: clerk.expire("first", 60), renew_claim, lock):
         assert await duration_of(call()) < 0.2
-    assert await duration_of(put_many(60)) >= 1.99
+    bulk = asyncio.ensure_future(duration_of(put_many(60)))
+    await asyncio.sleep(0.1)
+    other_claim = world.clerk().atomic().put("claim", "", ttl=60).commit
+    for call in (held.release, lambda: clerk.get("first"), other_claim):
+        assert await duration_of(call()) < 0.2 and not bulk.done()
+    # The same clerk's other writes share the backoff of the rejected frame.
+    own_seconds = await duration_of(clerk.atomic().put("claim", "", ttl=60).commit())
+    assert own_seconds < await bulk and bulk.result() >= 1.99
