@@ -235,6 +235,7 @@ def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
 # ---- Attempts
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_tasks_that_kill_workers_are_buried_without_those_that_wait(app, new_worker, clerk, max_attempts):
     send(app, LATE, "abc")
