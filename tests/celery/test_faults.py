@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -53,6 +54,12 @@ def site(tmp_path_factory):
                 site.cluster, site.url, site.token = cluster, url, token
                 site.main = site.worker("main", "-c4", "-E", "-ldebug").ready()
                 yield site
+
+
+def test_a_command_needs_only_the_url_and_shows_no_token(site):
+    command = [sys.executable, "-m", "celery", "-b", site.url, "inspect", "stats"]
+    output = subprocess.check_output([*command, "-d", "main@test", "-t", str(WAIT)], text=True)
+    assert "main@test: OK" in output and site.token not in output
 
 
 def owner(cluster):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import pickle
+import subprocess
 import sys
 
 import pytest
@@ -27,6 +28,19 @@ def test_two_settings_select_the_broker_and_the_backend_which_share_a_clerk(app,
     assert isinstance(app.backend, Backend)
     assert app.connection().transport.store.clerk is open_store(f"{url}?prefix=other/", "broker_url").clerk
     assert app.connection().transport.driver_version() == shardkv.__version__
+
+
+@pytest.mark.processes
+def test_the_url_alone_selects_the_broker_and_other_brokers_do_not_load_it():
+    program = f"""
+import sys
+from celery import Celery
+Celery(broker="memory://").send_task("add")
+print(sorted(name for name in sys.modules if name.startswith("shardkv.")))
+print(Celery(broker="shardkv://app:{TOKEN}@127.0.0.1:1,127.0.0.1:2").connection().as_uri())
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output.splitlines() == ["['shardkv.kombu_plugin']", "shardkv://app:**@127.0.0.1:1,127.0.0.1:2"]
 
 
 def test_all_keys_lie_below_the_prefix_of_the_url(app, url, clerk, tmp_path):
