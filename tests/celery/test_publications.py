@@ -160,6 +160,14 @@ def test_a_failure_before_the_write_says_that_the_task_will_not_run(app, fail):
         send(app, retry=False)
 
 
+def test_a_new_connection_gives_up_after_its_own_timeout(app, fail):
+    app.conf.broker_connection_timeout = 1e-9
+    attempts = fail(ShardClerk, "get", Unavailable("down"), times=2)
+    with pytest.raises(OperationalError, match="will not run"):
+        send(app)
+    assert len(attempts) == 1
+
+
 def test_a_failure_after_the_write_does_not_repeat_it(app, fail, caplog):
     fail(Revocations, "note_delay", Unavailable("down"))
     send(app, countdown=1000)
