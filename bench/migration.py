@@ -172,6 +172,7 @@ def restart_without_scrub(live: LiveCluster, *gids: int) -> None:
     for process, command in zip(replicas, commands, strict=True):
         process.started_as = [*command, "--scrub-rate", "0"]
         cluster.start(process)
+    live.up()  # This waits until every shard serves again.
 
 
 def servers_cpu(live: LiveCluster) -> float:
