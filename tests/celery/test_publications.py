@@ -147,6 +147,14 @@ def test_kombu_does_not_retry_once_that_time_is_used_up(app, fail, monkeypatch, 
     assert stats(app).waiting == 0
 
 
+def test_a_channel_does_not_send_the_message_of_a_failed_publication_again(app, connection, lose_replies):
+    message = connection.default_channel.prepare_message("body")
+    for _ in range(2):
+        with pytest.raises(OutcomeUnknown):
+            connection.default_channel.basic_publish(message, "", "celery")
+    assert stats(app).waiting == 1
+
+
 def test_kombu_retries_a_prompt_rejection(app, fail):
     fail(shardkv.Queue, "put", OutOfSpace("full"))
     revivals = []
