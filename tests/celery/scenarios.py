@@ -36,7 +36,7 @@ class Run:
 
     def start_worker(self, name):
         """It has two slots, unless the pool is `solo`, and a queue of its own beside the shared one."""
-        options = [f"-P{self._pool}", f"-Q{QUEUE},{name}", "--without-mingle", "--without-gossip"]
+        options = [f"--pool={self._pool}", f"-Q{QUEUE},{name}", "--without-mingle", "--without-gossip"]
         self.workers[name] = self.site.worker(name, *options).ready()
         return self.workers[name]
 
