@@ -12,7 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from tests.celery.brokers import QUEUE, TIMEOUT, paused
+from tests.celery.brokers import QUEUE, TIMEOUT, Redis, paused
 from tests.celery.site import CLAIM_TTL, WAIT
 from tests.waiting import until
 
@@ -50,10 +50,13 @@ class Run:
         for tag in RUNNING:
             self.send(tag)
         until(lambda: all(map(self.site.runs, RUNNING)))
+        until(lambda: self.broker.waiting_and_held() == (0, 1))  # One of them has been acknowledged.
         for tag in PREFETCHED:
             self.send(tag)
-        until(lambda: worker.log.count("] received") == 4)
-        until(lambda: self.broker.waiting_and_held() == (0, 3))  # One task has been acknowledged.
+        # On Redis, the first task that finds a gevent pool full blocks the worker's loop.
+        is_blocked = self._pool == "gevent" and isinstance(self.broker, Redis)
+        prefetched = 1 if is_blocked else len(PREFETCHED)
+        until(lambda: worker.log.count("] received") == len(RUNNING) + prefetched)
         return worker
 
     def let_rival_take_over(self):
