@@ -36,6 +36,9 @@ TOMBSTONE_WINDOW_KEYS = 2000
 MAX_LOG_BYTES = 4 << 20  # RocksDB's file LOG is rotated at this size.
 BLOOM_BITS_PER_KEY = 10  # A filter then lets 1% of the absent keys pass.
 MERGED_MEMTABLES = 16  # This many memtables are merged in one flush.
+# With this many tables in level 0, RocksDB slows down and then stops all writes, which blocks the event loop.
+# Its defaults are 20 and 36. These values leave room for `server/writes/compaction_throttle.py` to act first.
+STALL_TABLES, STOP_TABLES = 40, 56
 SYNC_BYTES = 1 << 20  # A table or a received file is synced whenever this many bytes are unsynced.
 OPTIONS = Path(__file__).with_name("rocksdb")  # A directory with a RocksDB options file.
 # rocksdict truncates and rewrites this file whenever it opens a database, even read-only, and does not sync it.
@@ -81,6 +84,9 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_compression_per_level([none, none, lz4, lz4, lz4, lz4, lz4])
     rocks.set_level_compaction_dynamic_level_bytes(True)
     rocks.set_max_background_jobs(2)
+    if not options.scratch:
+        rocks.set_level_zero_slowdown_writes_trigger(STALL_TABLES)
+        rocks.set_level_zero_stop_writes_trigger(STOP_TABLES)
     # Compact a table with a run of tombstones at once; see `tombstones.py`. Scattered tombstones do not count.
     rocks.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW_KEYS, TOMBSTONE_WINDOW_KEYS * 9 // 10, 0.0)
     # Write to the disk continuously, each time waiting for the previous write-back (`strict_bytes_per_sync` in

@@ -180,6 +180,9 @@ class Engine(Protocol):
     def pinned_memory_bytes(self) -> int:
         """The part of `pinned_bytes` that is in memory."""
 
+    def uncompacted_tables(self) -> int:
+        """The number of tables in level 0, which grows while writes outpace compactions."""
+
     async def open_snapshot(self) -> SnapshotSource: ...
 
     def open_sink(self, meta: SnapshotMeta) -> SnapshotSink: ...

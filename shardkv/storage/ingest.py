@@ -52,7 +52,7 @@ TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
 MARKER_BYTES = 8 << 20  # While a gap is opened, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
 MAX_SMALL_TABLES = 256  # A pass of merges begins whenever this many more tables were ingested.
-# Nothing is ingested while level 0 has this many tables. RocksDB slows down writes at 20.
+# Nothing is ingested while level 0 has this many tables. Writes are throttled at 20.
 CROWDED_TABLES = 8
 POLL_SECONDS = 0.02
 

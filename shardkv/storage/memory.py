@@ -128,6 +128,9 @@ class MemoryEngine(InMemoryMachine):
     def pinned_memory_bytes(self) -> int:
         return 0  # Views share their keys and values with the engine.
 
+    def uncompacted_tables(self) -> int:
+        return 0
+
     def dump(self) -> bytes:
         return pack_pairs(self._pairs.items())
 

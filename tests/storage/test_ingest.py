@@ -313,7 +313,7 @@ def test_merges_end_when_their_database_is_closed(tmp_path) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_a_follower_whose_compactions_lag_does_not_stall_its_writes(engine, tmp_path, is_prepared) -> None:
-    """The leader keeps sending tables. With 20 of them in level 0, RocksDB would block the event loop."""
+    """The leader keeps sending tables. With 40 of them in level 0, RocksDB would block the event loop."""
     expected, may_continue = add_neighbours(engine), threading.Event()
     engine._db.set_options({"disable_auto_compactions": "true"})
     engine._submit(may_continue.wait)

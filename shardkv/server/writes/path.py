@@ -3,7 +3,8 @@
 A write frame is opaque here. The server validates only its lengths, and proposes its bytes unchanged. It parses
 the operations only if admission control must reject some of them (`admission.py`). Under overload it applies
 backpressure to whole frames (`backpressure.py`). Small frames of different callers share a log entry
-(`group_commit.py`). Large frames that set TTLs are throttled (`expiry/throttle.py`).
+(`group_commit.py`). Large frames are throttled if they set TTLs (`expiry/throttle.py`), and while compactions
+lag (`compaction_throttle.py`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
+from shardkv.server.writes.compaction_throttle import CompactionThrottle
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
 from shardkv.server.writes.reservations import Waiters, as_votes
@@ -75,6 +77,7 @@ class WritePath(Service):
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
         self.ttl_throttle = TtlThrottle(machine)
+        self._compaction_throttle = CompactionThrottle(machine.engine)
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
@@ -189,11 +192,19 @@ class WritePath(Service):
             reason = f"overloaded: writes wait {waited or predicted:.2g} s at this replica"
             retry_after = predicted if obstacles & TOO_LATE else min(waited, MAX_RETRY_AFTER_SECONDS)
             raise Busy(busy_text(reason, retry_after))
-        if header.version < frames.TTL_VERSION or obstacles & FOLLOWER or not is_bulk_frame(frame):
+        if obstacles & FOLLOWER:
             return await self._commit(frame, header)
-        self.ttl_throttle.admit()
+        sets_ttls_in_bulk = header.version >= frames.TTL_VERSION and is_bulk_frame(frame)
+        if sets_ttls_in_bulk:
+            self.ttl_throttle.admit()
+        hold_seconds = self._compaction_throttle.admit(frame)
         reply = await self._commit(frame, header)
-        await self.ttl_throttle.hold_reply()
+        # The two holds overlap, so that the reply is late by at most the longer one.
+        applied_at = self._now()
+        if sets_ttls_in_bulk:
+            await self.ttl_throttle.hold_reply()
+        if hold_seconds:
+            await asyncio.sleep(applied_at + hold_seconds - self._now())
         return reply
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
