@@ -20,9 +20,10 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.reconfigure import reconfigure, transfer_leadership
-from shardkv.raft.replica import Replica
+from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, Replica
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.address import check_user_address, split_address
 from shardkv.wire.util.bounded_json import parse_json
@@ -127,24 +128,40 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
     return status.disks.incarnation
 
 
+async def _status_of(dialer: Dialer, gid: int, address: str) -> ReplicaStatus | None:
+    method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
+    return await fetch_status(dialer, address, method, STATUS_TIMEOUT_SECONDS, request)
+
+
 async def supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
     """Return the newest feature level of the process at `address`, or None if it reports no status."""
-    method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
-    status = await fetch_status(dialer, address, method, STATUS_TIMEOUT_SECONDS, request)
+    status = await _status_of(dialer, gid, address)
     return status.knows_level if status else None
 
 
 async def _check_levels(
     dialer: Dialer, gid: int, level: int, members: Mapping[NodeId, str], may_be_silent: Container[NodeId] = ()
-) -> None:
-    """Raise ValueError if one of the members does not know `level`, or Busy if it does not reply."""
-    known = await asyncio.gather(*(supported_level(dialer, gid, address) for address in members.values()))
-    for (node, address), supported in zip(members.items(), known, strict=True):
-        if supported is None and node not in may_be_silent:
+) -> list[ReplicaStatus]:
+    """Return the members' statuses. Raises ValueError if one does not know `level`, or Busy if it is silent."""
+    statuses = await asyncio.gather(*(_status_of(dialer, gid, address) for address in members.values()))
+    for (node, address), status in zip(members.items(), statuses, strict=True):
+        if status is None and node not in may_be_silent:
             raise Busy(f"the leader gets no reply from {address}, and must check its version first")
-        if supported is not None and supported < level:
+        if status is not None and status.knows_level < level:
             reason = f"{address} runs a version that does not know level {level} of this group's state"
             raise ValueError(f"{reason}: {UPGRADE_FIRST}")
+    return [status for status in statuses if status is not None]
+
+
+def _check_applied(learner: ReplicaStatus) -> None:
+    """Raise Busy if a learner has received far more of the log than it has applied.
+
+    After a long snapshot, it receives the writes of that time within seconds. As a voter it could become the
+    leader, and the group would then serve nobody until it has applied them.
+    """
+    unapplied = learner.commit_index - learner.applied_index
+    if unapplied > MAX_APPLY_LAG_ENTRIES:
+        raise Busy(f"replica {learner.replica} must apply {unapplied:,} more entries before it may vote")
 
 
 async def change_members(
@@ -181,7 +198,9 @@ async def change_members(
 
     async def check_promotion(nodes: Set[NodeId]) -> None:
         if level():
-            await _check_levels(dialer, gid, level(), {node: voters[node] for node in sorted(nodes)})
+            addresses = {node: voters[node] for node in sorted(nodes)}
+            for status in await _check_levels(dialer, gid, level(), addresses):
+                _check_applied(status)
 
     made_for = None
     if fields.get("made_for") is not None:

@@ -1,4 +1,4 @@
-"""What a leader checks before it adds or promotes a replica: its identity, and its feature level."""
+"""What a leader checks before it adds or promotes a replica: its identity, feature level and apply lag."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ LEVEL, DISK = 3, "00000000000000ab"
 SILENT = None
 
 
-def status(gid: int = 1, replica: int = 2, level: int = LEVEL) -> bytes:
+def status(gid: int = 1, replica: int = 2, level: int = LEVEL, **fields) -> bytes:
     disks = DiskIdentities(incarnation=DISK)
-    return ok_reply(ReplicaStatus(gid=gid, replica=replica, knows_level=level, disks=disks).encode())
+    return ok_reply(ReplicaStatus(gid=gid, replica=replica, knows_level=level, disks=disks, **fields).encode())
 
 
 class Newcomer:
@@ -92,6 +92,12 @@ def test_a_replica_is_added_only_if_it_is_the_right_one_and_not_too_old(reply, d
         ([SILENT, status()], LEVEL, "OK"),
         ([SILENT], LEVEL, "BUSY the leader gets no reply from n2"),
         ([SILENT], 0, "OK"),
+        ([status(commit_index=6000, applied_index=5000)], LEVEL, "OK"),
+        (
+            [status(commit_index=6001, applied_index=5000)],
+            LEVEL,
+            "BUSY replica 2 must apply 1,001 more entries",
+        ),
         ([status(level=LEVEL - 1)], LEVEL, f"does not know level {LEVEL}"),
         ([status(), status(level=LEVEL - 1)], LEVEL, f"does not know level {LEVEL}"),
     ],
