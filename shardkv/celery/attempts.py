@@ -6,8 +6,8 @@ says little about any one of them. Therefore a worker keeps its own count of a j
 - The first delivery counts whether or not the task starts. So a task that succeeds at once costs no write.
 - A later delivery counts only if the task starts. Just before that, the worker writes the number of failures
   that the job will have if the worker dies. A release restores the earlier number.
-- The last attempt runs alone in its worker (`dispatcher.py`). If long tasks prevent that, it runs beside them.
-  A crash then proves nothing, so the task gets one more attempt, which waits until it can run alone.
+- The last attempt runs alone in its worker (`dispatcher.py`). If that would keep other tasks waiting for long,
+  it runs beside them. A crash then proves nothing, so the task gets one more attempt, which always runs alone.
 
 So with 5 as `max_attempts`, a job with 4 failures prefers to run alone, one with 5 must, and one with 6 is
 buried. With 1, even the first delivery counts only if the task starts, and no task runs alone.

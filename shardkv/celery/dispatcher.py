@@ -19,16 +19,15 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Any
 
-from celery.concurrency.thread import ApplyResult as ThreadResult
 from celery.exceptions import TaskRevokedError
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
+from shardkv.celery import pools
 from shardkv.celery.attempts import Isolation
 from shardkv.celery.queues import TaskQueues
 from shardkv.celery.settlements import Outcome
@@ -38,7 +37,7 @@ log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """`drain_seconds` is how long a last attempt may keep other tasks waiting in order to run alone."""
+    """`drain_seconds` is how long a last attempt may keep other tasks waiting, before and after its start."""
 
     _tasks: TaskQueues
 
@@ -47,7 +46,9 @@ class Dispatcher:
         self._drain_seconds = drain_seconds
         self._waiting: deque[Request] = deque()  # The prefetch limit bounds their number.
         self._admitted: set[Request] = set()  # Each occupies one slot of the pool.
+        self._results: dict[Request, Any] = {}  # The admitted requests that the pool has got, with its results.
         self._alone: Request | None = None  # While this request is admitted, no other one is.
+        self._alone_deadline = inf  # From this time on, that request has to share the pool.
         self._drain_deadline = inf
         # Whether a repeated attempt has ended whose outcome may not be stored yet. If the next task killed the
         # worker before that, the attempt would count as failed.
@@ -63,6 +64,20 @@ class Dispatcher:
         tasks.count_attempts_by_starts()
         tasks.gather_slots_while(self._has_backlog)
 
+    def stop(self) -> None:
+        """Give back the tasks whose start is being committed.
+
+        Their jobs may be deleted already. The channel closes only after the longest running task, and a worker
+        that was killed meanwhile would lose them.
+        """
+        self._waiting.clear()
+        for request in list(self._admitted):
+            if request in self._results:
+                pools.keep_tracking(self._results[request])
+            else:
+                self._tasks.settle(request.message.delivery_tag, Outcome.RELEASE)
+                self._free_slot(request)
+
     def submit(self, request: Request) -> None:
         self._waiting.append(request)
         self.wake()
@@ -73,12 +88,15 @@ class Dispatcher:
 
     def _has_backlog(self) -> bool:
         """Whether requests would still wait if all running tasks ended now."""
-        return not _is_stopping() and len(self._waiting) > _slots_of(self._pool)
+        return not _is_stopping() and len(self._waiting) > pools.slots_of(self._pool)
 
     # ---- Step 1: waiting for a slot
 
     def _admit_waiting(self) -> None:
         while self._waiting and not _is_stopping() and self._has_free_slot():
+            if self._alone is not None:
+                self._end_isolation_if_due(self._alone)
+                return
             isolation = self._isolation_of(self._waiting[0])
             if self._must_drain(isolation):
                 return
@@ -89,7 +107,7 @@ class Dispatcher:
             self._prepare(request)
 
     def _has_free_slot(self) -> bool:
-        return self._alone is None and len(self._admitted) < _slots_of(self._pool)
+        return len(self._admitted) < pools.slots_of(self._pool)
 
     def _isolation_of(self, request: Request) -> Isolation:
         held = self._tasks.held(request.message.delivery_tag)
@@ -105,6 +123,25 @@ class Dispatcher:
         now = time.monotonic()
         self._drain_deadline = min(self._drain_deadline, now + self._drain_seconds)
         return isolation is Isolation.REQUIRED or now < self._drain_deadline
+
+    def _end_isolation_if_due(self, request: Request) -> None:
+        """Let others join a long last attempt, once its stored count says that a crash does not bury it."""
+        tasks = self._tasks
+        held = tasks.held(request.message.delivery_tag)
+        if held is None or time.monotonic() < self._alone_deadline:
+            return
+        self._alone_deadline = inf
+
+        def on_counted() -> None:
+            self._end_isolation(request)
+            self._admit_waiting()
+
+        tasks.start(Start(held, acks_late=True, is_alone=False, on_done=partial(tasks.call_soon, on_counted)))
+
+    def _end_isolation(self, request: Request) -> None:
+        if request is self._alone:
+            self._alone = None
+            self._alone_deadline = inf
 
     # ---- Step 2: committing
 
@@ -130,8 +167,10 @@ class Dispatcher:
 
     def _on_committed(self, request: Request, start: Start) -> None:
         if _is_stopping() or request not in self._admitted:
-            return  # Closing the channel gives the task back.
+            return  # `stop` gives the task back.
         self._must_flush = False
+        if start.is_alone and self._isolation_of(request) is Isolation.PREFERRED:
+            self._alone_deadline = time.monotonic() + self._drain_seconds
         if start.is_allowed:
             self._run(request)
         else:
@@ -162,8 +201,10 @@ class Dispatcher:
             # acknowledgement precede the next task's start.
             self._tasks.call_soon(partial(self._tasks.call_soon, partial(self._on_ended, request, is_counted)))
 
+        # The call may raise, and in the pool `solo` it lasts as long as the task.
+        self._results[request] = None
         try:
-            _execute(request, self._pool, on_start, on_end)
+            self._results[request] = pools.execute(request, self._pool, on_start, on_end)
         except TaskRevokedError:
             on_end()
         except Exception:
@@ -178,41 +219,8 @@ class Dispatcher:
 
     def _free_slot(self, request: Request) -> None:
         self._admitted.discard(request)
-        if request is self._alone:
-            self._alone = None
-
-
-def _slots_of(pool: Any) -> float:
-    # In Celery 5.5, `num_processes` of gevent's pool counts the running tasks, and nothing public has its size.
-    slots: int | None = pool._pool.size if pool.is_green else pool.num_processes
-    return inf if slots is None else slots
-
-
-def _execute(request: Request, pool: Any, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
-    """Pass the request to the pool. `on_end` is called at least once when it has left its slot."""
-    # Celery has no signals for these events in the main process, so the pool gets wrapped callbacks.
-    request.on_accepted = _followed_by(request.on_accepted, on_start)
-    request.on_success = _followed_by(request.on_success, on_end)
-    request.on_failure = _followed_by(request.on_failure, on_end)
-    try:
-        result = request.execute_using_pool(pool)
-    finally:
-        del request.on_accepted, request.on_success, request.on_failure  # They would form a reference cycle.
-    # A thread or a greenlet ends without a callback after a time limit, or after an error in Celery itself.
-    if isinstance(result, ThreadResult):
-        result.f.add_done_callback(lambda _: on_end())
-    elif hasattr(result, "link"):
-        result.link(lambda _: on_end())
-
-
-def _followed_by(callback: Callable[..., Any], then: Callable[[], None]) -> Callable[..., Any]:
-    def call_both(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return callback(*args, **kwargs)
-        finally:
-            then()
-
-    return call_both
+        self._results.pop(request, None)
+        self._end_isolation(request)
 
 
 def _is_stopping() -> bool:

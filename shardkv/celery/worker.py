@@ -65,6 +65,7 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def stop(self, consumer: Any) -> None:
         self._stopped.set()
+        self._dispatcher.stop()
         if self._dispatch_check is not None:
             self._dispatch_check.cancel()
 

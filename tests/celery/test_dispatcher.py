@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from billiard.pool import ApplyResult as PreforkResult
 from celery.concurrency.thread import ApplyResult
 from celery.worker import state as worker_state
 from celery.worker.request import Request
@@ -222,6 +223,38 @@ def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_
     new_worker(slots=3).expect("cb")
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_shutdown_returns_an_acknowledged_task_while_others_still_run(app, new_worker, is_committed):
+    send(app, LATE, "a")
+    send(app, EARLY, "b")
+    worker = new_worker()
+    worker.expect("a", waiting="b")
+    worker.consumer.cancel()
+    worker.num_processes = 2
+    worker.dispatcher._admit_waiting()
+    if is_committed:
+        until(lambda: stats(app).running == 1)
+    worker.dispatcher.stop()
+    other = new_worker(slots=2)
+    other.expect("b")
+    worker.expect("a")
+    worker.connection.close()
+    other.expect("ba")
+    assert stats(app).waiting == 0
+
+
+@pytest.mark.parametrize("child", [None, "a process"])
+def test_a_stopping_pool_keeps_track_of_a_task_that_a_child_has_got(app, new_worker, child):
+    send(app, EARLY, "a")
+    worker, tracked = new_worker(), {}
+    worker.result = PreforkResult(tracked, callback=None)
+    worker.expect("a")
+    worker.result._write_to = child
+    worker.result.discard()  # The pool's `flush` does this just before the steps stop.
+    worker.dispatcher.stop()
+    assert list(tracked.values()) == ([worker.result] if child else [])
+
+
 def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
     send(app, LATE, "abc")
     worker = new_worker(slots=2)
@@ -299,6 +332,26 @@ def test_a_last_attempt_joins_a_long_task_but_is_buried_only_for_a_crash_of_its_
     worker.expect("cb")
     worker.die()
     new_worker().run_until(lambda: stats(app).buried == 1)
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_others_join_a_long_last_attempt_which_then_gets_another_one(app, new_worker, clerk, clock, slots):
+    send(app, LATE, "a")
+    set_deliveries_of_last_job(clerk, 1)
+    send(app, LATE, "b")
+    worker = new_worker(slots)
+    for clock.now in (0, DRAIN_SECONDS - 1):
+        worker.expect("a", waiting="b")
+    clock.now = DRAIN_SECONDS
+    if slots > 1:
+        worker.expect("ab")
+        worker.die()
+        worker = new_worker(slots)
+    for clock.now in (100, 1000):
+        worker.expect("a", waiting="b")
+    worker.die()
+    new_worker().expect("b")
+    until(lambda: stats(app).buried == 1)
 
 
 def test_a_shutdown_does_not_use_up_a_last_attempt(app, new_worker, clerk):

@@ -157,5 +157,7 @@ def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, mon
     step.stop(consumer)  # Celery stops and starts its steps when it reconnects.
     step.start(consumer)
     assert isinstance(result.get(WAIT, propagate=False), TaskBuried)
+    step._dispatcher.stop = Mock()
     getattr(step, end)(consumer)
+    step._dispatcher.stop.assert_called_once()
     until(lambda: "shardkv-celery-burials" not in [thread.name for thread in threading.enumerate()])
