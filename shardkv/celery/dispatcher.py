@@ -83,7 +83,7 @@ class Dispatcher:
         self.wake()
 
     def wake(self) -> None:
-        if self._waiting:
+        if self._waiting and self._has_free_slot():  # Otherwise, the end of a task admits the next one.
             self._tasks.call_soon(self._admit_waiting)
 
     def _has_backlog(self) -> bool:
