@@ -33,10 +33,10 @@ from kombu.transport import virtual
 from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.uuid import uuid
 
-from shardkv import ShardKVError
+from shardkv import BatchDenied, PermissionDenied, ShardKVError
 from shardkv.celery import messages
 from shardkv.celery.broadcasts import BackgroundPublisher, Subscription, add_broadcast, put_broadcast
-from shardkv.celery.errors import TooLarge
+from shardkv.celery.errors import BroadcastFailed, PublicationFailed, TooLarge
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
@@ -190,8 +190,7 @@ class Channel(virtual.Channel):
             return
         folder = self._broadcast_folder(exchange, routing_key)
         if role is ExchangeRole.FANOUT:
-            write = partial(put_broadcast, self._store.clerk, folder, message)
-            Publication(self._store.clerk, message).send([write])
+            self._fan_out(folder, message)
         elif role is ExchangeRole.COMMANDS or self._is_inherited():
             if "ticket" in command:
                 _awaited_ticket.set(command["ticket"])
@@ -216,6 +215,20 @@ class Channel(virtual.Channel):
 
     def _put(self, queue: str, message: Envelope, **kwargs: Any) -> None:
         self._enqueue(message, "", queue)
+
+    def _fan_out(self, folder: str, message: Envelope) -> None:
+        """Write a task for all workers. As for a command, a failed write raises a BatchError."""
+        write = partial(put_broadcast, self._store.clerk, folder, message)
+        try:
+            Publication(self._store.clerk, message).send([write])
+        except TooLarge:
+            raise
+        except PermissionDenied as error:
+            raise BatchDenied([error]) from error
+        except ShardKVError as error:
+            cause = error.__cause__ if isinstance(error, PublicationFailed) else error
+            assert isinstance(cause, ShardKVError), "a publication fails only because of the clerk's error"
+            raise BroadcastFailed([cause]) from cause
 
     def _broadcast(self, folder: str, message: Envelope, command: dict[str, Any]) -> None:
         """Write the broadcast. A command that revokes tasks also stores that (`revocations.py`)."""

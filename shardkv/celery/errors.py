@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kombu.exceptions import EncodeError, OperationalError
 
-from shardkv import ShardKVError, ValueTooLarge
+from shardkv import BatchError, ShardKVError, ValueTooLarge
 
 
 class TooLarge(ValueTooLarge, EncodeError):
@@ -19,6 +19,10 @@ class PublicationFailed(OperationalError, ShardKVError):
 
     `__cause__` is the clerk's error. The task may run only if that is an OutcomeUnknown.
     """
+
+
+class BroadcastFailed(PublicationFailed, BatchError):
+    """The final error of a task for all workers. Programs catch any failed broadcast as a BatchError."""
 
 
 class TaskBuried(Exception):

@@ -108,6 +108,19 @@ def test_a_task_for_all_workers_is_not_published_again(app, clerk, connection, l
     assert [clerk.ttl(key) < math.inf for key in keys(clerk, "broadcasts/")] == [True, True]
 
 
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize("kind", [OutcomeUnknown, OutOfSpace, shardkv.PermissionDenied])
+def test_a_task_for_all_workers_fails_with_a_batch_error(app, connection, fail, kind, retry):
+    Broadcast("everyone")(connection.default_channel).declare()
+    app.conf.task_queues = [Broadcast("everyone")]
+    error = kind("refused")
+    fail(channel, "put_broadcast", error)
+    with pytest.raises(shardkv.BatchError, match="refused") as raised:
+        send(app, queue="everyone", retry=retry)
+    assert raised.value.outcomes == (error,) and raised.value.__cause__ is error
+    assert isinstance(raised.value, kind if kind is shardkv.PermissionDenied else OperationalError)
+
+
 def test_programs_that_use_kombu_directly_get_its_usual_errors(app, connection, lose_replies):
     producer = connection.Producer()
     with pytest.raises(OutcomeUnknown, match="may run"):
