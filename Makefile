@@ -9,7 +9,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -124,6 +124,11 @@ sim-soak: $(VENV)/.quick
 # within its bound of seeds. It takes about five minutes.
 mutants: venv
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants
+
+# Runs Celery workers of every pool through stalls, outages, pauses and kills, on Redis and on shardkv, and
+# compares how often each task has started. It needs redis-server, and takes about ten minutes.
+celery-faults: venv
+	$(BIN)/python -m pytest -n 2 -m "soak or processes" tests/celery/test_against_redis.py
 
 # Plants a sample of small bugs in the lines that have changed since the commit BASE, and prints those that no
 # in-process test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.

@@ -1,7 +1,7 @@
 """A differential test: after each fault, no task has started more often than on Redis, or ended worse.
 
 The exceptions are limits that `docs/queue.md` names. A row's first pool runs in the slow tier if the row says
-so. All other cases have the mark `soak`.
+so. `make celery-faults` runs all cases.
 """
 
 from __future__ import annotations
