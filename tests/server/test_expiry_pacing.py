@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.server.expiry.pacing import OPTIONS, ExpiryPacer
+from shardkv.server.expiry.pacing import ExpiryPacer
 from shardkv.server.expiry.ticks import ExpiryTicker
 from tests.doubles import replica_double
 from tests.sim import loop
@@ -108,9 +108,26 @@ def test_a_round_takes_two_keys_for_each_new_ttl_up_to_a_limit():
         pacer.record_full_round(seconds, seconds, 0.0, new_ttls)
         planned.append(pacer.ticks)
         assert pacer.sleep_seconds == pytest.approx(0.005)
-    assert planned == [1, 2, 1, 4, OPTIONS.max_round_ticks]
+    assert planned == [1, 2, 1, 4, 80]
     pacer.end_backlog()
     assert (pacer.has_backlog, pacer.ticks, pacer.sleep_seconds) == (False, 1, 0)
+
+
+@pytest.mark.parametrize("key_seconds", [25e-6, 1e-3])
+@pytest.mark.parametrize(("other_seconds", "round_seconds"), [(0.0, 0.4), (0.3, 0.4), (0.6, 0.6)])
+def test_a_round_leaves_time_to_renew_a_short_lock(key_seconds, other_seconds, round_seconds):
+    pacer = ExpiryPacer()
+    seconds = pacer.max_keys * key_seconds
+    for _ in range(5):
+        pacer.record_full_round(seconds + other_seconds, seconds, late_seconds=0.0, new_ttls=10**6)
+        seconds = pacer.ticks * pacer.max_keys * key_seconds
+    assert seconds == pytest.approx(round_seconds)
+
+
+def test_a_round_has_a_tick_however_slow_that_is():
+    pacer = ExpiryPacer()
+    pacer.record_full_round(60.0, 60.0, late_seconds=0.0, new_ttls=10**6)
+    assert pacer.ticks == 1
 
 
 @pytest.mark.parametrize(("other_seconds", "first", "last"), [(0.01, 2, 16), (0.04, 4, 20)])

@@ -9,7 +9,8 @@ delay that it adds to any key, in whichever order ticks take locks, other keys a
 its rounds:
 
 1. A round has at least one tick, followed by a sleep as long as that took to apply.
-2. It also takes two keys for each TTL that was set since the previous round. So writers cannot outrun expiry.
+2. It also takes two keys for each TTL that was set since the previous round, as far as its time allows. Only
+   large batches can set TTLs faster than that, and `throttle.py` slows those.
 3. The older the backlog, the larger is the share of the time that its rounds get. This covers TTLs that were
    set long ago, under another leader or in another group.
 
@@ -40,8 +41,8 @@ class PacingOptions:
     max_time_ratio: float = 8.0
     # A backlog's age makes a round at most this long. Every write may wait for one round, even a renewal.
     max_catch_up_round_seconds: float = 0.2
-    # No round has more ticks. So many take long enough for backpressure to stop the writers.
-    max_round_ticks: int = 128
+    # No round is longer, unless writes wait longer anyway. The shortest lock is lost if renewals take 0.9 s.
+    max_round_seconds: float = 0.4
     # A backlog is a burst if the deadlines of one second take longer than this to expire.
     burst_seconds: float = 4.0
 
@@ -94,6 +95,7 @@ class ExpiryPacer:
         tick_seconds = apply_seconds / self.ticks
         key_seconds = tick_seconds / self.max_keys
         self._resize_ticks(tick_seconds, other_seconds)
+        next_tick_seconds = key_seconds * self.max_keys
 
         backlog = self._backlog = self._backlog or _Backlog(late_seconds)
         backlog.age_seconds += self.sleep_seconds + elapsed_seconds
@@ -106,9 +108,10 @@ class ExpiryPacer:
         time_ratio = min(backlog.age_seconds / OPTIONS.catch_up_seconds, OPTIONS.max_time_ratio)
         if time_ratio >= 1 and not backlog.is_burst(late_seconds):
             round_seconds = min(time_ratio * other_seconds, OPTIONS.max_catch_up_round_seconds)
-            ticks = max(ticks, round(round_seconds / (key_seconds * self.max_keys)))
+            ticks = max(ticks, round(round_seconds / next_tick_seconds))
             self.sleep_seconds = 0.0
-        self.ticks = min(ticks, OPTIONS.max_round_ticks)
+        max_ticks = round(max(OPTIONS.max_round_seconds, other_seconds) / next_tick_seconds)
+        self.ticks = max(1, min(ticks, max_ticks))
 
     def _resize_ticks(self, tick_seconds: float, other_seconds: float) -> None:
         """Move the limit on keys towards the target time, by at most a factor of two."""
