@@ -46,6 +46,7 @@ from shardkv.client.errors import (
 from shardkv.client.history import HistoryPager, PastChange
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operations import (
+    CLAIM_TRAFFIC,
     CONTROLLER,
     DETACHED,
     MAX_UNACKED,
@@ -53,6 +54,7 @@ from shardkv.client.operations import (
     READ_TRAFFIC,
     TRAFFIC_CLASSES,
     WRITE_TRAFFIC,
+    ClaimRenewal,
     GroupClocks,
     IdempotentTransaction,
     InSeveralGroups,
@@ -651,6 +653,8 @@ class ClerkCore:
             if found is None:
                 return
             shard, gid = found
+            if type(operation) is ClaimRenewal:
+                traffic_class = CLAIM_TRAFFIC
         else:
             shard, gid = self._router.lookup(operation.key)
         if gid == NO_GROUP:

@@ -387,6 +387,12 @@ class TransactionOperation(Operation):
         return Claim(self.session.id, self.seq, self.key, self.issued_ms)
 
 
+class ClaimRenewal(TransactionOperation):
+    """A transaction that renews claims on jobs. It waits only for the clerk's earlier writes to its keys."""
+
+    __slots__ = ()
+
+
 class OutcomeQuery(Operation):
     """A query for the outcome of a transaction. If the transaction has not committed by then, it never will."""
 
@@ -464,6 +470,7 @@ class LeaseSession(Session):
 
 
 WRITE_TRAFFIC, READ_TRAFFIC, ANY_READ_TRAFFIC, STALE_READ_TRAFFIC, PARTICIPANT_TRAFFIC, LEASE_TRAFFIC = range(6)
+CLAIM_TRAFFIC = 6
 # For each class: the kind of its frames, its RPC method, whether every replica serves that method, and the
 # method for the follower-read fallback, if any.
 TRAFFIC_CLASSES = {
@@ -475,6 +482,8 @@ TRAFFIC_CLASSES = {
     PARTICIPANT_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
     # Lease renewals have their own class, so that no server rejects them as busy together with other writes.
     LEASE_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
+    # A `ClaimRenewal` is submitted and ordered as a write, but sent in this class, so no bulk load holds it up.
+    CLAIM_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
 }
 Consistency = Literal["leader", "any", "stale"]
 TRAFFIC_BY_CONSISTENCY = {"leader": READ_TRAFFIC, "any": ANY_READ_TRAFFIC, "stale": STALE_READ_TRAFFIC}

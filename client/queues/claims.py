@@ -151,7 +151,7 @@ def burial_writes(buried_key: bytes, payload: bytes) -> ClaimWrites:
 
 
 async def write_if_held(
-    store: Store, claims: Sequence[JobClaim], writes: ClaimWrites, timeout: float
+    store: Store, claims: Sequence[JobClaim], writes: ClaimWrites, timeout: float, *, is_renewal: bool = False
 ) -> list[JobClaim]:
     """Commit `writes` for each claim that is still the latest on its job, and return the others.
 
@@ -167,7 +167,7 @@ async def write_if_held(
             for claim in batch:
                 claim.expect_in(transaction)
                 writes(transaction, claim)
-            if await transaction.commit(deadline - store.loop.time(), is_upkeep=True):
+            if await transaction.commit(deadline - store.loop.time(), is_upkeep=True, is_renewal=is_renewal):
                 break
             # The batch shrinks each time: the commit expects only its stamps, so `unexpected` is one of them,
             # and `find_lost` always returns that claim.
@@ -360,7 +360,7 @@ class ClaimKeepAlive:
 
         sent_at = platform.boot_time()
         try:
-            lost = await write_if_held(self._store, claims, renewal_writes, timeout=ttl)
+            lost = await write_if_held(self._store, claims, renewal_writes, timeout=ttl, is_renewal=True)
         except ShardKVError as error:
             for claim in claims:
                 claim.renew_at = platform.boot_time() + LEASES.retry_seconds(ttl)

@@ -16,7 +16,7 @@ from shardkv.client.core import ClerkCore
 from shardkv.client.entries import EntryReader
 from shardkv.client.errors import BadRequest
 from shardkv.client.limits import HIGHEST_LIMITS
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation, TransactionOperation
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, ClaimRenewal, Operation, TransactionOperation
 from shardkv.client.queues.keys import JobRange, Part
 from shardkv.client.requests import SCAN_PAGE_PAIRS, Request
 from shardkv.client.txn.atomic import AtomicBuilder
@@ -68,16 +68,16 @@ class StoreTransaction(AtomicBuilder):
         self._clerk_core = clerk_core
         self._max_operation_bytes = max_operation_bytes
 
-    async def commit(self, timeout: float, *, is_upkeep: bool = False) -> bool:
+    async def commit(self, timeout: float, *, is_upkeep: bool = False, is_renewal: bool = False) -> bool:
         """Return whether all expectations held.
 
         `is_upkeep` marks a transaction that renews or ends claims. The clerk sends it even while it is closing.
+        `is_renewal` lets it overtake the clerk's writes to other keys.
         """
         loop = self._clerk_core.loop
         reply: asyncio.Future[Reply] = loop.create_future()
-        operation = TransactionOperation(
-            self._finish(), loop.time() + timeout, reply, self._max_operation_bytes
-        )
+        operation_type = ClaimRenewal if is_renewal else TransactionOperation
+        operation = operation_type(self._finish(), loop.time() + timeout, reply, self._max_operation_bytes)
         if is_upkeep:
             self._clerk_core.submit_upkeep(operation)
         else:

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from shardkv.raft.errors import Busy
-from shardkv.server.expiry.throttle import TtlThrottle
+from shardkv.server.expiry.throttle import TtlThrottle, weight_of
+from shardkv.wire.kv.frames import EXPIRE, PUT, RENEW, WITH_TTL, WRITE, pack_frame, pack_section
 from tests.sim.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group
@@ -20,9 +21,9 @@ async def duration_of(call):
 
 async def write(throttle, machine, keys):
     for _ in range(keys // 1000):
-        throttle.admit()
+        throttle.admit(1.0)
         machine.expiry.new_timers += 1000
-        await throttle.hold_reply()
+        await throttle.hold_reply(1.0)
 
 
 @pytest.mark.parametrize(
@@ -44,12 +45,33 @@ async def test_a_large_debt_rejects_frames_for_a_bounded_time():
     machine = Group().machine
     throttle = TtlThrottle(machine)
     machine.expiry.new_timers += 10**9
-    assert await duration_of(throttle.hold_reply()) == pytest.approx(0.5)
+    assert await duration_of(throttle.hold_reply(1.0)) == pytest.approx(0.5)
     await asyncio.sleep(0.99)
     with pytest.raises(Busy, match="faster than this group can expire them; come back in"):
-        throttle.admit()
+        throttle.admit(1.0)
     await asyncio.sleep(0.02)
-    throttle.admit()
+    throttle.admit(1.0)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "weight"),
+    [([PUT], 0), ([WITH_TTL, PUT, EXPIRE], 4 / 256), ([WITH_TTL] * 129, 1), ([WITH_TTL, RENEW], 0)],
+)
+def test_the_weight_of_a_frame_grows_with_the_ttls_of_all_its_sections(kinds, weight):
+    keys = [bytes([WITH_TTL])] * len(kinds)
+    section = pack_section(1, bytes(16), 0, bytes(kinds), range(len(kinds)), keys, keys)
+    assert weight_of(pack_frame(WRITE, 0, 0, [section, section])) == weight
+
+
+@in_virtual_time
+async def test_a_light_frame_waits_for_its_part_of_the_debt():
+    machine = Group().machine
+    throttle = TtlThrottle(machine)
+    machine.expiry.new_timers += 10**9
+    throttle.admit(0.24)
+    with pytest.raises(Busy):
+        throttle.admit(0.26)
+    assert await duration_of(throttle.hold_reply(0.1)) == pytest.approx(0.2)
 
 
 @in_virtual_time
@@ -76,7 +98,7 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
     expiry = (await world.leader(1)).group.machine.expiry
 
     async def put_many(ttl):
-        await asyncio.gather(*(clerk.put(b"%d" % n, "1", ttl=ttl) for n in range(40)))
+        await asyncio.gather(*(clerk.put(b"%d" % n, "1", ttl=ttl) for n in range(256)))
 
     async def lock():
         async with clerk.lock("lock"):
@@ -93,6 +115,32 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
     other_claim = world.clerk().atomic().put("claim", "", ttl=60).commit
     for call in (held.release, lambda: clerk.get("first"), other_claim):
         assert await duration_of(call()) < 0.2 and not bulk.done()
-    # The same clerk's other writes share the backoff of the rejected frame.
-    own_seconds = await duration_of(clerk.atomic().put("claim", "", ttl=60).commit())
-    assert own_seconds < await bulk and bulk.result() >= 1.99
+    assert await bulk >= 1.5
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_shared_clerk_with_few_ttls_does_not_pay_for_a_bulk_load(world: World):
+    clerk = world.clerk()
+    await clerk.put("first", "1", ttl=60)
+    (await world.leader(1)).group.machine.expiry.new_timers += 10**9
+    plain_puts = [clerk.put(b"%d" % n, "1") for n in range(40)]
+    assert await duration_of(asyncio.gather(clerk.expire("first", 60), *plain_puts)) < 0.1
+    assert await duration_of(clerk.put("large", bytes(20_000), ttl=60)) < 0.1
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_short_locks_and_claims_outlast_a_throttled_load_of_their_own_clerk(world: World):
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=2)
+    await queue.put("job")
+    (job,) = await queue.take()
+    async with clerk.lock("lock", ttl=2) as lock:
+        (await world.leader(1)).group.machine.expiry.new_timers += 10**9
+        load = asyncio.gather(*(clerk.put(b"%d" % n, "1", ttl=60) for n in range(4000)))
+        while not load.done():
+            assert job.held and lock.held
+            await asyncio.sleep(0.02)
+        await load
+    await queue.finish(job)

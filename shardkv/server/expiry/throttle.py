@@ -7,6 +7,9 @@ So each new timer is charged the time that its expiry will take. While the bucke
 the replies to *bulk frames*, which set TTLs and are too large for group commit. Holding a reply, unlike holding
 a request, cannot reorder writes. If the debt grows nevertheless, further bulk frames are rejected.
 
+A frame with few TTLs waits for only a part of the debt. It may come from a clerk that many callers share, as in
+the Redis proxy, and their other writes must not pay for somebody else's bulk load.
+
 A frame with a lock operation or a transaction is never held, because it may renew a lock or a claim. Those
 writes, like small frames, take the leader longer than their expiry.
 """
@@ -37,6 +40,8 @@ class ThrottleOptions:
     credit_seconds: float = 1.0
     # A reply is held for at most this long, because early clients retry after a second.
     max_hold_seconds: float = 0.5
+    # A frame with this many TTLs waits for the whole debt, and one with fewer for a proportional part.
+    full_weight_ttls: int = 256
     # Any further debt is forgiven. It comes from writes that are not throttled, such as a restore's.
     max_debt_seconds: float = 2.0
 
@@ -44,9 +49,13 @@ class ThrottleOptions:
 OPTIONS = ThrottleOptions()
 
 
-def is_bulk_frame(frame: bytes) -> bool:
-    """Whether a well-formed frame sets TTLs, and certainly renews no lock or claim."""
-    return frames.has_kind(frame, frames.TTL_KINDS) and not frames.has_kind(frame, frames.LEASE_KINDS)
+def weight_of(frame: bytes) -> float:
+    """The part of the debt for which a well-formed frame waits. It is 0 if it may renew a lock or a claim."""
+    if frames.has_kind(frame, frames.LEASE_KINDS):
+        return 0.0
+    kinds = b"".join(frame[start:end] for start, end in frames.section_spans(frame))
+    ttls = kinds.count(frames.WITH_TTL) + kinds.count(frames.EXPIRE)
+    return min(ttls / OPTIONS.full_weight_ttls, 1.0)
 
 
 class TtlThrottle:
@@ -68,18 +77,18 @@ class TtlThrottle:
         self._keys += keys
         self._seconds += seconds
 
-    def admit(self) -> None:
-        """Raise Busy if holding the reply to another bulk frame would not be enough."""
-        excess_seconds = self._charge() - OPTIONS.max_hold_seconds
+    def admit(self, weight: float) -> None:
+        """Raise Busy if holding the reply to a frame of this weight would not be enough."""
+        excess_seconds = self._charge() - OPTIONS.max_hold_seconds / weight
         if excess_seconds > 0:
             reason = "overloaded: keys get TTLs faster than this group can expire them"
             raise Busy(busy_text(reason, excess_seconds))
 
-    async def hold_reply(self) -> None:
-        """Wait for the debt to be paid, after a bulk frame was applied."""
+    async def hold_reply(self, weight: float) -> None:
+        """Wait for its part of the debt to be paid, after a frame of this weight was applied."""
         debt_seconds = self._charge()
         if debt_seconds > 0:
-            await asyncio.sleep(min(debt_seconds, OPTIONS.max_hold_seconds))
+            await asyncio.sleep(min(weight * debt_seconds, OPTIONS.max_hold_seconds))
 
     def _charge(self) -> float:
         """Charge the timers since the last call. Returns the debt in seconds, which is negative for credit."""

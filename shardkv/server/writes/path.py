@@ -14,7 +14,7 @@ from functools import partial
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
-from shardkv.server.expiry.throttle import TtlThrottle, is_bulk_frame
+from shardkv.server.expiry.throttle import TtlThrottle, weight_of
 from shardkv.server.lock_queues import LockQueues
 from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.service import CallHandler, Service
@@ -194,15 +194,15 @@ class WritePath(Service):
             raise Busy(busy_text(reason, retry_after))
         if obstacles & FOLLOWER:
             return await self._commit(frame, header)
-        sets_ttls_in_bulk = header.version >= frames.TTL_VERSION and is_bulk_frame(frame)
-        if sets_ttls_in_bulk:
-            self.ttl_throttle.admit()
+        ttl_weight = weight_of(frame) if header.version >= frames.TTL_VERSION else 0.0
+        if ttl_weight:
+            self.ttl_throttle.admit(ttl_weight)
         hold_seconds = self._compaction_throttle.admit(frame)
         reply = await self._commit(frame, header)
         # The two holds overlap, so that the reply is late by at most the longer one.
         applied_at = self._now()
-        if sets_ttls_in_bulk:
-            await self.ttl_throttle.hold_reply()
+        if ttl_weight:
+            await self.ttl_throttle.hold_reply(ttl_weight)
         if hold_seconds:
             await asyncio.sleep(applied_at + hold_seconds - self._now())
         return reply
