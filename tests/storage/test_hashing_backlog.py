@@ -15,7 +15,7 @@ from shardkv.storage.checksums import Checksums
 from shardkv.storage.reclaim import EVERYTHING, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables
-from tests.storage.rocks_files import META, flip
+from tests.storage.rocks_files import META, filled, flip, stream_into
 from tests.waiting import until
 
 
@@ -51,6 +51,26 @@ def test_flushes_end_while_large_tables_are_being_hashed(tmp_path, monkeypatch):
         until(lambda: set(tables) <= engine.files().keys())
         assert hashed == tables, "each table is read once"
         assert write_table(engine, step=10) in engine.files(), "a flush still hashes a small table"
+
+
+def test_no_hashes_are_stored_in_a_replaced_database_while_it_is_removed(tmp_path, monkeypatch):
+    could_hash, rmtree = [], rocks.shutil.rmtree
+
+    def remove(path, **options):
+        if path == tmp_path / "receiver" / "db-1":
+            could_hash.append(not receiver._hashing_lock.locked())
+        rmtree(path, **options)
+
+    async def replace_database():
+        with closing(await sender.open_snapshot()) as source:
+            sink = receiver.open_sink(META)
+            await stream_into(source, sink, lambda data: data)
+            receiver.install(META, sink)
+
+    with closing(filled(tmp_path / "sender")) as sender, closing(filled(tmp_path / "receiver")) as receiver:
+        monkeypatch.setattr(rocks.shutil, "rmtree", remove)
+        asyncio.run(replace_database())
+    assert could_hash == [False]
 
 
 @pytest.fixture
