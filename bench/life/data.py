@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from math import inf
 from random import Random
 
 from google_crc32c import extend
@@ -111,7 +112,7 @@ class Dataset:
 
         async def check_ttl(number: int) -> None:
             key = self._small_key(number)
-            if await clerk.ttl(key) is None:
+            if await clerk.ttl(key) in (None, inf):
                 raise WrongData(f"the key {key!r} has lost its TTL")
 
         await _for_each(FIRST_BYTES, scan)
