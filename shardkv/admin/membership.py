@@ -134,7 +134,7 @@ async def change_members(
     deadline = loop.time() + timeout
     before = wanted = None
     reason, obstacle, min_lag, failures = "no leader replied", "", inf, 0
-    max_failures = inf
+    max_failures = min_apply_lag = inf
     while loop.time() < deadline:
         try:
             replicas = await query_replicas(session, gid, min(10.0, timeout))
@@ -175,7 +175,14 @@ async def change_members(
                 deadline = loop.time() + timeout
             min_lag = inf if progress.is_sending else min(min_lag, progress.lag_entries)
             failures = progress.failed_snapshots if progress.is_sending else -1
-        obstacle = catch_up_obstacle(progress, replicas.get(address or ""))
+        newcomer = replicas.get(address or "")
+        if newcomer and not progress and waits_for_progress:
+            # It has received the log, but may vote only once it has applied nearly all of it.
+            apply_lag = leader.commit_index - newcomer.applied_index
+            if apply_lag < min_apply_lag:
+                min_apply_lag = apply_lag
+                deadline = loop.time() + timeout
+        obstacle = catch_up_obstacle(progress, newcomer)
         on_request(wanted)
         request = {**asdict(wanted), "made_for": asdict(before)}
         done, reason = await _request_change(session, leader.leader, request, deadline - loop.time())
