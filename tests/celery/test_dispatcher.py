@@ -185,6 +185,7 @@ def test_a_task_whose_claim_has_merely_expired_is_delivered_again(app, new_worke
         ("nobody", False, "a"),
         ("another worker", False, "b"),
         ("this worker", SessionExpired("forgotten"), "a"),
+        ("this worker", None, "a"),  # The error has no claim, so nobody can be asked.
     ],
 )
 def test_an_unknown_acknowledgement_is_resolved(app, new_worker, monkeypatch, finisher, answer, started):
@@ -195,16 +196,18 @@ def test_an_unknown_acknowledgement_is_resolved(app, new_worker, monkeypatch, fi
         if finisher != "nobody":
             finish(queue, *jobs)
         unknown = OutcomeUnknown("no reply")
-        unknown.claim = Mock()
+        unknown.claim = None if answer is None else Mock()
         raise unknown
 
+    settle = Mock(side_effect=[Unavailable("down"), answer])
     monkeypatch.setattr(Queue, "finish", lose_reply)
-    monkeypatch.setattr(ShardClerk, "settle", Mock(side_effect=[Unavailable("down"), answer]))
+    monkeypatch.setattr(ShardClerk, "settle", settle)
     send(app, EARLY, "ab")
     worker = new_worker()
     waiting = "b" if started == "a" else ""
     worker.expect(started, waiting)
     assert worker.stored_at_start[started] == len(waiting)
+    assert settle.called == (answer is not None)
 
 
 def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_worker, monkeypatch, fail):

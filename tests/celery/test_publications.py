@@ -150,6 +150,12 @@ def test_the_clerk_gets_the_time_that_the_retries_would_take(app, monkeypatch, p
     assert timeouts == [pytest.approx(seconds)]
 
 
+def test_a_policy_without_intervals_works_on_an_open_connection(app):
+    send(app)
+    send(app, retry_policy=dict.fromkeys(["interval_start", "interval_step", "interval_max"]))
+    assert stats(app).waiting == 2
+
+
 @pytest.mark.parametrize("policy", [{}, {"retry": False}, {"retry_policy": {"retry_errors": (Exception,)}}])
 def test_kombu_does_not_retry_once_that_time_is_used_up(app, fail, monkeypatch, policy):
     monkeypatch.setattr(publications, "time", SimpleNamespace(monotonic=count(step=25).__next__))
