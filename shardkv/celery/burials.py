@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,7 @@ from shardkv.celery.store import Store
 # A check lists all buried jobs of a queue. To keep the cost level, one check is skipped for each this many.
 JOBS_PER_CHECK = 1000
 _POSITION = re.compile(rb"[0-9a-f]{36}")
+_ID_DIGITS = 20  # A position ends with the job's id.
 
 log = logging.getLogger(__name__)
 
@@ -93,8 +95,8 @@ class Burials:
             return
         error = TaskBuried(
             f"task {task_id} has used up its deliveries (max_attempts is {self._options.max_attempts}): "
-            "each time, its worker died or it was rejected with requeue. Its job stays buried until "
-            "`shardkv queue` puts it back or discards it"
+            "each time, its worker died or it was rejected with requeue. Its job stays buried, and "
+            f"`{_put_back_command(job_key)}` runs it again"
         )
         try:
             # Celery's own handler stores the failure, passes it on to the task's chain, chord and error
@@ -120,6 +122,11 @@ class Burials:
             eventer=self._consumer.event_dispatcher,
             **converted,
         )
+
+
+def _put_back_command(job_key: str) -> str:
+    queue_name, _, position = job_key.rpartition("/dead/")
+    return shlex.join(["shardkv", "queue", queue_name, "--put-back", position[-_ID_DIGITS:]])
 
 
 def _with_traceback(error: TaskBuried) -> ExceptionInfo:

@@ -86,7 +86,8 @@ def test_a_buried_task_fails_once_and_stays(app, burials, consumer, clerk, tmp_p
         result.get(0)
     assert len(runs(tmp_path / "journal", f"errback-{result.id}")) == 1
     assert consumer.event_dispatcher.send.call_args.args == ("task-failed",)
-    assert stats(app).buried == 1
+    (job,) = clerk.queue("celery/queues/celery").buried()
+    assert f"`shardkv queue celery/queues/celery --put-back {job.id}`" in str(result.result)
 
 
 def test_a_buried_task_fails_its_chain_and_its_chord(app, burials):
