@@ -429,6 +429,8 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
             is_from_ssl = dotted(node).startswith("ssl._ssl") or node.attr == "_msg_callback"
             # Each of Celery's result backends calls this method of a result.
             is_from_celery = node.attr == "_maybe_set_cache"
+            if source.name == "shardkv/celery/pools.py":  # Celery's pools have no public form of these.
+                is_from_celery = node.attr in ("_pool", "_write_to", "_cache", "_job")
             if not is_from_ssl and not is_from_celery and node.attr not in ("_exit", "_replace"):
                 yield f"{ast.unparse(node)} is private to another file"
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in PACKAGES:
