@@ -43,7 +43,7 @@ class Outbox(Generic[T]):
             self._send_items()  # Executors accept no work once the main thread has ended.
 
     def hurry(self) -> None:
-        """Send the items without the usual pause, because something waits for them."""
+        """Send the items without the pause between batches, because something waits for them."""
         self._hurried.set()
 
     def close(self) -> None:
