@@ -184,7 +184,7 @@ class SnapshotSender:
                             self._peer,
                             meta.index,
                         )
-                        return 0  # The next stream uses a new snapshot, which is verified again.
+                        return 0  # The next stream uses a new snapshot.
                 offset = min(reply.offset, total)
                 self.progress = offset, total
             return 0

@@ -4,12 +4,13 @@
     head       magic "SKVCHKP1" (the last character is the format's version), length of the manifest (u64)
     manifest   JSON {"applied": [index, term], "files": [[name, bytes, hash, hash of the tail], ...]}
 
-Neither end trusts the other end or its own disk. The sender compares every table with its stored hash before it
-sends the first chunk, and sends nothing if one differs. The receiver compares each file with its hash, and
-checks every block. The hashes go into the new database's SUMS file (`checksums.py`).
+The receiver trusts neither the sender nor its own disk. It compares each file with its hash, and checks every
+block. The hashes go into the new database's SUMS file (`checksums.py`).
 
-A table that was damaged before it was first hashed passes the sender's check, but not the receiver's. So if the
-receiver asks for a complete stream again, the sender checks every block too, and thus finds its own corruption.
+The sender announces the hashes that it stored when the tables were written, so it need not read its data before
+it begins. If the receiver rejects the stream, the sender looks for the cause in its own files, and thus finds
+its own corruption. It checks the hashes of the files in its last chunk. If that was the end of the stream, it
+checks every block too, because a table may have been damaged before it was first hashed.
 
 An interrupted transfer is resumed file by file. The receiver skips each table whose hash it already has, from
 an earlier transfer or in its own database (`ReusableTables`), and compares it with that hash again at the end.
@@ -89,7 +90,7 @@ def remove_in_background(path: Path) -> None:
 
 
 class CheckpointSource:
-    """A verified checkpoint as one stream of bytes. Closing it deletes the checkpoint's directory."""
+    """A checkpoint as one stream of bytes. Closing it deletes the checkpoint's directory."""
 
     def __init__(
         self,
@@ -105,16 +106,17 @@ class CheckpointSource:
             {"applied": [meta.index, meta.term], "files": [[name, *files[name]] for name in sorted(files)]}
         ).encode()
         self._head = HEAD.pack(MAGIC, len(manifest)) + manifest
+        self._checksums = Checksums(path, dict(files))
         self._files = [(name, files[name].size) for name in sorted(files)]
         self._offsets = list(accumulate((size for _, size in self._files), initial=0))
         self.size = len(self._head) + self._offsets[-1]
         self._options = options or RocksOptions()
-        self._has_reached_end = False
+        self._last_chunk = range(0)  # The offsets of the previous read.
         self._are_blocks_verified = False
         self._is_closed = False
 
     @classmethod
-    def verified(
+    def open(
         cls,
         path: Path,
         known: Mapping[str, FileChecksum],
@@ -122,28 +124,20 @@ class CheckpointSource:
         throttle: Throttle = no_throttle,
         database: Path | None = None,
     ) -> CheckpointSource:
-        """Read the whole checkpoint, and compare the tables shared with the database to their `known` hashes.
+        """Open the checkpoint at `path`, and hash those files that are not tables with a `known` hash.
 
-        If a table has no known hash, the blocks are checked as well. Run this on a thread, because it takes
-        seconds per gigabyte. On failure it deletes the directory, and raises CorruptState, OSError or
+        Call this on a thread. On failure it deletes the directory, and raises CorruptState, OSError or
         Interrupted.
         """
         try:
-            if all(table.name in known for table in path.glob("*.sst")):
-                with opened_read_only(path, options) as opened:
-                    meta = read_applied(opened)
-            else:
-                meta = verify_blocks(path, options, throttle)
-            files = {
-                file.name: hash_file(file, throttle=throttle)
-                for file in path.iterdir()
-                if is_covered(file.name)
-            }
-            for name, found in files.items():
-                if name.endswith(".sst") and name in known and known[name] != found:
-                    raise CorruptState(
-                        str(path / name), "the file's bytes have changed since they were written"
-                    )
+            with opened_read_only(path, options) as opened:
+                meta = read_applied(opened)
+            files = {}
+            for file in path.iterdir():
+                if TABLE.fullmatch(file.name) and file.name in known:
+                    files[file.name] = known[file.name]
+                elif is_covered(file.name):
+                    files[file.name] = hash_file(file, throttle=throttle)
         except BaseException:
             shutil.rmtree(path, ignore_errors=True)
             raise
@@ -152,17 +146,23 @@ class CheckpointSource:
     async def read(self, offset: int, length: int) -> bytes:
         """Read a part of the stream. Raises CorruptState and OSError."""
         loop = asyncio.get_running_loop()
-        was_refused = offset == 0 and self._has_reached_end
-        if was_refused and not self._are_blocks_verified:
-            await loop.run_in_executor(None, self._verify_blocks)
-            self._are_blocks_verified = True
-        if offset + length >= self.size:
-            self._has_reached_end = True
+        previous, self._last_chunk = self._last_chunk, range(offset, offset + length)
+        # A receiver rejects a stream by requesting its beginning again. If the previous chunk was the first
+        # one, a mere retransmission looks the same, and costs only the check of that chunk's files.
+        if offset == 0 and previous:
+            await loop.run_in_executor(None, self._find_corruption, previous)
         return await loop.run_in_executor(None, self._read, offset, length)
 
-    def _verify_blocks(self) -> None:
+    def _find_corruption(self, rejected: range) -> None:
+        """Check whatever can have made the receiver reject this chunk. Raises CorruptState and OSError."""
         try:
-            verify_blocks(self._path, self._options, self._check_closed)
+            # The receiver compares a file with its hash when the file's last byte arrives.
+            for (name, _), end in zip(self._files, self._offsets[1:], strict=True):
+                if len(self._head) + end - 1 in rejected:
+                    self._checksums.check(name, self._check_closed)
+            if rejected.stop >= self.size and not self._are_blocks_verified:
+                verify_blocks(self._path, self._options, self._check_closed)
+                self._are_blocks_verified = True
         except CorruptState as error:
             original = error.file.replace(str(self._path), str(self._database))
             raise CorruptState(original, error.reason) from None
@@ -187,7 +187,10 @@ class CheckpointSource:
                     (self._path / name).open("rb") as file,
                 ):
                     file.seek(offset)
-                    part = file.read(min(length, size - offset))
+                    wanted = min(length, size - offset)
+                    part = file.read(wanted)
+                if len(part) < wanted:
+                    raise CorruptState(str(self._database / name), f"the file has fewer than {size} bytes")
                 parts.append(part)
                 length -= len(part)
             offset = max(0, offset - size)

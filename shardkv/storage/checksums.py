@@ -3,7 +3,7 @@
 RocksDB checks the blocks that it reads. But it does not report a corrupt filter (it continues without it),
 corruption in files that it reads only at startup, or a MANIFEST whose end looks torn. So the file SUMS has a
 hash of each file from the time when it was written. Hashes are verified at startup (the ends of tables, and all
-small files), continuously by the scrub (all files), and before a checkpoint is sent (all files).
+small files), continuously by the scrub (all files), and by the receiver of a checkpoint (all files).
 
     SUMS   magic "SKVSUMS1" (the last character is the format's version), BLAKE2b-128 of what follows,
            then JSON {name: [covered bytes, their hash, hash of the last 64 KiB of them]}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,7 +23,6 @@ from shardkv.raft.snapshot import SnapshotSink, _IncomingSnapshot
 from shardkv.raft.wal import RecoveredLog, Wal
 from shardkv.storage import checkpoint
 from shardkv.storage.checkpoint import CheckpointSource
-from shardkv.storage.checksums import FileChecksum
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.tables import Throttle, no_throttle, read_applied
 from tests.raft import test_incarnations
@@ -42,14 +41,8 @@ def received_blocks_are_not_verified(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(checkpoint, "verify_blocks", unread)
 
 
-def a_checkpoint_is_sent_unverified(patch: pytest.MonkeyPatch) -> None:
-    received_blocks_are_not_verified(patch)
-    original = CheckpointSource.verified
-
-    def verified(path: Path, known: Mapping[str, FileChecksum], *rest: object) -> CheckpointSource:
-        return original(path, {}, *rest)  # type: ignore[arg-type]
-
-    patch.setattr(CheckpointSource, "verified", verified)
+def a_rejected_sender_does_not_check_its_files(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CheckpointSource, "_find_corruption", lambda source, rejected: None)
 
 
 def segments_are_deleted_newest_first(patch: pytest.MonkeyPatch) -> None:

@@ -326,7 +326,9 @@ MUTANTS: dict[Patch, Finder] = {
         test_machine.test_replicas_agree_however_entries_are_batched
     ),
     # ---- Disks
-    disks.a_checkpoint_is_sent_unverified: invariant(test_checkpoints.test_a_corrupt_database_is_not_sent),
+    disks.a_rejected_sender_does_not_check_its_files: invariant(
+        test_checkpoints.test_a_sender_finds_the_corruption_for_which_its_table_is_rejected
+    ),
     disks.received_blocks_are_not_verified: invariant(
         test_checkpoints.test_the_receiver_detects_corruption_that_the_sender_did_not_verify
     ),

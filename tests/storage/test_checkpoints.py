@@ -1,5 +1,5 @@
-"""RocksDB checkpoints as snapshots: a corrupt one is neither sent nor installed, and a failed install changes
-nothing.
+"""RocksDB checkpoints as snapshots: a corrupt one is not installed, its sender finds the corruption, and a
+failed install changes nothing.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import shutil
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -38,46 +39,16 @@ from shardkv.wire.util import files as durable_files
 from tests.storage.rocks_files import KEYS, META, check_all, filled, flip, stream_into, table_of
 
 
-def test_a_corrupt_database_is_not_sent(tmp_path: Path) -> None:
-    # One offset is in a data block. The other is in the filter, where no read reports corruption.
-    for at in (100_000, table_size(tmp_path) - 4000):
-        directory = tmp_path / str(at)
-        engine = filled(directory)
-        reported: list[BaseException] = []
-        engine.on_fault = reported.append
-        flip(table_of(directory), at, 1)
-        with pytest.raises(CorruptState) as raised:
-            asyncio.run(engine.open_snapshot())
-        assert raised.value.file == str(table_of(directory))
-        assert reported
-        assert not list(directory.glob("outgoing-*")), "no outgoing checkpoint is left"
-        engine.close()
-
-
-def table_size(tmp_path: Path) -> int:
-    filled(tmp_path / "sized").close()
-    return table_of(tmp_path / "sized").stat().st_size
-
-
-def test_blocks_are_read_also_where_no_hash_is_known(tmp_path: Path) -> None:
-    filled(tmp_path).close()
-    flip(table_of(tmp_path), 100_000, 1)
-    with pytest.raises(CorruptState):
-        CheckpointSource.verified(tmp_path / "db-1", {}, RocksOptions())
-
-
-def test_a_sender_finds_damage_that_is_older_than_its_hash_once_the_receiver_refuses(tmp_path: Path) -> None:
-    filled(tmp_path / "sender").close()
-    table = table_of(tmp_path / "sender")
-    flip(table, 100_000, 1)
-    Checksums.create(table.parent, Checksums.load(table.parent).files | {table.name: hash_file(table)})
-    sending_engine, receiving_engine = RocksEngine(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
+def assert_that_the_sender_finds(table: Path, rejection: str, receiver_directory: Path) -> None:
+    """Send the database of the corrupt table, with a real sender and receiver."""
+    sending_engine, receiving_engine = RocksEngine(table.parent.parent), RocksEngine(receiver_directory)
     receiver = SnapshotReceiver(lambda index: True, receiving_engine.open_sink, receiving_engine.install)
 
     async def transfer() -> None:
         chunks = asyncio.Queue()
         source = await sending_engine.open_snapshot()
-        sender = SnapshotSender(2, source, lambda peer, chunk: chunks.put_nowait(chunk), StreamOptions(), 1)
+        options = StreamOptions(chunk_bytes=1000)  # The table does not end in the stream's last chunk.
+        sender = SnapshotSender(2, source, lambda peer, chunk: chunks.put_nowait(chunk), options, 1)
 
         async def receive() -> None:
             while True:
@@ -89,10 +60,70 @@ def test_a_sender_finds_damage_that_is_older_than_its_hash_once_the_receiver_ref
         receiving.cancel()
         assert raised.value.file == str(table)
 
-    asyncio.run(transfer())
-    assert "corrupt" in receiver.rejection_reason and receiving_engine.applied.index == 0
-    sending_engine.close()
-    receiving_engine.close()
+    with closing(sending_engine), closing(receiving_engine):
+        asyncio.run(transfer())
+        assert rejection in receiver.rejection_reason and receiving_engine.applied.index == 0
+    assert not list(table.parent.parent.glob("outgoing-*")), "no outgoing checkpoint is left"
+
+
+def table_size(tmp_path: Path) -> int:
+    filled(tmp_path / "sized").close()
+    return table_of(tmp_path / "sized").stat().st_size
+
+
+def test_a_sender_finds_the_corruption_for_which_its_table_is_rejected(tmp_path: Path) -> None:
+    filled(tmp_path / "sender").close()
+    flip(table_of(tmp_path / "sender"), 100_000, 1)
+    assert_that_the_sender_finds(table_of(tmp_path / "sender"), "does not match its hash", tmp_path / "new")
+
+
+def test_a_sender_finds_damage_that_is_older_than_its_hash_once_the_receiver_refuses(tmp_path: Path) -> None:
+    filled(tmp_path / "sender").close()
+    table = table_of(tmp_path / "sender")
+    flip(table, 100_000, 1)
+    Checksums.create(table.parent, Checksums.load(table.parent).files | {table.name: hash_file(table)})
+    assert_that_the_sender_finds(table, "corrupt", tmp_path / "new")
+
+
+def test_a_sender_checks_exactly_the_files_that_end_in_a_rejected_chunk(tmp_path: Path) -> None:
+    async def send(engine: RocksEngine) -> None:
+        with closing(await engine.open_snapshot()) as source:
+            table = table_of(tmp_path)
+            flip(table, table.stat().st_size - 4000, 1)  # This is in the filter, where no read reports it.
+            last_byte = len(source._head) + table.stat().st_size - 1
+            for innocent in last_byte - 1, last_byte + 1:
+                await source.read(innocent, 1)
+                await source.read(0, 1)
+            await source.read(last_byte, 1)
+            with pytest.raises(CorruptState, match="bytes have changed"):
+                await source.read(0, 1)
+
+    with closing(filled(tmp_path)) as engine:
+        asyncio.run(send(engine))
+
+
+def test_a_sender_reports_a_truncated_table(tmp_path: Path) -> None:
+    async def send(engine: RocksEngine) -> None:
+        with closing(await engine.open_snapshot()) as source:
+            os.truncate(table_of(tmp_path), table_of(tmp_path).stat().st_size - 1)
+            with pytest.raises(CorruptState, match="has fewer than") as raised:
+                await source.read(0, source.size)
+            assert raised.value.file == str(table_of(tmp_path))
+
+    with closing(filled(tmp_path)) as engine:
+        asyncio.run(send(engine))
+
+
+@pytest.mark.parametrize("is_hashed", [True, False])
+def test_opening_a_checkpoint_reads_only_tables_without_a_hash(tmp_path, monkeypatch, is_hashed) -> None:
+    filled(tmp_path).close()
+    table, read = table_of(tmp_path), []
+    known = Checksums.load(table.parent).files if is_hashed else {}
+    monkeypatch.setattr(checkpoint, "verify_blocks", lambda *_: pytest.fail("all blocks were read"))
+    monkeypatch.setattr(checkpoint, "hash_file", lambda path, throttle: read.append(path) or hash_file(path))
+    source = CheckpointSource.open(table.parent, known, RocksOptions())
+    assert (table in read) != is_hashed
+    assert hash_file(table).hash.encode() in asyncio.run(source.read(0, len(source._head)))
 
 
 def test_a_sender_checks_its_blocks_only_after_a_refusal_and_only_once(
