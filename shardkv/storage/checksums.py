@@ -9,7 +9,8 @@ small files), continuously by the scrub (all files), and by the receiver of a ch
            then JSON {name: [covered bytes, their hash, hash of the last 64 KiB of them]}
 
 Tables (SST files) never change once they are written. A MANIFEST grows, so its hash covers only a prefix.
-CURRENT names the MANIFEST. RocksDB writes both anew whenever it opens a database, and new OPTIONS too.
+CURRENT names the MANIFEST. RocksDB writes both anew when the MANIFEST has grown large, and whenever it opens
+a database, then with new OPTIONS too.
 
 The hash is BLAKE2b with 128 bits. Python computes it without holding the GIL, at about 0.9 GB/s on one core of
 any processor. Undetected corruption is practically impossible. A 32-bit CRC would miss one case in four
@@ -102,6 +103,11 @@ def hash_tail(path: Path) -> str:
         return hashlib.blake2b(file.read(), digest_size=HASH_BYTES).hexdigest()
 
 
+def _newest_manifest(names: Collection[str]) -> int:
+    manifests = filter(None, map(MANIFEST.fullmatch, names))
+    return max((int(match[1]) for match in manifests), default=0)
+
+
 class Checksums:
     """The checksums of one database's files, stored in its SUMS file. Thread-safe."""
 
@@ -162,8 +168,14 @@ class Checksums:
         return tables - self._present()
 
     def _present(self) -> set[str]:
+        """The files that SUMS should cover.
+
+        RocksDB writes a new MANIFEST before CURRENT names it. SUMS must not have it that early, or CURRENT
+        would seem to have gone back to an older one.
+        """
         with unreadable_as_corruption(str(self.directory)):
-            return {path.name for path in self.directory.iterdir() if is_covered(path.name)}
+            names = [path.name for path in self.directory.iterdir() if is_covered(path.name)]
+        return {name for name in names if not MANIFEST.fullmatch(name) or self.needs(name)}
 
     def refresh(self, tables: Collection[str], throttle: Throttle = no_throttle) -> None:
         """Durably add the files that RocksDB has created since the last call, and drop those it has deleted.
@@ -221,11 +233,12 @@ class Checksums:
 
     def check(self, name: str, throttle: Throttle = no_throttle) -> None:
         """Compare a whole file with its hash. Raises CorruptState, FileNotFoundError, OSError."""
-        known = self.files[name]
+        files = self.files  # Another thread may replace it meanwhile.
+        known = files[name]
         path = self.directory / name
         found = hash_file(path, known.size if MANIFEST.fullmatch(name) else None, throttle)
         if name == "CURRENT" and found != known:
-            self._check_current(self._newest_manifest() + 1)
+            self._check_current(_newest_manifest(files) + 1)
         elif found.size != known.size:
             raise CorruptState(str(path), f"the file has {found.size} bytes instead of {known.size}")
         elif found.hash != known.hash:
@@ -256,17 +269,13 @@ class Checksums:
             if path.exists() and (path.stat().st_size != known.size or hash_tail(path) != known.tail):
                 raise CorruptState(str(path), "the file's last bytes have changed since they were written")
         elif name == "CURRENT":
-            self._check_current(self._newest_manifest())
+            self._check_current(_newest_manifest(self.files))
         elif name == ROCKSDICT_CONFIG and path.exists() and path.stat().st_size < known.size:
             pass  # A crash has interrupted its rewriting. Opening the database writes all of it again.
         elif path.exists():
             self.check(name)
         elif name in PERMANENT_FILES:
             raise CorruptState(str(path), "the file is missing")
-
-    def _newest_manifest(self) -> int:
-        manifests = filter(None, map(MANIFEST.fullmatch, self.files))
-        return max((int(match[1]) for match in manifests), default=0)
 
     def _check_current(self, min_manifest: int) -> None:
         """Check CURRENT. After a crash, it may name a newer MANIFEST than SUMS has."""

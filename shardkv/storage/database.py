@@ -34,6 +34,8 @@ log = logging.getLogger("shardkv.storage.tables")  # Users may have configured t
 # A table is compacted at once if 90% of this many consecutive keys are tombstones.
 TOMBSTONE_WINDOW_KEYS = 2000
 MAX_LOG_BYTES = 4 << 20  # RocksDB's file LOG is rotated at this size.
+# RocksDB begins a new MANIFEST at this size. Each flush hashes that file, and the default would be 1 GB.
+MAX_MANIFEST_FILE_BYTES = 16 << 20
 BLOOM_BITS_PER_KEY = 10  # A filter then lets 1% of the absent keys pass.
 MERGED_MEMTABLES = 16  # This many memtables are merged in one flush.
 # With this many tables in level 0, RocksDB slows down and then stops all writes, which blocks the event loop.
@@ -95,6 +97,7 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     rocks.set_bytes_per_sync(SYNC_BYTES)
     rocks.set_keep_log_file_num(2)
     rocks.set_max_log_file_size(MAX_LOG_BYTES)
+    rocks.set_max_manifest_file_size(MAX_MANIFEST_FILE_BYTES)
     rocks.set_max_open_files(options.open_files)
     # With several shards, the cache of open tables would round the limit up, and yet close tables below it.
     rocks.set_table_cache_num_shard_bits(0)

@@ -12,7 +12,7 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
-from rocksdict import Cache, Checkpoint, Options, Rdict
+from rocksdict import Checkpoint, Rdict
 
 from shardkv.process.wiring import ROCKS, ROCKS_QUARANTINE, RocksStore
 from shardkv.raft.disk import RealDirectory
@@ -26,7 +26,6 @@ from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.checksums import Checksums, Scrub
-from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, no_throttle
 from shardkv.wire.kv import frames
@@ -132,16 +131,8 @@ def test_a_table_in_use_that_is_gone_is_found_by_the_scrub(tmp_path: Path) -> No
 def test_a_manifest_that_rocksdb_has_replaced_is_not_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """RocksDB begins a new manifest when the old one has 1 GB. If that counted as corruption, a healthy replica
-    would stop.
-    """
-
-    def with_small_manifests(options: RocksOptions, cache: Cache | None) -> Options:
-        made = rocks_options(options, cache)
-        made.set_max_manifest_file_size(300)
-        return made
-
-    monkeypatch.setattr("shardkv.storage.rocks.rocks_options", with_small_manifests)
+    """If that counted as corruption, a healthy replica would stop."""
+    monkeypatch.setattr("shardkv.storage.database.MAX_MANIFEST_FILE_BYTES", 300)
     engine = filled(tmp_path)
     known = engine.files()  # A round of the scrub begins like this.
     for n in range(5):
@@ -155,6 +146,34 @@ def test_a_manifest_that_rocksdb_has_replaced_is_not_corruption(
     with pytest.raises(CorruptState, match="IDENTITY"):
         engine.check_file("IDENTITY", no_throttle)
     engine.close()
+
+
+@pytest.mark.parametrize("is_named_later", [False, True])
+def test_a_manifest_that_current_does_not_name_yet_is_not_corruption(tmp_path: Path, is_named_later) -> None:
+    filled(tmp_path).close()
+    checksums = Checksums.load(tmp_path / "db-1")
+    (old,) = checksums.directory.glob("MANIFEST-*")
+    new = old.with_name("MANIFEST-000999")
+    new.write_bytes(old.read_bytes())
+    checksums.refresh(())
+    if is_named_later:
+        (checksums.directory / "CURRENT").write_text(f"{new.name}\n")
+        checksums.refresh(())
+    assert (old.name in checksums.files, new.name in checksums.files) == (not is_named_later, is_named_later)
+    RocksEngine(tmp_path).close()
+
+
+def test_a_check_of_current_ignores_the_hashes_that_are_stored_during_it(tmp_path: Path) -> None:
+    filled(tmp_path).close()
+    checksums = Checksums.load(tmp_path / "db-1")
+
+    def replace_manifest(count: int) -> None:
+        (checksums.directory / "MANIFEST-000999").write_bytes(b"new")
+        (checksums.directory / "CURRENT").write_text("MANIFEST-000999\n")
+        checksums.refresh(())
+
+    checksums.check("CURRENT", replace_manifest)
+    assert "MANIFEST-000999" in checksums.files
 
 
 def test_the_end_of_a_table_is_compared_before_it_is_opened(tmp_path: Path) -> None:
