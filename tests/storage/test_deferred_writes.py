@@ -17,7 +17,8 @@ from rocksdict import WriteBatch
 from shardkv.raft.errors import Stopped
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.database import RocksOptions
-from shardkv.storage.rocks import DeferredWriter, RocksEngine
+from shardkv.storage.deferred_writer import DeferredWriter
+from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import FaultReporter
 from tests.sim.raft_world import RaftWorld, in_world
 
