@@ -12,6 +12,8 @@ says little about any one of them. Therefore a worker keeps its own count of a j
 So with 5 as `max_attempts`, a job with 4 failures prefers to run alone, one with 5 must, and one with 6 is
 buried. With 1, even the first delivery counts only if the task starts, and no task runs alone.
 
+For a task with its own `Strategy`, each delivery to that strategy counts as a start (`strategies.py`).
+
 The count is not written atomically with the job. It decides only about burials, never about who runs a task.
 """
 

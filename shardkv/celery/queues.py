@@ -31,7 +31,7 @@ from kombu.utils.uuid import uuid
 
 from shardkv import Atomic, ClerkClosed, Job, Queue, ShardKVError
 from shardkv.celery import messages
-from shardkv.celery.attempts import read_attempts
+from shardkv.celery.attempts import Isolation, read_attempts
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
@@ -67,6 +67,8 @@ class TaskQueues:
         self._held: dict[str, HeldJob] = {}
         self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
         self._counts_starts = False
+        # This hook sees a delivery whose attempt is not counted yet, and may take it over (`strategies.py`).
+        self.defer: Callable[[Envelope, Isolation, Callable[[], None]], bool] = lambda *_: False
         self._queue_options = options
 
     def queue(self, name: str) -> Queue[bytes]:
@@ -225,6 +227,10 @@ class TaskQueues:
         if consumer.stopped.is_set() or held is None or not held.job.held:
             self.settle(tag, Outcome.RELEASE)
             return
+        if held.attempts is not None and not held.attempts.is_counted:
+            deliver_later = partial(self._deliver, consumer, envelope, revoked)
+            if self.defer(envelope, held.attempts.isolation, deliver_later):
+                return
         task_id = messages.task_id(envelope)
         if task_id in revoked:
             worker_state.revoked.add(task_id)  # The worker then discards the task, and records its state.

@@ -12,11 +12,12 @@ from celery.worker.consumer.mingle import Mingle
 
 from shardkv.celery.burials import Burials
 from shardkv.celery.dispatcher import Dispatcher
+from shardkv.celery.strategies import OwnStrategies
 from shardkv.celery.transport import Transport
 
 # A buried task fails within this share of `claim_ttl`.
 BURIAL_CHECK_SHARE = 1 / 3
-# The dispatcher notices within this time that the pool has grown, or that a deadline has passed.
+# A waiting task notices within this time that the pool has grown, a deadline has passed, or its turn has come.
 DISPATCH_CHECK_SECONDS = 0.5
 
 log = logging.getLogger(__name__)
@@ -53,8 +54,16 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
-        self._dispatcher.connect(consumer.task_consumer.channel.task_queues)
-        self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, self._dispatcher.wake)
+        tasks = consumer.task_consumer.channel.task_queues
+        self._dispatcher.connect(tasks)
+        strategies = OwnStrategies(tasks, consumer.app.tasks)
+        tasks.defer = strategies.defer
+
+        def check_waiting_tasks() -> None:
+            self._dispatcher.wake()
+            strategies.wake()
+
+        self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, check_waiting_tasks)
         transport = consumer.connection.transport
         burials = Burials(transport.store, transport.options, consumer, consumer.task_consumer.channel)
         interval = transport.options.claim_ttl * BURIAL_CHECK_SHARE

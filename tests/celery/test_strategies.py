@@ -1,0 +1,137 @@
+"""The attempts of tasks whose own `Strategy` passes them to the pool, as those of celery-batches do."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from shardkv.celery.worker import WorkerStep
+from tests.celery.helpers import keys, stats
+from tests.waiting import until
+
+pytestmark = pytest.mark.versions
+
+BATCHED, ORDINARY = "gated", "note"
+
+
+class Worker:
+    """A worker's step, with a strategy that only collects messages."""
+
+    def __init__(self, app, connection):
+        self.connection, self.clerk = connection, connection.transport.store.clerk
+        self.messages, self.counts_at_delivery = {}, {}
+        self.consumer = SimpleNamespace(
+            app=app,
+            conninfo=connection,
+            connection=connection,
+            task_consumer=app.amqp.TaskConsumer(connection, on_message=self._receive),
+            pool=Mock(),
+            timer=Mock(),
+        )
+        self.step = WorkerStep(self.consumer)
+        self.step.start(self.consumer)
+        self.consumer.task_consumer.consume()
+
+    def _receive(self, message):
+        task_id = message.properties["correlation_id"]
+        self.messages[task_id] = message
+        self.counts_at_delivery[task_id] = len(keys(self.clerk, "attempts/"))
+
+    def expect(self, task_ids):
+        """Each letter is the id of a task."""
+        _, tick = self.consumer.timer.call_repeatedly.call_args.args
+
+        def step():
+            tick()
+            with suppress(TimeoutError):
+                while True:
+                    self.connection.drain_events(timeout=0.002)
+            return len(self.messages) >= len(task_ids)
+
+        until(step)
+        assert "".join(self.messages) == task_ids
+
+    def close(self):
+        self.step.stop(self.consumer)
+        self.connection.close()
+
+    def die(self):
+        """Leave the keys as a crash does once the claims have expired."""
+        stored = dict(self.clerk.scan(prefix="celery/"))
+        self.close()
+        self.clerk.delete_prefix("celery/")
+        for key, value in stored.items():
+            if not key.endswith(b"/c"):
+                self.clerk.put(key, value)
+
+
+@pytest.fixture
+def new_worker(app):
+    def make(max_attempts):
+        worker = Worker(app, app.connection(transport_options={"claim_ttl": 600, "max_attempts": max_attempts}))
+        stack.callback(worker.close)
+        return worker
+
+    app.tasks[BATCHED].Strategy = Mock()
+    with ExitStack() as stack:
+        yield make
+
+
+def send(app, name, task_ids):
+    for task_id in task_ids:
+        app.tasks[name].apply_async([task_id], task_id=task_id)
+
+
+def crash(new_worker, max_attempts, task_ids):
+    worker = new_worker(max_attempts)
+    worker.expect(task_ids)
+    worker.die()
+
+
+@pytest.mark.parametrize(("max_attempts", "protocol"), [(1, 2), (2, 1), (3, 2)])
+def test_a_task_is_buried_after_as_many_crashes_as_it_has_attempts(app, new_worker, max_attempts, protocol):
+    app.conf.task_protocol = protocol
+    send(app, BATCHED, "a")
+    for _ in range(max_attempts):
+        crash(new_worker, max_attempts, "a")
+    new_worker(max_attempts)
+    until(lambda: stats(app).buried == 1)
+
+
+def test_a_task_does_not_bury_the_rest_of_its_batch(app, new_worker, clerk):
+    send(app, BATCHED, "abc")
+    for _ in range(2):
+        crash(new_worker, 3, "abc")
+    worker = new_worker(3)
+    worker.expect("a")
+    worker.messages["a"].ack()
+    worker.expect("ab")
+    worker.die()
+    worker = new_worker(3)
+    worker.expect("c")
+    worker.messages["c"].ack()
+    until(lambda: stats(app).buried == 1 and not keys(clerk, "queues/celery/jobs/") + keys(clerk, "attempts/"))
+
+
+def test_a_shutdown_does_not_use_up_a_last_attempt(app, new_worker):
+    send(app, BATCHED, "a")
+    crash(new_worker, 2, "a")
+    for _ in range(2):
+        worker = new_worker(2)
+        worker.expect("a")
+        assert worker.counts_at_delivery["a"] == 1
+        worker.close()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_the_delivery_of_an_ordinary_task_does_not_count(app, new_worker, clerk, protocol):
+    app.conf.task_protocol = protocol
+    if protocol == 1:
+        del app.tasks[BATCHED].Strategy
+    send(app, ORDINARY, "ab")
+    for _ in range(2):
+        crash(new_worker, 2, "ab")
+    assert not keys(clerk, "attempts/")
