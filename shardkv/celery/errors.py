@@ -25,6 +25,14 @@ class BroadcastFailed(PublicationFailed, BatchError):
     """The final error of a task for all workers. Programs catch any failed broadcast as a BatchError."""
 
 
+class RetriesEnded(BaseException):
+    """Ends kombu's retry loop after a final error, which a policy's `retry_errors` would catch for ever.
+
+    It is no `Exception`, so `retry_errors` does not match it. But the transport lists it as a connection error.
+    When such an error persists after a reconnection, kombu gives up, and raises its own OperationalError.
+    """
+
+
 class TaskBuried(Exception):
     """The result of a task that has used up its attempts. Its job stays until it is put back or discarded."""
 

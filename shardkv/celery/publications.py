@@ -21,7 +21,7 @@ from typing import NoReturn, Protocol, TypeVar
 
 from shardkv import Atomic, OutcomeUnknown, SessionExpired, ShardClerk, ShardKVError, ValueTooLarge
 from shardkv.celery import messages
-from shardkv.celery.errors import PublicationFailed, too_large
+from shardkv.celery.errors import PublicationFailed, RetriesEnded, too_large
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import TUNING
 from shardkv.celery.outages import OUTAGE_ERRORS, is_in_task, outlast_outage, outlast_outage_in_task
@@ -59,6 +59,7 @@ def raise_earlier_failure(envelope: Envelope) -> None:
     policy = current_retry_policy()
     if policy is not None and policy.max_retries is None:
         time.sleep(TUNING.retry_seconds)  # kombu repeats these errors without a pause.
+        raise RetriesEnded(str(failure)) from failure.__cause__
     raise failure.with_traceback(None)
 
 

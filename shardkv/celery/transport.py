@@ -15,6 +15,7 @@ from kombu.transport import virtual
 
 import shardkv
 from shardkv.celery.channel import Channel
+from shardkv.celery.errors import RetriesEnded
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.masking import without_token
 from shardkv.celery.options import broker_options
@@ -28,7 +29,7 @@ class Transport(virtual.Transport):
 
     can_parse_url = True  # kombu then passes the whole URL as the host name.
     driver_type = driver_name = "shardkv"
-    connection_errors = (*virtual.Transport.connection_errors, *OUTAGE_ERRORS)
+    connection_errors = (*virtual.Transport.connection_errors, *OUTAGE_ERRORS, RetriesEnded)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
     )

@@ -98,6 +98,18 @@ def test_an_unknown_outcome_is_reported_and_not_published_again(app, lose_replie
     assert stats(app).waiting == 1
 
 
+@pytest.mark.parametrize("errors", [(Exception,), (OperationalError,)])
+def test_a_final_error_ends_unlimited_retries_of_it(app, connection, fail, errors):
+    fail(shardkv.Queue, "put", SessionExpired("forgotten"))
+    policy = {"retry_errors": errors, "max_retries": None}
+    producer = app.amqp.Producer(connection, auto_declare=False)
+    with pytest.raises(OperationalError, match="may run") as raised:
+        send(app, producer=producer, retry_policy=policy)
+    assert isinstance(raised.value.__cause__.__cause__, SessionExpired) and stats(app).waiting == 0
+    send(app, producer=producer, retry=False)
+    assert stats(app).waiting == 1
+
+
 def test_a_task_for_all_workers_is_not_published_again(app, clerk, connection, lose_replies):
     Broadcast("everyone")(connection.default_channel).declare()
     app.conf.task_queues = [Broadcast("everyone")]
