@@ -31,7 +31,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from math import inf
 
-from shardkv.client.coordination.watches import Change, Event
+from shardkv.client.coordination.watches import Change, Event, WatchMode
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, Part, due_ns_of
@@ -233,7 +233,7 @@ class Search:
         self.hint_now()
 
     async def _follow(self, start: bytes, end: bytes) -> None:
-        watch = await self._store.clerk_core.watch((start, end), None)
+        watch = await self._store.clerk_core.watch((start, end), None, WatchMode(prefers_leader=True))
         try:
             while self._unused_hints < SEARCH.max_unused_hints:
                 freed = freed_jobs(await watch.next(), self._jobs)

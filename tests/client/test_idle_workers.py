@@ -106,6 +106,20 @@ def test_jobs_go_round_the_idle_workers_which_keep_their_places(get_jobs) -> Non
     scenario()
 
 
+@in_world(groups=(1,), controllers=1, replicas=3)
+async def test_workers_watch_at_the_leader_which_knows_of_a_job_first(world: World) -> None:
+    crew = await Crew(world).add(3)
+    for _ in range(3):
+        await crew.taker_of_a_job()
+    with count_requests(world) as requests:
+        for _ in range(6):
+            await crew.taker_of_a_job()
+    calls = [call.args for call in requests.call_args_list]
+    watched = {address for _, address, method, *_ in calls if method == "kv.watch"}
+    assert watched == {address for _, address, method, *_ in calls if method == "kv.queue"}
+    assert len(watched) == 1
+
+
 @in_small_world
 async def test_a_burst_reaches_all_workers_and_busy_ones_stop_watching(world: World) -> None:
     crew = await Crew(world, job_seconds=100).add(8)
