@@ -95,6 +95,8 @@ def rocks_options(options: RocksOptions, cache: Cache | None) -> Options:
     # `OPTIONS`). Otherwise each sync of a log on that disk, even by another process, waits a tenth of a second
     # for the tens of megabytes of a table.
     rocks.set_bytes_per_sync(SYNC_BYTES)
+    # `OPTIONS` also sets `avoid_unnecessary_blocking_io`. Otherwise the last read that uses the input tables of
+    # a compaction deletes them, which blocks the event loop for seconds per gigabyte.
     rocks.set_keep_log_file_num(2)
     rocks.set_max_log_file_size(MAX_LOG_BYTES)
     rocks.set_max_manifest_file_size(MAX_MANIFEST_FILE_BYTES)

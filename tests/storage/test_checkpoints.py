@@ -504,7 +504,10 @@ def test_an_upgrade_of_the_package_corrupts_no_database(
     asyncio.run(move())
     assert not reported
     changed = options_of(tmp_path / "sender") ^ options_of(tmp_path / "receiver")
-    assert changed == {"strict_bytes_per_sync=true", "strict_bytes_per_sync=false"}  # No other option differs.
+    assert {line.partition("=")[0] for line in changed} == {
+        "strict_bytes_per_sync",
+        "avoid_unnecessary_blocking_io",
+    }
     receiver.close()
     sender.close()
 

@@ -28,9 +28,11 @@ from shardkv.storage.database import (
     write_current,
 )
 from shardkv.storage.engine import ViewGone
+from shardkv.storage.reclaim import rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.util import scratch
-from tests.storage.rocks_files import META, filled, stream_into
+from tests.storage.rocks_files import META, filled, stream_into, table_of
+from tests.waiting import until
 
 TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
 SMALL_CACHE = RocksOptions(block_cache_bytes=24 << 20)
@@ -211,3 +213,19 @@ def test_a_damaged_directory_never_selects_another_database(tmp_path: Path, dama
 def test_only_one_function_opens_databases() -> None:
     files = Path(shardkv.storage.__file__).parent.glob("*.py")
     assert [file.name for file in files for _ in re.findall(r"\bRdict\(", file.read_text())] == ["database.py"]
+
+
+def test_the_last_reader_of_a_compacted_table_does_not_delete_it(tmp_path: Path) -> None:
+    """Deleting gigabytes takes seconds, and the reader is the event loop."""
+    engine = filled(tmp_path)
+    table, scan = table_of(tmp_path), engine.scan(b"d", b"e")
+    next(scan)
+    rewrite(engine._db, (b"\0", b"\xff"))
+    assert table.exists()
+    scan.close()
+    until(lambda: not table.exists())
+    engine.close()
+    # Each line of RocksDB's log has a thread's id in its second column. This thread has written the first one.
+    lines = table.with_name("LOG").read_text().splitlines()
+    (deletion,) = (line for line in lines if "table_file_deletion" in line)
+    assert deletion.split()[1] != lines[0].split()[1]
