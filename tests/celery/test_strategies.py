@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from shardkv.celery import starts
 from shardkv.celery.worker import WorkerStep
 from tests.celery.helpers import keys, stats
 from tests.waiting import until
@@ -124,6 +125,24 @@ def test_a_shutdown_does_not_use_up_a_last_attempt(app, new_worker):
         worker.expect("a")
         assert worker.counts_at_delivery["a"] == 1
         worker.close()
+
+
+def test_a_last_attempt_does_not_wait_for_itself_if_its_count_was_skipped(app, new_worker, monkeypatch):
+    """The count is skipped while a claim has expired, and a renewal can then bring the claim back."""
+    send(app, BATCHED, "a")
+    crash(new_worker, 2, "a")
+    calls = iter([lambda batch: None, starts._count])
+    monkeypatch.setattr(starts, "_count", lambda batch: next(calls)(batch))
+    worker = new_worker(2)
+    worker.expect("a")
+    assert worker.counts_at_delivery["a"] == 1
+
+
+def test_the_timer_wakes_the_dispatcher_too(new_worker):
+    worker = new_worker(2)
+    worker.step._dispatcher.wake = Mock()
+    worker.expect("")
+    worker.step._dispatcher.wake.assert_called()
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
