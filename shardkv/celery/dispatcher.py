@@ -29,6 +29,8 @@ from celery.worker.request import Request
 
 from shardkv.celery import pools
 from shardkv.celery.attempts import Isolation
+from shardkv.celery.options import TUNING
+from shardkv.celery.outages import is_stopping
 from shardkv.celery.queues import TaskQueues
 from shardkv.celery.settlements import Outcome
 from shardkv.celery.starts import Start
@@ -87,13 +89,13 @@ class Dispatcher:
             self._tasks.call_soon(self._admit_waiting)
 
     def _has_backlog(self) -> bool:
-        """Whether requests would still wait if all running tasks ended now."""
-        return not _is_stopping() and len(self._waiting) > pools.slots_of(self._pool)
+        """Whether the next task to end has a successor."""
+        return not is_stopping() and bool(self._waiting)
 
     # ---- Step 1: waiting for a slot
 
     def _admit_waiting(self) -> None:
-        while self._waiting and not _is_stopping() and self._has_free_slot():
+        while self._waiting and not is_stopping() and self._has_free_slot():
             if self._alone is not None:
                 self._end_isolation_if_due(self._alone)
                 return
@@ -101,6 +103,8 @@ class Dispatcher:
             if self._must_drain(isolation):
                 return
             request = self._waiting.popleft()
+            if not self._waiting:
+                self._tasks.check_backlog()
             if isolation is not Isolation.NONE and not self._admitted:
                 self._alone = request
             self._admitted.add(request)
@@ -163,10 +167,12 @@ class Dispatcher:
             tasks.call_soon(partial(self._on_committed, request, start))
 
         start = Start(held, acks_late, request is self._alone, on_done)
-        tasks.start(start)
+        # Short tasks end at about the same time, so the successors in all slots can share one commit.
+        batch_size = min(pools.slots_of(self._pool), TUNING.max_batch) if self._waiting else 1
+        tasks.start(start, int(batch_size))
 
     def _on_committed(self, request: Request, start: Start) -> None:
-        if _is_stopping() or request not in self._admitted:
+        if is_stopping() or request not in self._admitted:
             return  # `stop` gives the task back.
         self._must_flush = False
         if start.is_alone and self._isolation_of(request) is Isolation.PREFERRED:
@@ -221,9 +227,3 @@ class Dispatcher:
         self._admitted.discard(request)
         self._results.pop(request, None)
         self._end_isolation(request)
-
-
-def _is_stopping() -> bool:
-    # A flag that is set holds True or an exit code, which may be 0.
-    flags = worker_state.should_stop, worker_state.should_terminate
-    return any(flag is not None and flag is not False for flag in flags)

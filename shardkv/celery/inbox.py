@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from shardkv.celery.options import TUNING
+from shardkv.celery.outages import is_stopping
 
 # A delivery passes one message to its consumer. It returns False if nobody waits for that message any more.
 Delivery = Callable[[], bool | None]
@@ -51,6 +52,16 @@ class Inbox:
             if delivery() is not False:
                 return True
         return False
+
+    def deliver_waiting(self) -> None:
+        """Run a batch of the deliveries that wait now. Those that they add are left for the next call."""
+        for _ in range(min(len(self._broadcasts) + len(self._tasks), TUNING.max_batch)):
+            delivery = self._take(deadline=0)
+            if delivery is None:
+                return
+            delivery()
+            if is_stopping():  # In the pool `solo`, the next delivery may run a whole task.
+                return
 
     def _take(self, deadline: float | None) -> Delivery | None:
         timeout = None if deadline is None else max(deadline - time.monotonic(), 0)

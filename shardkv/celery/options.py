@@ -61,7 +61,7 @@ class Tuning:
     # The pause after a failed request. The clerk has already retried that request until its timeout.
     retry_seconds: float = 1.0
     # The pause between two batches of acknowledgements or events. A commit costs as much CPU as several
-    # whole tasks cost the worker. A task that waits for its acknowledgement ends the pause.
+    # whole tasks cost the worker. A task that waits for its acknowledgement shortens the pause.
     batch_pause_seconds: float = 0.025
     # The most tasks that one transaction claims.
     max_batch: int = 64

@@ -54,6 +54,14 @@ def is_in_task() -> bool:
 
 def is_terminating() -> bool:
     """Return whether this process is a worker that has begun a cold shutdown."""
-    # The flag then holds True or an exit code, which may be 0.
-    flag = worker_state.should_terminate
+    return _is_set(worker_state.should_terminate)
+
+
+def is_stopping() -> bool:
+    """Return whether this process is a worker that has begun a warm or a cold shutdown."""
+    return _is_set(worker_state.should_stop) or is_terminating()
+
+
+def _is_set(flag: bool | int | None) -> bool:
+    # A flag that is set holds True or an exit code, which may be 0.
     return flag is not None and flag is not False

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,7 +32,8 @@ class Outbox(Generic[T]):
         self._lock = threading.RLock()  # Celery's signal handlers may add an item while their thread adds one.
         self._is_scheduled = False  # Whether a flush is queued that has not yet taken the items.
         self._closed = threading.Event()
-        self._hurried = threading.Event()  # It ends the pause between two batches.
+        self._is_awaited = threading.Event()  # It shortens the pause between two batches.
+        self._is_complete = threading.Event()  # It ends the shortened pause.
         # An executor starts its thread on first use, and finishes its queued work before the program exits.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="shardkv-celery-outbox")
 
@@ -42,9 +44,15 @@ class Outbox(Generic[T]):
         if not is_scheduled and not self._closed.is_set():
             self._send_items()  # Executors accept no work once the main thread has ended.
 
-    def hurry(self) -> None:
-        """Send the items without the pause between batches, because something waits for them."""
-        self._hurried.set()
+    def hurry(self, batch_size: int = 0) -> None:
+        """Shorten the pause between batches, because something waits for the items.
+
+        The pause ends once there are `batch_size` items. It waits for missing ones at most as long as the last
+        batch took, which is about how long those would otherwise wait behind this batch.
+        """
+        if len(self._items) >= batch_size:
+            self._is_complete.set()
+        self._is_awaited.set()
 
     def close(self) -> None:
         """Wait until each item has been tried at least once."""
@@ -68,14 +76,21 @@ class Outbox(Generic[T]):
         return True
 
     def _flush(self) -> None:
-        self._hurried.clear()
+        self._is_awaited.clear()
+        self._is_complete.clear()
+        began = time.monotonic()
         has_unsent = self._send_items()
         if has_unsent:
             self._closed.wait(TUNING.retry_seconds)
             self._schedule()
         elif not self._closed.is_set():
             # The pause follows a batch instead of preceding it, so that a single item is never delayed.
-            self._hurried.wait(TUNING.batch_pause_seconds)
+            self._pause(send_seconds=time.monotonic() - began)
+
+    def _pause(self, send_seconds: float) -> None:
+        deadline = time.monotonic() + TUNING.batch_pause_seconds
+        if self._is_awaited.wait(TUNING.batch_pause_seconds):
+            self._is_complete.wait(min(send_seconds, deadline - time.monotonic()))
 
     def _send_items(self) -> bool:
         """Send all items once. Keep those to try again, and return whether there are any."""

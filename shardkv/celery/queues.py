@@ -65,6 +65,7 @@ class TaskQueues:
         self._prefetch = Prefetch()
         # The unacknowledged jobs by delivery tag. Each occupies one slot of `_prefetch`.
         self._held: dict[str, HeldJob] = {}
+        self._undelivered: set[str] = set()  # The tags of those that are still in the inbox.
         self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
         self._counts_starts = False
         # This hook sees a delivery whose attempt is not counted yet, and may take it over (`strategies.py`).
@@ -136,15 +137,23 @@ class TaskQueues:
         self._queues.clear()
 
     def gather_slots_while(self, has_backlog: Callable[[], bool]) -> None:
-        self._prefetch.has_backlog = has_backlog
+        """Let free slots gather while the caller has a backlog, or while claimed tasks wait in the inbox."""
+        self._prefetch.has_backlog = lambda: bool(self._undelivered) or has_backlog()
+
+    def check_backlog(self) -> None:
+        """Claim further tasks now if the backlog has ended."""
+        self._prefetch.check_backlog()
 
     def held(self, delivery_tag: str) -> HeldJob | None:
         return self._held.get(delivery_tag)
 
-    def start(self, start: Start) -> None:
-        """Commit the writes that precede a task's start in the background, after all earlier outcomes."""
+    def start(self, start: Start, batch_size: int = 1) -> None:
+        """Commit the writes that precede a task's start in the background, after all earlier outcomes.
+
+        `batch_size` is the number of starts that could share the commit.
+        """
         self._outbox.add(start)
-        self._outbox.hurry()
+        self._outbox.hurry(batch_size)
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Call the function on the connection's thread."""
@@ -182,7 +191,9 @@ class TaskQueues:
             for envelope in envelopes:
                 self.settle(envelope["properties"]["delivery_tag"], Outcome.RELEASE)
             raise
-        self._inbox.put_tasks([partial(self._deliver, consumer, envelope, revoked) for envelope in envelopes])
+        self._undelivered.update(envelope["properties"]["delivery_tag"] for envelope in envelopes)
+        deliveries = [partial(self._leave_inbox, consumer, envelope, revoked) for envelope in envelopes]
+        self._inbox.put_tasks(deliveries)
         return bool(jobs)
 
     def _hold(self, held: HeldJob) -> Envelope | None:
@@ -220,6 +231,15 @@ class TaskQueues:
         return self._revocations.among(filter(None, task_ids))
 
     # ---- The thread that drains the connection's events
+
+    def _leave_inbox(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
+        """Deliver a message. It counts as backlog until the dispatcher has it, so that there is no gap."""
+        tag = envelope["properties"]["delivery_tag"]
+        try:
+            self._deliver(consumer, envelope, revoked)
+        finally:
+            self._undelivered.discard(tag)
+            self.check_backlog()
 
     def _deliver(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
         tag = envelope["properties"]["delivery_tag"]

@@ -71,8 +71,8 @@ class Transport(virtual.Transport):
         self._inbox.close()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        # One delivery per iteration lets the loop notice a shutdown between two tasks of the pool `solo`.
-        loop.add_reader(self._inbox.readable_socket(), self._inbox.deliver_one, 0)
+        # An iteration of the loop costs about as much as a delivery, so each runs several.
+        loop.add_reader(self._inbox.readable_socket(), self._inbox.deliver_waiting)
         self._loop = loop
 
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:

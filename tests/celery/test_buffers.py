@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from celery.worker import state as worker_state
 from kombu import Exchange
 
 from shardkv.celery.inbox import Inbox
+from shardkv.celery.options import TUNING
 from shardkv.celery.outbox import Outbox
 from tests.celery.helpers import keys
 from tests.celery.site import WAIT
+from tests.waiting import until
+
+LONG = 10 * WAIT
 
 
 def test_what_gathers_during_a_batch_becomes_one_batch():
@@ -33,6 +42,36 @@ def test_what_gathers_during_a_batch_becomes_one_batch():
     assert batches == [[1], [2, 3, 4]]
 
 
+@pytest.mark.parametrize(
+    ("send_seconds", "batch_size", "waits"), [(LONG, 1, False), (LONG, 2, True), (0, 2, False)]
+)
+def test_a_hurried_outbox_waits_for_its_batch_as_long_as_the_last_one_took(
+    monkeypatch, send_seconds, batch_size, waits
+):
+    batches, clock = [], SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("shardkv.celery.outbox.time", clock)
+    monkeypatch.setattr("shardkv.celery.outbox.TUNING", replace(TUNING, batch_pause_seconds=LONG))
+
+    def send(items):
+        clock.now += send_seconds
+        batches.append(items)
+        return []
+
+    with closing(Outbox(send)) as outbox:
+        outbox.add("first")
+        until(lambda: batches)
+        wait = outbox._is_complete.wait = Mock(wraps=outbox._is_complete.wait)
+        outbox.add("second")
+        outbox.hurry(batch_size)
+        if waits:
+            until(lambda: wait.called)
+            outbox.add("third")
+            outbox.hurry(batch_size)
+        until(lambda: len(batches) == 2)
+        wait.assert_called_once_with(send_seconds)
+    assert batches[1] == (["second", "third"] if waits else ["second"])
+
+
 def test_an_outbox_still_sends_after_the_main_thread_has_ended(fail):
     batches = []
     outbox = Outbox(lambda items: batches.append(items) or [])
@@ -52,6 +91,30 @@ def test_closing_an_outbox_sends_the_item_of_an_interrupted_call(fail):
         outbox.add(1)
     outbox.close()
     assert batches == [[1]]
+
+
+def test_the_event_loop_runs_a_batch_of_deliveries_but_none_that_they_add():
+    inbox, delivered = Inbox(), []
+
+    def deliver():
+        delivered.append("first")
+        inbox.put_tasks([lambda: delivered.append("added")])
+
+    inbox.put_broadcast(lambda: delivered.append("broadcast"), 0)
+    inbox.put_tasks([deliver, deliver])
+    inbox.deliver_waiting()
+    assert delivered == ["broadcast", "first", "first"]
+    inbox.put_tasks([deliver] * TUNING.max_batch)
+    inbox.deliver_waiting()
+    assert len(delivered) == 3 + TUNING.max_batch
+
+
+@pytest.mark.parametrize("flag", ["should_stop", "should_terminate"])
+def test_a_shutdown_ends_a_batch_of_deliveries(monkeypatch, flag):
+    inbox, later = Inbox(), Mock()
+    inbox.put_tasks([lambda: monkeypatch.setattr(worker_state, flag, 0), later])
+    inbox.deliver_waiting()
+    assert not later.called
 
 
 def test_a_closed_inbox_delivers_nothing():

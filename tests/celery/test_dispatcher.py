@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from billiard.pool import ApplyResult as PreforkResult
@@ -18,6 +19,7 @@ from shardkv.celery import dispatcher
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import keys, stats
+from tests.celery.site import WAIT
 from tests.waiting import until
 
 pytestmark = pytest.mark.versions
@@ -29,7 +31,7 @@ DRAIN_SECONDS = 10
 class Worker:
     """A dispatcher with Celery's requests. It is also the pool, whose tasks end when a test says so."""
 
-    def __init__(self, app, connection, slots):
+    def __init__(self, app, connection, slots, prefetch):
         self.app, self.connection, self.num_processes = app, connection, slots
         self.clerk = connection.transport.store.clerk
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
@@ -38,6 +40,7 @@ class Worker:
         self.tasks = connection.default_channel.task_queues
         self.dispatcher.connect(self.tasks)
         self.consumer = app.amqp.TaskConsumer(connection, on_message=self._receive)
+        self.consumer.qos(prefetch_count=prefetch)
         self.consumer.consume()
 
     def _receive(self, message):
@@ -87,9 +90,9 @@ class Worker:
 
 @pytest.fixture
 def new_worker(app):
-    def make(slots=1, max_attempts=2):
+    def make(slots=1, max_attempts=2, prefetch=0):
         connection = app.connection(transport_options={"claim_ttl": 600, "max_attempts": max_attempts})
-        return Worker(app, stack.enter_context(connection), slots)
+        return Worker(app, stack.enter_context(connection), slots, prefetch)
 
     with ExitStack() as stack:
         yield make
@@ -132,10 +135,30 @@ def test_a_pool_of_greenlets_has_as_many_slots_as_its_size(app, new_worker):
     worker = new_worker(slots=0)
     worker._pool, worker.is_green = SimpleNamespace(size=2), True
     worker.expect("ab", waiting="cde")
-    assert worker.tasks._prefetch.has_backlog()
     worker.end("a")
     worker.expect("abc", waiting="de")
-    assert not worker.tasks._prefetch.has_backlog()
+
+
+def test_further_tasks_are_claimed_once_none_waits_in_the_worker(app, new_worker, monkeypatch):
+    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
+    send(app, LATE, "abcdef")
+    worker = new_worker(prefetch=4)
+    until(lambda: worker.connection.transport._inbox._tasks)
+    assert worker.tasks._prefetch.has_backlog()
+    worker.expect("a", waiting="bcd")
+    for ended, started, waiting in [("a", "ab", "cd"), ("b", "abc", "d"), ("c", "abcd", "ef")]:
+        worker.end(ended)
+        worker.expect(started, waiting)
+
+
+def test_a_start_waits_for_the_other_slots_only_if_they_have_successors(app, new_worker):
+    send(app, EARLY, "abc")
+    worker = new_worker(slots=0)
+    worker.expect("", waiting="abc")
+    hurry = worker.tasks._outbox.hurry = Mock(wraps=worker.tasks._outbox.hurry)
+    worker.num_processes = 4
+    worker.expect("abc")
+    assert hurry.call_args_list == [call(4), call(4), call(1)]
 
 
 def test_a_task_that_is_revoked_or_ends_without_a_callback_frees_its_slot(app, new_worker):

@@ -131,13 +131,27 @@ def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
     assert acquired == [slots]
 
 
+def test_after_gathering_the_next_free_slot_is_taken_at_once(monkeypatch):
+    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=0))
+    prefetch, acquired = Prefetch(), []
+    prefetch.set_limit(1)
+    prefetch.overdraw()
+    prefetch.has_backlog = lambda: True
+    threading.Thread(target=lambda: acquired.append(prefetch.acquire(threading.Event())), daemon=True).start()
+    until(lambda: prefetch._ready)
+    prefetch.release(1)
+    until(lambda: acquired)
+    assert acquired == [1] and not prefetch._ready
+
+
 def test_the_event_loop_is_woken_exactly_while_a_message_waits(app, connection):
     loop = Mock()
     connection.register_with_event_loop(loop)
     reader, on_readable, *arguments = loop.add_reader.call_args.args
     receiver = Receiver(connection, "celery")
     assert not select.select([reader], [], [], 0)[0]
-    for task_id in send(app, 2):
+    for _ in range(2):
+        (task_id,) = send(app, 1)
         assert select.select([reader], [], [], WAIT)[0]
         on_readable(*arguments)
         assert receiver.next().headers["id"] == task_id
