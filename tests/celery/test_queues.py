@@ -131,6 +131,18 @@ def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
     assert acquired == [slots]
 
 
+def test_stopping_ends_the_gathering(monkeypatch):
+    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
+    prefetch, stopped, acquired = Prefetch(), threading.Event(), []
+    prefetch.set_limit(1)
+    prefetch.has_backlog = Mock(return_value=True)
+    threading.Thread(target=lambda: acquired.append(prefetch.acquire(stopped)), daemon=True).start()
+    until(lambda: prefetch.has_backlog.called)
+    prefetch.stop(stopped)
+    until(lambda: acquired)
+    assert acquired == [0]
+
+
 def test_after_gathering_the_next_free_slot_is_taken_at_once(monkeypatch):
     monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=0))
     prefetch, acquired = Prefetch(), []
