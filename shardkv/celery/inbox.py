@@ -54,13 +54,18 @@ class Inbox:
         return False
 
     def deliver_waiting(self) -> None:
-        """Run a batch of the deliveries that wait now. Those that they add are left for the next call."""
+        """Run a batch of the deliveries that wait now. Those that they add are left for the next call.
+
+        In the pool `solo`, a delivery may run a whole task. The event loop must then get its turn, in which it
+        sends the acknowledgement, or notices a shutdown.
+        """
+        deadline = time.monotonic() + TUNING.batch_pause_seconds
         for _ in range(min(len(self._broadcasts) + len(self._tasks), TUNING.max_batch)):
             delivery = self._take(deadline=0)
             if delivery is None:
                 return
             delivery()
-            if is_stopping():  # In the pool `solo`, the next delivery may run a whole task.
+            if is_stopping() or time.monotonic() >= deadline:
                 return
 
     def _take(self, deadline: float | None) -> Delivery | None:

@@ -5,7 +5,8 @@ Such a strategy may pass its requests to the pool itself, at any time and in any
 (`attempts.py`), and waits until that count is stored.
 
 A strategy may run many tasks in one call. So that one of them cannot bury the others, the strategies of a
-worker get only one last attempt at a time.
+worker get only one last attempt at a time. It still shares the worker with ordinary tasks, so a crash proves
+nothing, and the task gets one more attempt.
 """
 
 from __future__ import annotations
@@ -66,4 +67,4 @@ class OwnStrategies:
         if held is None:  # The channel has been closed.
             return
         on_done = partial(self._tasks.call_soon, deliver)
-        self._tasks.start(Start(held, acks_late=True, is_alone=tag == self._last_attempt, on_done=on_done))
+        self._tasks.start(Start(held, acks_late=True, is_alone=False, on_done=on_done))

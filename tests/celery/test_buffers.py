@@ -93,7 +93,22 @@ def test_closing_an_outbox_sends_the_item_of_an_interrupted_call(fail):
     assert batches == [[1]]
 
 
-def test_the_event_loop_runs_a_batch_of_deliveries_but_none_that_they_add():
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("shardkv.celery.inbox.time", Mock(monotonic=clock))
+    return clock
+
+
+@pytest.mark.parametrize("seconds", [0.99 * TUNING.batch_pause_seconds, TUNING.batch_pause_seconds])
+def test_a_slow_delivery_ends_a_batch_of_deliveries(clock, seconds):
+    inbox, later = Inbox(), Mock()
+    inbox.put_tasks([lambda: clock.configure_mock(return_value=seconds), later])
+    inbox.deliver_waiting()
+    assert later.called == (seconds < TUNING.batch_pause_seconds)
+
+
+def test_the_event_loop_runs_a_batch_of_deliveries_but_none_that_they_add(clock):
     inbox, delivered = Inbox(), []
 
     def deliver():

@@ -92,11 +92,11 @@ def crash(new_worker, max_attempts, task_ids):
     worker.die()
 
 
-@pytest.mark.parametrize(("max_attempts", "protocol"), [(1, 2), (2, 1), (3, 2)])
-def test_a_task_is_buried_after_as_many_crashes_as_it_has_attempts(app, new_worker, max_attempts, protocol):
+@pytest.mark.parametrize(("max_attempts", "crashes", "protocol"), [(1, 1, 2), (2, 3, 1), (3, 4, 2)])
+def test_a_task_is_buried_after_its_attempts_and_a_shared_one(app, new_worker, max_attempts, crashes, protocol):
     app.conf.task_protocol = protocol
     send(app, BATCHED, "a")
-    for _ in range(max_attempts):
+    for _ in range(crashes):
         crash(new_worker, max_attempts, "a")
     new_worker(max_attempts)
     until(lambda: stats(app).buried == 1)
@@ -111,6 +111,7 @@ def test_a_task_does_not_bury_the_rest_of_its_batch(app, new_worker, clerk):
     worker.messages["a"].ack()
     worker.expect("ab")
     worker.die()
+    crash(new_worker, 3, "b")
     worker = new_worker(3)
     worker.expect("c")
     worker.messages["c"].ack()
