@@ -144,3 +144,17 @@ async def test_short_locks_and_claims_outlast_a_throttled_load_of_their_own_cler
             await asyncio.sleep(0.02)
         await load
     await queue.finish(job)
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_only_a_backlog_of_expiry_gives_the_throttle_a_measurement(world: World):
+    clerk = world.clerk()
+    throttle = (await world.leader(1)).group._ticker.on_full_round.__self__
+    for count, is_measured in (10, False), (2000, True):
+        async with clerk.batch() as batch:
+            for n in range(count):
+                batch.put(b"%d" % n, "1", ttl=0.001)
+        await asyncio.sleep(2)
+        assert await clerk.count() == 0
+        assert (throttle._keys > 0) == is_measured

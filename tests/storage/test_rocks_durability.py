@@ -310,3 +310,12 @@ def test_the_log_of_rocksdb_is_bounded(tmp_path: Path) -> None:
     set_to = dict(line.strip().split("=", 1) for line in options.read_text().splitlines() if "=" in line)
     assert 0 < int(set_to["max_log_file_size"]) * int(set_to["keep_log_file_num"]) <= 16 << 20
     engine.close()
+
+
+def test_a_refresh_does_not_forget_a_permanent_file_that_is_missing(tmp_path: Path) -> None:
+    filled(tmp_path).close()
+    checksums = Checksums.load(tmp_path / "db-1")
+    (checksums.directory / "IDENTITY").unlink()
+    checksums.refresh(())
+    with pytest.raises(CorruptState, match="IDENTITY"):
+        Checksums.load(checksums.directory).check_before_open()

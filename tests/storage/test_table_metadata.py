@@ -14,6 +14,7 @@ from shardkv.storage import table_metadata
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.table_metadata import MIN_OPEN_WHOLE_TABLES, PARTITIONED_FILTER, fit_options
+from shardkv.storage.tables import overlap_fraction
 from tests.storage.rocks_files import META, check_all, filled, stream_into, table_of
 from tests.storage.test_database import options_in_use
 
@@ -124,3 +125,10 @@ def test_many_whole_tables_stay_open_only_if_their_metadata_fits(
     options = RocksOptions(block_cache_bytes=fitting_tables * metadata_bytes, open_files=1000)
     assert fit_options(options, tmp_path).open_files == open_files
     assert fit_options(replace(options, open_files=24), tmp_path).open_files == 24
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "fraction"), [(b"a", b"z", 1), (b"a", b"d", 0.25), (b"f", b"z", 0.25), (b"d", b"f", 0.5)]
+)
+def test_a_table_counts_for_a_range_by_the_part_of_its_span_in_it(start, end, fraction):
+    assert overlap_fraction(b"c", b"g", start, end) == fraction
