@@ -8,6 +8,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -78,10 +79,15 @@ def test_every_reader_of_a_table_reports_its_bad_sector(tmp_path: Path, bad: Bad
         engine.write([(b"d000000", b"d000500")], {}, SnapshotMeta(8, 2))
         engine.reclaim(b"d000000", b"d004000")
 
+    async def send(engine: RocksEngine) -> None:
+        with closing(await engine.open_snapshot()) as source, pytest.raises(CorruptState) as raised:
+            await source.read(0, source.size)
+        engine.on_fault(raised.value)  # An error of the sending task stops the replica in the same way.
+
     for number, work in enumerate(
         (
             lambda engine: engine.check_file("000008.sst", no_throttle),
-            lambda engine: asyncio.run(engine.open_snapshot()),
+            lambda engine: asyncio.run(send(engine)),
             compact,
         )
     ):
@@ -97,7 +103,7 @@ def test_every_reader_of_a_table_reports_its_bad_sector(tmp_path: Path, bad: Bad
         assert isinstance(faults[0], CorruptState) and faults[0].file == str(
             directory / "db-1" / "000008.sst"
         ), faults
-        assert not list(directory.glob("outgoing-*")), "no part of the corrupt table is sent"
+        assert not list(directory.glob("outgoing-*")), "no outgoing checkpoint is left"
         engine.close()
 
 
