@@ -22,7 +22,7 @@ from rocksdict import DbClosedError, Rdict
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
-from shardkv.storage import checkpoint, checksum_keeper
+from shardkv.storage import checkpoint, checksum_updater
 from shardkv.storage.checkpoint import (
     CheckpointSink,
     CheckpointSource,
@@ -467,12 +467,12 @@ def test_hashing_new_tables_is_throttled_unless_the_database_is_being_closed(
     engine.write([], {b"%d" % n: bytes(range(256)) * 4 for n in range(1000)}, META)
     asyncio.run(engine.flush())
     (table,) = (size for name, size in engine.files().items() if name.endswith(".sst"))
-    assert len(rests) >= table / PIECE_BYTES > 3 and set(rests) == {checksum_keeper.HASH_SLEEP_SECONDS}
-    assert PIECE_BYTES / checksum_keeper.HASH_SLEEP_SECONDS > 100e6, (
+    assert len(rests) >= table / PIECE_BYTES > 3 and set(rests) == {checksum_updater.HASH_SLEEP_SECONDS}
+    assert PIECE_BYTES / checksum_updater.HASH_SLEEP_SECONDS > 100e6, (
         "hashing must keep up with flushes and compactions"
     )
     monkeypatch.undo()
-    monkeypatch.setattr(checksum_keeper, "HASH_SLEEP_SECONDS", 600.0)
+    monkeypatch.setattr(checksum_updater, "HASH_SLEEP_SECONDS", 600.0)
     engine.write([], {b"key": b"value"}, META)
     engine._submit(lambda: (engine._db.flush(), engine.refresh_checksums()))
     engine.close()

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from shardkv.raft.errors import CorruptState
-from shardkv.storage import checksum_keeper, checksums, rocks
+from shardkv.storage import checksum_updater, checksums, rocks
 from shardkv.storage.checksums import Checksums
 from shardkv.storage.reclaim import EVERYTHING, rewrite
 from shardkv.storage.rocks import RocksEngine
@@ -38,7 +38,7 @@ def test_flushes_end_while_large_tables_are_being_hashed(tmp_path, monkeypatch):
         return hash_file(path, *arguments, **options)
 
     monkeypatch.setattr(checksums, "hash_file", hash_slowly)
-    monkeypatch.setattr(checksum_keeper, "MAX_AWAITED_HASH_BYTES", 100_000)
+    monkeypatch.setattr(checksum_updater, "MAX_AWAITED_HASH_BYTES", 100_000)
     with closing(RocksEngine(tmp_path)) as engine:
         tables = [write_table(engine)]
         until(lambda: hashed)
@@ -58,7 +58,7 @@ def test_no_hashes_are_stored_in_a_replaced_database_while_it_is_removed(tmp_pat
 
     def remove(path, **options):
         if path == tmp_path / "receiver" / "db-1":
-            could_hash.append(not receiver._keeper.lock.locked())
+            could_hash.append(not receiver._updater.lock.locked())
         rmtree(path, **options)
 
     async def replace_database():

@@ -39,7 +39,7 @@ class HashedDatabase:
     unverified_tables: set[str] = field(default_factory=set)  # A crash has left these without a hash.
 
 
-class ChecksumKeeper:
+class ChecksumUpdater:
     """Hashes new files, and checks old ones. Call its methods on any thread but the event loop's."""
 
     def __init__(
