@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from shardkv.raft.protocol import reads, receipts, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import Envelope
+from shardkv.raft.protocol.pace import Pace
 from shardkv.raft.protocol.state import Leader, LeasePromise, RaftState
 from shardkv.raft.replica import Replica
 from tests.sim.processes import Process
@@ -109,6 +111,17 @@ def a_lease_outlives_a_transfer(patch: pytest.MonkeyPatch) -> None:
         return original(raft, leader)
 
     patch.setattr(reads, "has_valid_lease", holds)
+
+
+def a_lease_outlives_a_handover(patch: pytest.MonkeyPatch) -> None:
+    """A slow leader tells its successor to campaign, but keeps leading until it sees the new term."""
+    original = Pace._give_way
+
+    def give_way(self: Pace, *arguments, **keywords):  # type: ignore[no-untyped-def]
+        with mock.patch.object(RaftState, "become_follower"):
+            return original(self, *arguments, **keywords)
+
+    patch.setattr(Pace, "_give_way", give_way)
 
 
 def a_follower_reads_before_it_has_applied(patch: pytest.MonkeyPatch) -> None:

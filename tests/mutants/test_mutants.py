@@ -56,6 +56,7 @@ from tests.raft import (
     test_installs,
     test_leaders_at_work,
     test_leases_and_quorums,
+    test_leases_in_handovers,
     test_message_checks,
     test_narrow_links,
     test_power_failures,
@@ -257,6 +258,10 @@ MUTANTS: dict[Patch, Finder] = {
         test_leases_and_quorums.test_a_lease_expires_before_the_lease_promises_despite_clock_drift
     ),
     reads.a_lease_outlives_a_transfer: walk(raft_orders, 1000, first_seed=5),
+    reads.a_lease_outlives_a_handover: invariant(
+        test_leases_in_handovers.test_a_leader_that_hands_over_serves_no_stale_read_under_its_lease,
+        "slow syncs",
+    ),
     reads.a_lease_counts_replicas_without_a_promise: invariant(
         test_leases_and_quorums.test_replies_without_a_lease_promise_give_no_lease
     ),
