@@ -128,7 +128,7 @@ async def scenario(
     if is_distant or settings.narrow_links:
         settings.chunk_bytes = max(settings.chunk_bytes, 4096)
     if is_distant and settings.migration.chunk_items < 10:
-        settings.migration = MigrationOptions(300, 10, 5)
+        settings.migration = MigrationOptions()
     if seed % 4 != 3:  # Then every shard with more than two chunks of data moves as tables.
         settings.migration = replace(
             settings.migration, min_table_bytes_per_ttl=0, min_bytes_for_tables=0, table_pages=2 + seed % 4
@@ -156,6 +156,19 @@ def _trickles(settings: Settings) -> bool:
     return (core.max_append_bytes <= 200 and has_one_on_the_way) or (
         settings.chunk_bytes == 100 and settings.compact_bytes <= 2000
     )
+
+
+def _keeps_full_load(settings: Settings, rng: Random, seed: int) -> bool:
+    """Return whether the cluster must settle under the full load, instead of a light one, which is cheaper."""
+    is_drawn = rng.random() >= 0.7
+    if _trickles(settings):
+        return False
+    if seed % 3 != 1:
+        return is_drawn
+    # Between distant sites, the full load fills a journal faster than small chunks can copy it. Few distant
+    # seeds have the production's chunks, so a larger share of them keeps the load.
+    has_large_chunks = settings.migration.chunk_items == MigrationOptions().chunk_items
+    return has_large_chunks and (is_drawn or seed % 2 == 1)
 
 
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
@@ -195,10 +208,10 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
             mortal = _start_crashing_clerk(world, transacting)
         world.check_failures()
     amid_faults = len(work.history)
-    # Everything has to end with few calls as well as with many; few are cheaper.
-    # But between distant sites, many calls fill a journal faster than the small limits let it be copied.
     is_distant = seed % 3 == 1
-    if rng.random() < 0.7 or is_distant or _trickles(world.settings):
+    if _keeps_full_load(world.settings, rng, seed):
+        faults.counts["distant seeds under full load" if is_distant else "local seeds under full load"] += 1
+    else:
         # Between distant sites, a trickle is 45 entries a second, and one eighth of the load is still more than
         # that.
         rest = 32.0 if _trickles(world.settings) and is_distant else 8.0
