@@ -14,6 +14,7 @@ from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.pace import Pace, PaceOptions
+from shardkv.raft.protocol.replica_waits import ReplicaWaits
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from tests.raft.bare import TICK, Core
@@ -29,7 +30,8 @@ class Judged:
 
     def __init__(self, **options):
         self.core = Core()
-        self.pace = Pace(self.core, PaceOptions(**options), TICK, Wait())
+        self.waits = ReplicaWaits(self.core)
+        self.pace = Pace(self.core, PaceOptions(**options), TICK, self.waits)
         self.now = self.cpu_seconds = 0.0
         self.lead()
 
@@ -50,10 +52,10 @@ class Judged:
         for tick in range(1, round(seconds / TICK) + 1):
             self.now += TICK
             self.cpu_seconds += cpu * TICK
-            for wait, value in (self.pace.sync, sync), (self.pace.apply, apply), (self.pace.timers, late):
+            for wait, value in (self.waits.sync, sync), (self.waits.apply, apply), (self.waits.timers, late):
                 record(wait, value, self.now)
             self.core.disk.stalled_ticks = tick if hangs else 0
-            self.pace.measure(self.core.log.last_index - is_unreplicated, self.now)
+            self.waits.measure(self.core.log.last_index - is_unreplicated, self.now)
             if self.pace.tick(1, self.now, self.cpu_seconds) is not None:
                 assert not self.core.is_leader
                 self.core.disk.stalled_ticks = 0
@@ -231,8 +233,8 @@ def test_committed_entries_count_as_waiting_only_while_applying_is_blocked(is_bl
     core = replica.core
     core.work()
     core.commit_index, core.apply_is_blocked = core.log.durable_index, is_blocked
-    replica.pace.measure(core.commit_index - 1, 10.0)
-    assert replica.pace.apply.low(10.5) == seconds
+    replica.waits.measure(core.commit_index - 1, 10.0)
+    assert replica.waits.apply.low(10.5) == seconds
 
 
 def test_a_rejection_reports_no_delay():
