@@ -85,7 +85,7 @@ spec:
             # Clients get the pods' names from the cluster, so they must resolve in every namespace.
             - {name: DOMAIN, value: shardkv.$(NAMESPACE).svc}
             - {name: ADDRESS, value: $(POD).$(DOMAIN)}
-            # The probes, the hook and `kubectl exec` use these variables too.
+            # The hook and `kubectl exec` use these variables too.
             - {name: SHARDKV_CONTROLLERS, value: "$(DOMAIN):7400"}
             - {name: SHARDKV_TLS_CERT, value: /run/shardkv/node.pem}
             - {name: SHARDKV_TLS_KEY, value: /run/shardkv/node.key}
@@ -95,8 +95,9 @@ spec:
             - {name: shardkv, containerPort: 7400}
             - {name: discovery, containerPort: 7401}
             - {name: web, containerPort: 7402}
-          # The probes are commands, because the kubelet has no certificate. A restart cannot bring back a
-          # quorum, so only readiness goes beyond --alive. `init` needs no ready pod, and none is ready before.
+          # The probes run in the pod, where they need no certificate, so a bad Secret cannot fail them.
+          # A restart cannot bring back a quorum, so only readiness goes beyond --alive. `init` needs no ready
+          # pod, and none is ready before.
           startupProbe:
             exec: {command: [shardkv, health, "localhost:7400", --alive]}
             periodSeconds: 2

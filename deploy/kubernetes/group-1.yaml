@@ -59,7 +59,8 @@ spec:
           ports:
             - {name: shardkv, containerPort: 7400}
             - {name: metrics, containerPort: 7600}
-          # With TLS, use exec probes with `shardkv health` instead, because the kubelet has no certificate.
+          # With TLS, replace the grpc probe by `shardkv health 127.0.0.1:7400 --ready`, which needs no
+          # certificate. Without --alive or --ready, one bad Secret would fail that command in all pods.
           startupProbe:
             exec: {command: ["shardkv", "health", "127.0.0.1:7400", "--alive"]}
             periodSeconds: 2

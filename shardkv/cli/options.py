@@ -125,8 +125,11 @@ def _store_tls_option(context: click.Context, parameter: click.Parameter, value:
         _tls_files[parameter.name.removeprefix("tls_")] = value
 
 
-def tls_options(command: Callable[..., T]) -> Callable[..., T]:
-    """Add --tls-cert, --tls-key, --tls-ca and --tls-crl to a command. `find_tls` returns their values."""
+def tls_options(command: Callable[..., T], must_exist: bool = True) -> Callable[..., T]:
+    """Add --tls-cert, --tls-key, --tls-ca and --tls-crl to a command. `find_tls` returns their values.
+
+    Without `must_exist`, the parser accepts missing and unreadable files.
+    """
     for name, text in (
         ("crl", "PEM file with the CA's revocation list."),
         ("ca", "PEM file with the certificate of the cluster's CA."),
@@ -136,7 +139,7 @@ def tls_options(command: Callable[..., T]) -> Callable[..., T]:
         command = click.option(
             f"--tls-{name}",
             envvar=f"SHARDKV_TLS_{name.upper()}",
-            type=NonEmptyPath(path_type=Path, exists=True, dir_okay=False),
+            type=NonEmptyPath(path_type=Path, exists=must_exist, dir_okay=False, readable=must_exist),
             callback=_store_tls_option,
             expose_value=False,
             help=text,

@@ -4,7 +4,8 @@ Every container runs a probe every few seconds, each time in a new interpreter. 
 frames itself, uses no third-party package, and imports TLS only if it is needed. A probe then costs 50 ms of
 CPU, instead of 150 ms without this module.
 
-`--ready` uses a simpler protocol instead (`wire/util/ready_probe.py`).
+`--ready` uses a simpler protocol instead (`wire/util/ready_probe.py`), and so does `--alive` on the server's
+own machine. There, neither of them opens a TLS file, unless the server runs an older release.
 
 `run` parses only the command lines that probes use. All others fall back to the click command `health`.
 """
@@ -17,7 +18,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from shardkv.wire.util import ready_probe
@@ -26,9 +27,11 @@ from shardkv.wire.util.address import check_user_address, split_address
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-SERVING = "SERVING"
+TlsLoader = Callable[[], "SSLContext | None"]
+
+SERVING = ready_probe.SERVING
 # A node without a usable replica refuses the connection, and gives one of two statuses (`node/grpc_port.py`).
-NO_REPLICAS, NOT_SERVING = "NO_REPLICAS", "NOT_SERVING"
+NO_REPLICAS, NOT_SERVING = ready_probe.NO_REPLICAS, ready_probe.NOT_SERVING
 STATUS_BY_TLS_ALERT = {"alert no application protocol": NO_REPLICAS, "alert internal error": NOT_SERVING}
 HEALTHY = (SERVING, NO_REPLICAS)
 READY, NOT_READY = "READY", "NOT_READY"  # These are the statuses of `--ready`.
@@ -60,17 +63,29 @@ class NoReply(Exception):
 
 def check(address: str, timeout: float, tls: SSLContext | None = None) -> str:
     """Return the replica's serving status. Raises NoReply, or ValueError for an invalid address."""
-    return _with_timeout(_request_status, address, timeout, tls)
+    return _with_timeout(lambda: _request_status(address, timeout, tls), address, timeout)
 
 
 def check_ready(address: str, timeout: float, tls: SSLContext | None = None) -> str:
     """Return why the node or replica is not ready, or an empty string if it is. Raises as `check` does."""
-    return _with_timeout(_request_readiness, address, timeout, tls)
+    return _with_timeout(lambda: _request_readiness(address, timeout, tls), address, timeout)
 
 
-def _with_timeout(
-    send: Callable[[str, float, SSLContext | None], str], address: str, timeout: float, tls: SSLContext | None
-) -> str:
+def judge(address: str, timeout: float, load_tls: TlsLoader, alive: bool, ready: bool) -> tuple[str, str]:
+    """Return the command's status, and its error, which is empty on success.
+
+    It calls `load_tls` only if the server demands that. Raises as that function and `check` do.
+    """
+    if ready:
+        reason = _with_timeout(lambda: _find_readiness(address, timeout, load_tls), address, timeout)
+        return (NOT_READY, f"{address} is not ready: {reason}") if reason else (READY, "")
+    if alive:
+        return _with_timeout(lambda: _find_liveness(address, timeout, load_tls), address, timeout), ""
+    status = check(address, timeout, load_tls())
+    return status, "" if status in HEALTHY else f"{address} says {status}"
+
+
+def _with_timeout(send: Callable[[], str], address: str, timeout: float) -> str:
     """Return the result of `send`, or raise NoReply after the timeout.
 
     The request runs in its own thread, because a socket timeout bounds neither a DNS lookup nor a TLS handshake
@@ -83,7 +98,7 @@ def _with_timeout(
 
     def request() -> None:
         try:
-            results.append(send(address, timeout, tls))
+            results.append(send())
         except BaseException as error:
             results.append(error)
         finally:
@@ -98,6 +113,53 @@ def _with_timeout(
     return result
 
 
+def _find_liveness(address: str, timeout: float, load_tls: TlsLoader) -> str:
+    """Return the serving status. Raises NoReply."""
+    status = _probe_locally(address, timeout, ready_probe.LIVENESS_REQUEST).decode(errors="replace")
+    if status in (SERVING, NOT_SERVING, NO_REPLICAS):
+        return status
+    return _request_status(address, timeout, load_tls())
+
+
+def _find_readiness(address: str, timeout: float, load_tls: TlsLoader) -> str:
+    """Return why the server is not ready, or an empty string. Raises NoReply."""
+    reason = _decode_readiness(_probe_locally(address, timeout, ready_probe.REQUEST))
+    if reason is not None:
+        return reason
+    return _request_readiness(address, timeout, load_tls())
+
+
+def _probe_locally(address: str, timeout: float, request: bytes) -> bytes:
+    """Send a request without TLS, and return the reply. Raises NoReply.
+
+    The result is empty if the server is on another machine, or if it rejects the request, as 0.9 may.
+    """
+    try:
+        with _connect(address, timeout, None, []) as connection:
+            if not ready_probe.is_same_machine(connection.getsockname()[0], connection.getpeername()[0]):
+                return b""
+            return _exchange(connection, request)
+    except (OSError, ValueError) as error:
+        raise _no_reply(address, timeout, error) from None
+
+
+def _exchange(connection: socket.socket, request: bytes) -> bytes:
+    """Send a request, and read until the server closes the connection. Raises OSError."""
+    try:
+        with connection.makefile("rb") as stream:
+            connection.sendall(request)
+            return stream.read(ready_probe.MAX_REPLY_BYTES)
+    except ConnectionError:  # The server has closed the connection without reading the request.
+        return b""
+
+
+def _no_reply(address: str, timeout: float, error: OSError | ValueError) -> NoReply:
+    if isinstance(error, TimeoutError):
+        return NoReply(f"{address} does not answer within {timeout:g} s")
+    reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+    return NoReply(f"{address} does not answer: {reason}")
+
+
 def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str:
     """Send one health check over a new connection, and return the status. Raises NoReply."""
     deadline = time.monotonic() + timeout
@@ -105,34 +167,38 @@ def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str
         with _connect(address, timeout, tls, ["h2"]) as connection:  # A node's port recognizes gRPC by "h2".
             connection.sendall(_encode_request(address, tls is not None))
             return _read_status(_read_frames(connection, deadline))
-    except TimeoutError:
-        raise NoReply(f"{address} does not answer within {timeout:g} s") from None
     except (OSError, ValueError) as error:
         for alert, status in STATUS_BY_TLS_ALERT.items():
             if alert in str(error):
                 return status
-        reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-        raise NoReply(f"{address} does not answer: {reason}") from None
+        raise _no_reply(address, timeout, error) from None
 
 
 def _request_readiness(address: str, timeout: float, tls: SSLContext | None) -> str:
     """Send one readiness probe over a new connection, and return the reason in the reply. Raises NoReply."""
     try:
-        with _connect(address, timeout, tls, []) as connection, connection.makefile("rb") as stream:
-            connection.sendall(ready_probe.REQUEST)
-            reply = stream.read(ready_probe.MAX_REPLY_BYTES)
-    except TimeoutError:
-        raise NoReply(f"{address} does not answer within {timeout:g} s") from None
+        with _connect(address, timeout, tls, []) as connection:
+            reply = _exchange(connection, ready_probe.REQUEST)
+    except TimeoutError as error:
+        raise _no_reply(address, timeout, error) from None
     except (OSError, ValueError):
         reply = b""
+    reason = _decode_readiness(reply)
+    if reason is not None:
+        return reason
+    # An older release just closes the connection. If the cause is another, the health check raises it.
+    _request_status(address, timeout, tls)
+    return NO_READINESS
+
+
+def _decode_readiness(reply: bytes) -> str | None:
+    """Return why the server is not ready, or an empty string if it is. Returns None for an invalid reply."""
     if reply == ready_probe.READY:
         return ""
     if reply.startswith(ready_probe.NOT_READY):
         text = reply.removeprefix(ready_probe.NOT_READY).decode(errors="replace")
         return "".join(filter(str.isprintable, text)) or "it gives no reason"
-    # An older release just closes the connection. If the cause is another, the health check raises it.
-    _request_status(address, timeout, tls)
-    return NO_READINESS
+    return None
 
 
 def _connect(address: str, timeout: float, tls: SSLContext | None, protocols: list[str]) -> socket.socket:
@@ -272,7 +338,7 @@ def run(arguments: Sequence[str]) -> int | None:
             timeout = float(value)
         elif argument.startswith("--tls-") and argument.removeprefix("--tls-") in files:
             path = next(remaining, "")
-            if not os.path.isfile(path):
+            if not path:
                 return None
             files[argument.removeprefix("--tls-")] = path
         elif argument.startswith("-") or address:
@@ -281,16 +347,8 @@ def run(arguments: Sequence[str]) -> int | None:
             address = argument
     if alive and ready:
         return None
-    given = [path for path in files.values() if path]
-    if given:
-        is_complete = files["cert"] and files["key"] and files["ca"]
-        if not is_complete or not all(map(os.path.isfile, given)):
-            return None
-    elif _local_cluster_needs_tls():
-        return None
     try:
-        tls = _tls_context(given) if given else None
-        status, failure = judge(address, timeout, tls, alive, ready)
+        status, failure = judge(address, timeout, lambda: _tls_context(files), alive, ready)
     except ValueError:
         return None
     except NoReply as error:
@@ -301,17 +359,6 @@ def run(arguments: Sequence[str]) -> int | None:
         return 1
     print(status)
     return 0
-
-
-def judge(address: str, timeout: float, tls: SSLContext | None, alive: bool, ready: bool) -> tuple[str, str]:
-    """Return the command's status, and its error, which is empty on success. Raises as `check` does."""
-    if ready:
-        reason = check_ready(address, timeout, tls)
-        return (NOT_READY, f"{address} is not ready: {reason}") if reason else (READY, "")
-    status = check(address, timeout, tls)
-    if alive or status in HEALTHY:
-        return status, ""
-    return status, f"{address} says {status}"
 
 
 def _local_cluster_needs_tls() -> bool:
@@ -327,11 +374,20 @@ def _local_cluster_needs_tls() -> bool:
         return True
 
 
-def _tls_context(files: Sequence[str]) -> SSLContext:
-    """Return a client TLS context for the certificate, key, CA and optional CRL files. Raises ValueError."""
+def _tls_context(files: Mapping[str, str]) -> SSLContext | None:
+    """Return a context for the TLS files, or None without any. Raises ValueError if that needs click."""
+    given = [path for path in files.values() if path]
+    if not given:
+        if _local_cluster_needs_tls():
+            raise ValueError("the local cluster has TLS files")
+        return None
+    is_complete = files["cert"] and files["key"] and files["ca"]
+    if not is_complete or not all(map(os.path.isfile, given)):
+        raise ValueError("a TLS file is missing")
+
     from shardkv.wire.security.tls import BadCertificate, Tls
 
     try:
-        return Tls(*files).client()
+        return Tls(*given).client()
     except BadCertificate as error:
         raise ValueError(str(error)) from None

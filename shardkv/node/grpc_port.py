@@ -5,7 +5,7 @@ bytes give the reason, which `cli/probe.py` reads. They are a TLS alert, or a GO
 frame precedes. So to any gRPC client the attempt to connect has failed, and it sends no call.
 
 A TCP load balancer cannot try another node by then, because it has seen the connection succeed. So it needs a
-check of its own, which is an HTTP page at the node's next port.
+check of its own, which is an HTTP page at the node's next port. A liveness probe gets the same status.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from shardkv.wire.rpc.acceptor import OPTIONS, TLS
 from shardkv.wire.rpc.handoff import HandoffSender
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.backoff import delay_after
+from shardkv.wire.util.ready_probe import LIVENESS_REQUEST, NO_REPLICAS, NOT_SERVING, SERVING
 
 # The backoff between two peeks at an incomplete first message. The acceptor's deadline for a login ends them.
 PEEK_SECONDS = (0.005, 1.0)
@@ -50,34 +51,51 @@ class GrpcPort:
 
     async def serving_page(self, accept: str) -> bytes:
         """The response to a load balancer's check. It succeeds if `divert` would pass on a connection."""
-        usable = await asyncio.gather(*(replica.is_usable() for replica in self._replicas))
-        if any(usable):
+        if await self._status() == SERVING:
             return http_response("200 OK", b"SERVING\n", "text/plain")
         return http_response("503 Service Unavailable", b"NOT_SERVING\n", "text/plain")
 
+    async def _status(self) -> str:
+        """A replica that hangs delays this by at most `REPLY_SECONDS` (`handoff.py`)."""
+        usable = await asyncio.gather(*(replica.is_usable() for replica in self._replicas))
+        if any(usable):
+            return SERVING
+        return NO_REPLICAS if self.is_spare() else NOT_SERVING
+
     async def divert(self, connection: socket.socket) -> bool:
-        """Pass on or refuse a gRPC connection, and return True. Leave any other unread. Raises OSError."""
+        """Pass on or refuse a gRPC connection, or reply to a liveness probe, and return True.
+
+        Any other connection stays unread. Raises OSError.
+        """
         for attempt in count():
             first = connection.recv(OPTIONS.max_awaited_bytes, socket.MSG_PEEK)
             verdict = is_grpc(first)  # It is None while too few bytes have arrived.
             if verdict is not None:
                 break
             await asyncio.sleep(delay_after(attempt, PEEK_SECONDS))
+        if first == LIVENESS_REQUEST:
+            status = await self._status()
+            _send_last_bytes(connection, status.encode())
+            return True
         if not verdict:
             return False
         self._replicas.rotate()
         for replica in list(self._replicas):
             if await replica.send(connection):
                 return True
-        with suppress(OSError):
-            connection.recv(1 << 16)  # Unread data would make the peer see a reset instead of the reason.
-            connection.send(_refusal(TLS.matches(first), self.is_spare()))
+        _send_last_bytes(connection, _refusal(TLS.matches(first), self.is_spare()))
         return True
+
+
+def _send_last_bytes(connection: socket.socket, data: bytes) -> None:
+    with suppress(OSError):
+        connection.recv(1 << 16)  # Unread data would make the peer see a reset instead of these bytes.
+        connection.send(data)
 
 
 def _refusal(is_tls: bool, is_spare: bool) -> bytes:
     if is_tls:
         return FATAL_ALERT + (NO_APPLICATION_PROTOCOL if is_spare else INTERNAL_ERROR)
-    status = b"NO_REPLICAS" if is_spare else b"NOT_SERVING"
+    status = (NO_REPLICAS if is_spare else NOT_SERVING).encode()
     length = 8 + len(status)  # The status follows the frame's stream id and error code, as its debug data.
     return length.to_bytes(3) + REFUSING_GOAWAY + status

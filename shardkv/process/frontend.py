@@ -77,6 +77,7 @@ class Frontend:
                 max_connections_of=quotas.max_connections,
                 on_over_quota=lambda user: quotas.throttling.record(user, "connections"),
             ),
+            is_serving=self.health.is_serving,
         )
         self._listeners = Listeners(options, options.descriptors, audit)
 

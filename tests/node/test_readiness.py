@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 import socket
 import subprocess
 from contextlib import ExitStack
@@ -46,6 +47,9 @@ class Nodes:
         self._processes[n].terminate()
         assert self._processes[n].wait(30) == 0
 
+    def send_signal(self, n, number):
+        self._processes[n].send_signal(number)
+
     def health(self, n, options="--ready"):
         return run(f"health {self.addresses[n]} {options} {NODE_FILES}")
 
@@ -77,6 +81,26 @@ def test_the_fast_path_probes_nodes_and_replicas_without_a_login(nodes, capsys):
         assert probe.run([address, "--ready", *NODE_FILES.split()]) == 0
         assert capsys.readouterr().out == "READY\n"
     assert not [path for path in Path().glob("data-*/audit.log") if '"allowed": false' in path.read_text()]
+
+
+def test_the_probes_pass_while_the_shared_files_are_unusable_and_fail_for_a_frozen_node(nodes, capsys):
+    def exit_status(address, option, seconds=30):
+        return probe.run([address, option, "--timeout", str(seconds), *NODE_FILES.split()])
+
+    group = f"127.0.0.1:{nodes.ports[0] + 6}"
+    until(lambda: nodes.health(0, "").stdout == "SERVING\n")
+    with ExitStack() as stack:
+        Path("pki/127.0.0.1").rename("kept")
+        stack.callback(Path("kept").rename, "pki/127.0.0.1")
+        until(lambda: all("read the TLS files" in Path(f"data-{n}/audit.log").read_text() for n in range(4)))
+        capsys.readouterr()
+        for address in (nodes.addresses[0], nodes.addresses[3], group):
+            assert exit_status(address, "--alive") == exit_status(address, "--ready") == 0
+        assert capsys.readouterr().out == "SERVING\nREADY\nNO_REPLICAS\nREADY\nSERVING\nREADY\n"
+
+        nodes.send_signal(3, signal.SIGSTOP)
+        stack.callback(nodes.send_signal, 3, signal.SIGCONT)
+        until(lambda: exit_status(nodes.addresses[3], "--alive", seconds=1) == 3)
 
 
 def documented_haproxy(nodes, listening, terminates_tls):

@@ -4,7 +4,8 @@ A connection goes through these stages:
 
     accepted       it has a slot among the unauthenticated connections, and must log in before a deadline
     identified     its first message is complete, and belongs to a protocol of the listener. It is queued for
-                   admission (`tls_handshakes.py`) if it uses TLS, or if its source's last login failed
+                   admission (`tls_handshakes.py`) if it uses TLS, or if its source's last login failed. A
+                   probe from this machine is never queued, and needs no TLS
     started        it has a protocol object, which reports when the caller has logged in
     authenticated  it has a slot among the clients or the peers, and no deadline
 
@@ -38,6 +39,7 @@ from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.ready_probe import is_same_machine
 from shardkv.wire.util.tasks import cancel
 
 log = logger_with_aliases(__name__, "shardkv.wire.acceptor", "shardkv.wire.listening", "raft.frontdoor")
@@ -108,6 +110,7 @@ class Inbound:
         self.extend_deadline: Callable[[], bool] | None = None
         self.raw_socket: socket.socket | None = None  # The raw socket, until the connection has a transport.
         self.awaited_bytes = 0  # The size of its first message, while that is incomplete.
+        self.is_local_probe = False  # True if it is a probe from this machine, which needs no TLS.
         self.connect_task: asyncio.Task[None] | None = None
         self.owes_proof = False  # True if it has begun a TLS handshake or a stream, but has not logged in.
         self.predates_users = False  # True if it connected before this process had loaded the users.
@@ -169,6 +172,8 @@ class ProtocolSignature(NamedTuple):
     magic: bytes
     # Returns the size of the first message, or of the header that contains its size.
     size: Callable[[bytes], int]
+    # If True, `magic` is the whole request of a probe, which this machine may send to a TLS port without TLS.
+    is_probe: bool = False
 
     def matches(self, first: bytes) -> bool:
         """Whether a connection that begins with `first` can have this protocol."""
@@ -622,7 +627,8 @@ class Acceptor:
             first = inbound.raw_socket.recv(OPTIONS.max_awaited_bytes, socket.MSG_PEEK)
         except OSError:
             first = b""
-        signature = self._signature_of(first)
+        inbound.is_local_probe = self._is_local_probe(inbound.raw_socket, first)
+        signature = ANY if inbound.is_local_probe else self._signature_of(first)
         if first and signature is not None:
             size = min(signature.size(first), OPTIONS.max_awaited_bytes)
             has_waited = inbound.awaited_bytes == size
@@ -661,10 +667,20 @@ class Acceptor:
 
     def _admit(self, inbound: Inbound) -> None:
         """Start an identified connection, or queue it if it needs a TLS handshake or comes from a suspect."""
-        if self._context is not None or self._handshakes.is_suspect(inbound.source):
+        needs_admission = self._context is not None or self._handshakes.is_suspect(inbound.source)
+        if needs_admission and not inbound.is_local_probe:
             self._handshakes.add(inbound, inbound.source)
         else:
             self._begin(inbound, None)
+
+    def _is_local_probe(self, connection: socket.socket, first: bytes) -> bool:
+        """Only a complete request counts, so that the connection cannot continue with another protocol."""
+        if not any(signature.is_probe and first == signature.magic for signature in self._signatures):
+            return False
+        try:
+            return is_same_machine(connection.getsockname()[0], connection.getpeername()[0])
+        except OSError:  # The peer has reset the connection.
+            return False
 
     def _signature_of(self, first: bytes) -> ProtocolSignature | None:
         signatures = self._signatures if self._context is None else (TLS,)

@@ -4,7 +4,7 @@ The first bytes of a connection identify the protocol: HTTP/2 begins with "PRI",
 connection is proxied to the process's gRPC server, which listens on a private Unix socket. So clients of both
 kinds need only one address. `is_grpc` tells them apart before a TLS handshake, for a node's port.
 
-A readiness probe begins with "READY?" (`ready_connection.py`).
+A readiness probe sends "READY?" (`ready_connection.py`), and a liveness probe "ALIVE?" (`util/ready_probe.py`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ OPEN_FILES = Path("/proc/self/fd")
 TLS_MESSAGE_HEADER_BYTES = 4  # A handshake message begins with its type (1 byte) and its length (3 bytes).
 ALPN_EXTENSION = b"\0\x10"
 ALPN_HTTP2 = b"h2"
-READY_PROBE = ProtocolSignature(ready_probe.REQUEST, lambda first: len(ready_probe.REQUEST))
+READY_PROBE = ProtocolSignature(ready_probe.REQUEST, lambda first: len(ready_probe.REQUEST), is_probe=True)
+LIVENESS_PROBE = ProtocolSignature(
+    ready_probe.LIVENESS_REQUEST, lambda first: len(ready_probe.LIVENESS_REQUEST), is_probe=True
+)
 
 
 def is_grpc(first: bytes) -> bool | None:
@@ -413,6 +416,10 @@ class _PendingConnection(asyncio.Protocol):
             self._start_grpc_proxy()
         elif READY_PROBE.matches(self._first):
             self._switch_protocol(ReadyConnection(self._listener.handler, self._inbound))
+        elif LIVENESS_PROBE.matches(self._first):
+            status = ready_probe.SERVING if self._listener.is_serving() else ready_probe.NOT_SERVING
+            self._transport.write(status.encode())
+            self._transport.close()
         else:
             stream = self._listener.new_stream(self._inbound)
             self._switch_protocol(stream)
@@ -456,9 +463,11 @@ class Listener:
         batch_handler: BatchHandler | None = None,
         users: UserRules | None = None,
         divert: Diverter | None = None,
+        is_serving: Callable[[], bool] = lambda: False,
     ) -> None:
         """`grpc_socket` returns the gRPC server's private socket. It may start the server, or raise OSError."""
         self.handler = handler
+        self.is_serving = is_serving
         self._grpc_socket = grpc_socket
         self._streams: WeakSet[ServerStream] = WeakSet()
 
@@ -476,7 +485,7 @@ class Listener:
             lambda inbound: _PendingConnection(self, inbound),
             descriptors,
             audit,
-            (ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE),
+            (ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE, LIVENESS_PROBE),
             users,
             divert,
         )

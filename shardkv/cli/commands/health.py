@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+from functools import partial
+from ssl import SSLContext
+
 import click
 
 from shardkv.admin.errors import REJECTED, UNREACHABLE, Failed, convert_errors
@@ -17,7 +21,7 @@ from shardkv.wire.util.address import single_address
 @click.option("--alive", is_flag=True, help="Succeed if the process replies at all, even without a leader.")
 @click.option("--ready", is_flag=True, help="Succeed only if its replicas vote and have caught up.")
 @click.option("--timeout", type=Seconds(), default=probe.TIMEOUT, show_default=True, help="Timeout in seconds.")
-@tls_options
+@partial(tls_options, must_exist=False)
 @output_option_with("ok, status")
 @handle_errors
 def health(address: str, alive: bool, ready: bool, timeout: float, output: str) -> None:
@@ -32,6 +36,9 @@ def health(address: str, alive: bool, ready: bool, timeout: float, output: str) 
     the controllers on other nodes makes it unready. A replica that exits, loses its leader or runs out of disk
     space does. The error gives the reason.
 
+    On the server's own machine or in its pod, --alive and --ready use no TLS files. So a bad renewal cannot
+    fail the probes of a server that has kept its old files.
+
     \b
     Example:
       shardkv health 127.0.0.1:7400
@@ -40,9 +47,8 @@ def health(address: str, alive: bool, ready: bool, timeout: float, output: str) 
         raise click.UsageError("give either --alive or --ready")
     with convert_errors(ValueError, click.UsageError):
         target = single_address(address)
-    tls = find_tls()
     try:
-        status, failure = probe.judge(target, timeout, tls.client() if tls is not None else None, alive, ready)
+        status, failure = probe.judge(target, timeout, _load_tls, alive, ready)
     except probe.NoReply as error:
         raise Failed(str(error), UNREACHABLE) from None
     if output == "json":
@@ -51,3 +57,14 @@ def health(address: str, alive: bool, ready: bool, timeout: float, output: str) 
         raise Failed(failure, REJECTED)
     if output != "json":
         click.echo(status)
+
+
+def _load_tls() -> SSLContext | None:
+    """Raises BadCertificate, or UsageError for a missing file, as the parser does for other commands."""
+    tls = find_tls()
+    if tls is None:
+        return None
+    for name, path in tls.files().items():
+        if not os.path.exists(path):
+            raise click.UsageError(f"--tls-{name}: the file {path} does not exist")
+    return tls.client()
