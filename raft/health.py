@@ -37,7 +37,8 @@ class GroupHealth:
     # These members have all entries that were committed when the check began, and could lead.
     caught_up: frozenset[NodeId]
     followers: Mapping[NodeId, Replication]
-    slow: frozenset[NodeId] = frozenset()  # These followers are much slower than the leader (`pace.py`).
+    # These followers should not lead. They are much slower than the leader (`pace.py`), or closed to clients.
+    slow: frozenset[NodeId] = frozenset()
 
 
 def own_incarnation(replica: Replica) -> int:
@@ -82,6 +83,7 @@ async def check_health(replica: Replica) -> GroupHealth:
             is_changing = bool(replica.membership_changes) or not is_committed
             followers = {node: _replication(replica, node, peer) for node, peer in role.progress.items()}
             slow = frozenset(node for node, peer in role.progress.items() if replica.node.pace.is_slow(peer))
+            slow |= role.closed_followers
             return GroupHealth(
                 membership, is_changing, frozenset(reached), frozenset(caught_up), followers, slow
             )

@@ -1,7 +1,7 @@
 """Admission control by free disk space: decides what a group still accepts as its disks fill up.
 
     ENOUGH   The replica works normally.
-    LOW      Less than the reserve is free. The replica reports this to its leader and avoids leading.
+    LOW      Less than the reserve is free. The replica reports this, and avoids leading (`fitness.py`).
              Without a quorum that has ENOUGH, the leader rejects writes that grow the state (`OutOfSpace`).
     FULL     Less than a quarter of the reserve is free. The replica drops the leader's entries.
 

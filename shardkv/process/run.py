@@ -171,6 +171,7 @@ def _open_resources(
         clock_ms=wall_ms,
         free_bytes=partial(asyncio.to_thread, directory.free_bytes),
         volume=partial(asyncio.to_thread, directory.volume),
+        certificate_seconds=certificates.seconds_until_rejected if certificates is not None else None,
     )
     settings = Settings(
         controllers=options.controllers or options.peers or (options.address,),

@@ -19,6 +19,7 @@ from shardkv.process import controller_addresses
 from shardkv.process.file_names import FOUNDING
 from shardkv.process.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
+from shardkv.raft.certificate_monitor import monitor_certificate
 from shardkv.raft.disk import RealDirectory, Volume
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.incarnations import IncarnationTracker
@@ -66,6 +67,8 @@ class Interfaces:
     clock_ms: Callable[[], int]  # The wall clock.
     free_bytes: Callable[[], Awaitable[int]]  # Returns the free disk space.
     volume: Callable[[], Awaitable[Volume]] | None = None
+    # With TLS, this returns for how many more seconds clients can connect.
+    certificate_seconds: Callable[[], float] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,8 @@ async def open_replica(
         disks,
     )
     interfaces.transport.on_unreachable = replica.node.report_unreachable
+    if interfaces.certificate_seconds is not None:
+        replica.node.spawn(monitor_certificate(replica.node, interfaces.certificate_seconds))
     monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
     return replica, asyncio.get_running_loop().create_task(monitor)
 

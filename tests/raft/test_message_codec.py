@@ -49,6 +49,8 @@ MESSAGES: tuple[Message, ...] = (
     AppendReply(True, 1, 2, 3, 4, 5, False, True),
     AppendReply(False, 0, 6, 7, 4, 8, True, False),
     AppendReply(True, 1, 2, lease_promised=True),
+    AppendReply(True, 1, 2, closed_to_clients=True),
+    AppendReply(False, 0, 6, 7, 1, 1),
     InstallSnapshot(1, 2, 30, 4, b"chunk", 6, 7),
     InstallSnapshotReply(1, 2, 3, True, 5),
     ReadIndex(9),

@@ -86,6 +86,8 @@ class Faults:
             self._kinds[self._narrow_links] = 3.0
         if world.settings.slow_parts:
             self._kinds[self._slow_part] = 3.0
+        if world.settings.certificates:
+            self._kinds[self._expired_certificate] = 3.0
         self._change_rate = change_rate or rng.choice([0.1, 0.3, 0.6])
 
     async def step(self) -> None:
@@ -266,6 +268,14 @@ class Faults:
         pair = (self._any().address, self._any().address)
         slow[pair] = self.rng.choice([0.02, 0.2, 1.0])
         self._for_a_while(4.0, partial(slow.pop, pair, None))
+
+    def _expired_certificate(self) -> None:
+        """The certificate of one replica expires, or those of its whole group, and is renewed later."""
+        network, chosen = self.world.network, self._leader_or_any()
+        for process in self.world.of(chosen.gid) if self.rng.random() < 0.25 else [chosen]:
+            self.world.note(f"{process.address}: its certificate expires")
+            network.expire(process.address)
+            self._for_a_while(8.0, partial(network.renew, process.address))
 
     def _narrow_links(self) -> None:
         """Narrow the links within a group, and write a value that takes seconds to cross them."""

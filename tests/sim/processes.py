@@ -76,6 +76,7 @@ class Settings:
     hanging_disks: bool = False  # The faults include syncs that never return.
     narrow_links: bool = False  # The faults include narrow links with large entries.
     slow_parts: bool = False  # The faults include those of `slow_parts.py`, at one replica or a whole group.
+    certificates: bool = False  # Processes have certificates, which can expire (`certificates.py`).
     auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
     users: bool = False  # The replicas of groups keep copies of the users.
     corruption: bool = False  # The faults include corruption of files at rest: bit flips and bad sectors.

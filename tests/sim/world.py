@@ -12,6 +12,8 @@ import contextlib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -51,6 +53,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
+from tests.sim.certificates import TlsNetwork
 from tests.sim.disk import SimDisk
 from tests.sim.durability import DurabilityChecker
 from tests.sim.engine import SimEngine, recover_image
@@ -81,7 +84,8 @@ class World(Inspection):
     def __init__(self, seed: int = 0, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
         self.rng = Random(seed)
-        self.network = SimNetwork(self.rng, self.settings.network_faults)
+        network_class = TlsNetwork if self.settings.certificates else SimNetwork
+        self.network = network_class(self.rng, self.settings.network_faults)
         self.trace = Trace()
         self.note = self.trace.record
         self.network.on_messages = self._sent
@@ -238,6 +242,8 @@ class World(Inspection):
         interfaces = Interfaces(
             directory, StateFile(directory, machine), transport, dialer, rng, clock_ms, free_bytes, volume
         )
+        if self.settings.certificates:
+            interfaces = replace(interfaces, certificate_seconds=partial(self.network.seconds_left, host.name))
         settings = wiring.Settings(
             process.configured,
             self.settings.shards,

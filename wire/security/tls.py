@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -111,6 +112,7 @@ class TlsFiles:
         self.holder = holder or Holder()
         self.dialled_hosts: set[str] = set()  # The names and addresses under which clients have reached us.
         self.defect = ""  # The reason why peers reject the files that are in use, or "".
+        self._is_rejected = False  # The defect keeps out all clients, and not only those of gRPC.
         # The files and the number of revoked certificates from which `defect` was last computed.
         self._checked: tuple[_Loaded, int] | None = None
         self.audit: Audit = audit or NoAudit()
@@ -188,6 +190,17 @@ class TlsFiles:
     def check_revocation_lists(self) -> None:
         """Raise BadCertificate if a running process would not switch to these lists."""
         _check_revocation_lists(self.tls, self._loaded)
+
+    def seconds_until_rejected(self) -> float:
+        """For how much longer clients can connect with the files in use. It is 0 or less if they cannot."""
+        loaded = self._loaded
+        now = time.time()
+        # A clock that is set back can make a certificate invalid after its check.
+        is_too_early = now < loaded.presented.certificate.not_valid_before_utc.timestamp()
+        if self._is_rejected or is_too_early:
+            return 0.0
+        # With an expired revocation list, we reject every client.
+        return min(loaded.expires_at, loaded.crl_expires_at or inf) - now
 
     def status(self) -> Certificates:
         from shardkv.wire.status import Certificates  # Only servers need it, so clients do not load it.
@@ -269,6 +282,7 @@ class TlsFiles:
         if defect and defect != self.defect:
             log.error("peers or clients reject the TLS files in use: %s", defect)
         self.defect = defect
+        self._is_rejected = found is not None and found.kind not in (DefectKind.EXPIRED, DefectKind.GRPC)
 
     def _warn_of_expiry(self) -> None:
         """Log a warning, at most daily, for each file that has expired or is about to."""

@@ -1,0 +1,54 @@
+"""Fitness to lead: a leader with a *handicap* transfers the leadership to a follower that is fitter.
+
+    low on space        Its disk is LOW or FULL (`space.py`). It can serve, but may soon have to stop.
+    closed to clients   Its certificate has expired, or is about to (`raft/certificate_monitor.py`). Connections
+                        that are open still work, so it may go on replicating, but no client can make a new one.
+
+Each follower reports its handicaps in its replies. Leadership moves only to a strictly fitter replica, so it
+stays where it is if all have the same handicaps. A handicap never prevents a replica from voting or from
+leading, because it may be the only one that can win an election. A replica that is closed to clients merely
+campaigns after the others (`elections.py`).
+
+A replica of a release before 0.10 does not report that it is closed to clients, and so counts as open.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from shardkv.raft.protocol.messages import NodeId
+from shardkv.raft.protocol.state import Leader, RaftState
+
+
+class Handicaps(NamedTuple):
+    """The worst handicap comes first, so the lesser of two such tuples belongs to the fitter replica."""
+
+    closed_to_clients: bool
+    low_on_space: bool
+
+
+def handicaps_of(leader: Leader, follower: NodeId) -> Handicaps:
+    """Return the handicaps that a follower has last reported."""
+    return Handicaps(follower in leader.closed_followers, leader.progress[follower].low_on_space)
+
+
+def is_fit(leader: Leader, follower: NodeId) -> bool:
+    """Return whether a follower has no handicap. Only such a one may replace a leader that could stay."""
+    return not any(handicaps_of(leader, follower))
+
+
+def fitter_followers(raft: RaftState, leader: Leader) -> list[NodeId]:
+    """Return the fittest of the followers that could take over, if they are fitter than the leader."""
+    # A follower has reported its handicaps once it has acknowledged an entry of this term. A transfer suspends
+    # writes, so it is not repeated for a follower that stores no more entries, as with a full or hung disk.
+    required_index = max(leader.term_start, leader.last_transfer_index)
+    candidates = {
+        node: handicaps_of(leader, node)
+        for node in leader.eligible_transferees(raft.membership)
+        if leader.progress[node].recently_active and leader.progress[node].match_index >= required_index
+    }
+    own = Handicaps(raft.closed_to_clients, raft.low_on_space)
+    fittest = min(candidates.values(), default=own)
+    if fittest >= own:
+        return []
+    return [node for node, handicaps in candidates.items() if handicaps == fittest]
