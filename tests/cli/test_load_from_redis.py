@@ -21,6 +21,7 @@ from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.security.auth import NodeName
 from tests.cli.commands import run
 from tests.real_redis import free_port, redis_server
+from tests.wire.own_ca import new_ca, new_leaf, write_files
 
 pytestmark = pytest.mark.processes
 
@@ -144,6 +145,22 @@ def test_tls_with_a_private_ca_and_a_client_certificate(tmp_path: Path) -> None:
         assert copy(f"{url}?ssl_ca_certs={ca}&ssl_certfile={cert}&ssl_keyfile={key}") == {b"a": (b"1", None)}
         with pytest.raises(RedisFailure, match="certificate verify failed"):
             copy(url)
+
+
+@pytest.mark.skipif(redis.VERSION < (7,), reason="this redis-py has no options for the verification")
+def test_an_intermediate_ca_can_be_the_trust_anchor(tmp_path: Path) -> None:
+    root, secure = new_ca("root"), free_port()
+    ours, sibling = new_ca("ours", root), new_ca("sibling", root)
+    tls = write_files(tmp_path, [new_leaf(ours), ours], [root])
+    (tmp_path / "ours.pem").write_bytes(ours.pem)
+    (tmp_path / "sibling.pem").write_bytes(sibling.pem)
+    options = ["--tls-port", secure, "--tls-auth-clients", "no"]
+    with redis_server(*options, "--tls-cert-file", tls.cert, "--tls-key-file", tls.key):
+        # These certificates lack the key identifiers that Python demands from 3.13 on.
+        url = f"rediss://127.0.0.1:{secure}?ssl_exclude_verify_flags=VERIFY_X509_STRICT&ssl_ca_certs={tmp_path}"
+        assert copy(f"{url}/ours.pem") == copy(f"{url}/ca.pem") == {}
+        with pytest.raises(RedisFailure, match="certificate verify failed"):
+            copy(f"{url}/sibling.pem")
 
 
 def test_a_cluster_with_tls(tmp_path: Path) -> None:

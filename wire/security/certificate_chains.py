@@ -79,8 +79,9 @@ def build_chain(
 ) -> list[x509.Certificate]:
     """The certificate and its CAs, up to a root or as far as the issuers are known.
 
-    Like OpenSSL, this prefers a `trusted` issuer to one of the `intermediates`. If a CA has several
-    certificates, the one that expires last counts, because OpenSSL turns to it once the others have expired.
+    Like OpenSSL, this prefers a `trusted` issuer to one of the `intermediates`, and uses none of those above a
+    trusted one. If a CA has several certificates, the one that expires last counts, because OpenSSL turns to it
+    once the others have expired.
     """
     chain = [certificate]
     while len(chain) < MAX_CHAIN_LENGTH:
@@ -88,7 +89,7 @@ def build_chain(
         if is_issued_by(last, last):
             break  # A root has signed itself.
         issuers = [each for each in trusted if is_issued_by(last, each)]
-        if not issuers:
+        if not issuers and last not in trusted:
             issuers = [each for each in intermediates if is_issued_by(last, each)]
         if not issuers:
             break

@@ -387,8 +387,8 @@ def _explain(error: ssl.SSLCertVerificationError, tls: Tls, usage: str, host: st
         return Defect(kind, f"revocation list {tls.crl}: it is not valid now ({cause}): renew it")
     reasons = {
         DefectKind.UNTRUSTED: (
-            f"no CA in {tls.ca} has signed it ({cause}): add its root CA there, and append any intermediate "
-            "CAs to the certificate"
+            f"no CA in {tls.ca} has signed it ({cause}): put one of its CAs there, and nothing but CAs. Then "
+            "append any intermediate CAs below that one to the certificate"
         ),
         DefectKind.EXPIRED: "it or one of its CAs has expired by this machine's clock: renew it",
         DefectKind.NOT_YET_VALID: "it or one of its CAs is not valid yet by this machine's clock: wait",

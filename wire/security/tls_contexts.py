@@ -3,6 +3,9 @@
 A process uses one certificate both as a server and as a client. It contains a URI that identifies the process
 (`auth.py`), and the host name that peers dial. A user's certificate has neither. The extended key usage is
 checked too: a certificate with only `clientAuth` is not valid for a server. `shardkv certs` creates both kinds.
+
+Every CA in the CA file is a trust anchor, even if it is an intermediate one, as in Go and gRPC. So a cluster
+can trust its own intermediate CA without trusting the other CAs below the same root.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ class Tls:
         try:
             load_identity(ours, self)
             peers.load_verify_locations(self.ca)
+            _allow_partial_chains(peers)
             peers.check_hostname = host is not None
             peers.verify_flags |= _NO_CHECK_TIME
             to_us = ssl.MemoryBIO()
@@ -149,7 +153,19 @@ class Tls:
             except (OSError, ssl.SSLError) as error:
                 raise BadCertificate(f"revocation list {self.crl}: {_reason(error, self.crl)}") from None
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
+        _allow_partial_chains(context)
         return context
+
+
+def _allow_partial_chains(context: ssl.SSLContext) -> None:
+    """Let a chain end at any loaded CA, instead of only at a root.
+
+    OpenSSL would then trust a loaded certificate that is no CA's too. A node that got its own certificate as
+    its CA file would pass its own checks, and reject its peers. So such a file still needs a root.
+    """
+    counts = context.cert_store_stats()
+    if counts["x509"] == counts["x509_ca"]:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
 def paths_of(tls: Tls) -> dict[str, Path]:

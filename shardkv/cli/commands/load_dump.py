@@ -158,7 +158,8 @@ def load(
     migrating. An ACL user needs `+@read`, and in a cluster also `+cluster|slots +command`. Keys outside that
     user's patterns are skipped. If the server has other databases, the command names them: copy each with its
     own command. For a private CA and a client certificate, use
-    `rediss://HOST?ssl_ca_certs=ca.pem&ssl_certfile=me.pem&ssl_keyfile=me.key`.
+    `rediss://HOST?ssl_ca_certs=ca.pem&ssl_certfile=me.pem&ssl_keyfile=me.key`. With redis-py 7 or later, that
+    CA may be an intermediate one.
 
     \b
     Examples:
