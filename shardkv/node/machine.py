@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import shutil
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from pathlib import Path
 from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.grpc_port import GrpcPort
 from shardkv.node.options import WEB_OFFSET, SupervisorOptions, metrics_address
+from shardkv.node.retired_logs import retire, trim_retired
 from shardkv.process.child import (
     FOUNDING_VARIABLE,
     HANDOFF_VARIABLE,
@@ -32,7 +32,6 @@ from shardkv.raft.file_permissions import DIRECTORY_MODE
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
-from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import die_with_parent
 
 log = logging.getLogger(__name__)
@@ -50,6 +49,8 @@ class RealMachine:
     def __init__(self, options: SupervisorOptions, node: pb.Node, directory: DataDirectory) -> None:
         self._options, self._node, self._directory = options, node, directory
         self._sizes: dict[str, int] = {}  # The bytes in each directory at the last survey, by its name.
+        self._is_trim_due = True  # The retired audit logs may exceed their bound, as after a crash.
+        self._trim_lock = asyncio.Lock()
         self.grpc_port = GrpcPort()
         self._die_with_parent = die_with_parent()
         self.founding: Callable[[], int] = int  # It returns the cluster's founding id.
@@ -79,8 +80,16 @@ class RealMachine:
 
     async def delete(self, replica: pb.Assignment) -> None:
         if self._path(replica).exists():
-            await asyncio.to_thread(shutil.rmtree, self._path(replica))
-            await asyncio.to_thread(sync_directory, HERE)
+            await asyncio.to_thread(retire, self._path(replica), replica.incarnation)
+            await self._trim_retired_logs()
+
+    async def _trim_retired_logs(self) -> None:
+        """A failure, as on a full disk, must not hold up the node's orders. The next survey tries again."""
+        async with self._trim_lock:
+            self._is_trim_due = True
+            with suppress(OSError):
+                await asyncio.to_thread(trim_retired, HERE)
+                self._is_trim_due = False
 
     def used_bytes(self, replica: pb.Assignment) -> int:
         return self._sizes.get(directory_name(replica), 0)
@@ -96,6 +105,8 @@ class RealMachine:
         while True:
             with suppress(OSError):  # The heartbeats report a disk that fails.
                 self._sizes = await asyncio.to_thread(_survey, HERE)
+            if self._is_trim_due:
+                await self._trim_retired_logs()
             await asyncio.sleep(SURVEY_SECONDS)
 
     # ---- Processes
