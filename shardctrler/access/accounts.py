@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import Quotas
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.wire.security.auth import CERTIFICATE_ID_BYTES, MAX_USER_NAME_LENGTH
+from shardkv.wire.security.auth import CERTIFICATE_ID_BYTES, MAX_USER_NAME_LENGTH, PROCESS_NAME_PREFIX
 from shardkv.wire.security.secrets import Verifier
 from shardkv.wire.util.key_text import escape_key
 
@@ -65,7 +65,7 @@ class User:
 
 def is_reserved_name(name: str) -> bool:
     """Whether the cluster itself uses this name, so that no new user may have it."""
-    return name in RESERVED_NAMES or name.startswith("replica ")
+    return name in RESERVED_NAMES or name.startswith(PROCESS_NAME_PREFIX)
 
 
 def prefixes_cover(prefixes: Collection[bytes], start: bytes, end: bytes) -> bool:

@@ -1,7 +1,8 @@
 """The audit log: records logins, denials and changes as JSON Lines.
 
     time      ISO 8601, UTC
-    kind      connection, tls, login, login refused, denied, busy, admin, read-all, certificate or left-out
+    kind      connection, tls, login, login refused, denied, busy, admin, read-all, certificate, left-out
+              or torn
     who       the name of the user or the certificate, if it is known
     address   where the connection comes from
     listener  main (streams and gRPC), stream, grpc, page or metrics
@@ -14,13 +15,15 @@
               the gRPC caller for whose call another process has opened the connection, as it reports
     left_out  how many lines of this kind and user were dropped before this one
 
-The kind `busy` means that a quota was exceeded, and `read-all` stands for a backup.
+The kind `busy` means that a quota was exceeded, and `read-all` stands for a backup. A line of the kind `torn`
+replaces the incomplete end that a power cut has left in the file, and its `what` has the text of that end.
 
 A login has one line for each connection and user. Its `what` is `login` for a token or the secret,
 `certificate login` for a certificate alone, and `asserted login` if a process forwards for a gRPC caller that
 has only a certificate. Callers with the same login share a forwarding connection, so only the process that a
 caller has connected to records all of them. A connection that ends without a login, like that of a health
-check, leaves its certificate in a line of the kind `tls`.
+check, leaves its certificate in a line of the kind `tls`. Logins that keep repeating are summarized
+(`repetitions.py`).
 
 To prevent log injection, untrusted text is escaped to ASCII without control characters, and truncated to
 `MAX_TEXT` characters. The log never contains tokens, hashes of tokens, or values.
@@ -37,6 +40,7 @@ disk may hang. If a line cannot be written, the replica continues, and the next 
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import queue
@@ -54,6 +58,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.text_format import MessageToString
 
 from shardkv.access.payloads import parse
+from shardkv.access.repetitions import Line, Repetitions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Origin
@@ -83,12 +88,6 @@ MAX_KNOWN_USES = 10_000  # Beyond this number, the use with the oldest line is f
 
 # The kind and the user whose lines share a rate limit.
 _Limit = tuple[str, str]
-
-
-class _QueuedLine(NamedTuple):
-    timestamp: float
-    limit: _Limit
-    fields: dict[str, Any]
 
 
 class _Use(NamedTuple):
@@ -131,14 +130,18 @@ class AuditLog:
         """If `path` is None, lines go to standard error. Raises OSError if the file cannot be opened."""
         self._path, self._max_file_bytes = path, max_file_bytes
         self._descriptor = _open(path) if path is not None else -1
+        torn_end = _cut_torn_end(self._descriptor) if path is not None else None
         self._size = os.fstat(self._descriptor).st_size if path is not None else 0
-        self._lines: queue.Queue[_QueuedLine | None] = queue.Queue(MAX_QUEUED_LINES)  # None ends the thread.
-        self._lock = threading.Lock()  # It protects `_dropped`, which both threads change.
+        self._lines: queue.Queue[Line | None] = queue.Queue(MAX_QUEUED_LINES)  # None ends the thread.
+        self._lock = threading.Lock()  # It protects `_dropped` and `_repetitions`, which both threads change.
+        self._repetitions = Repetitions()
         self._dropped: Counter[_Limit] = Counter()  # The number of dropped lines, by kind and user.
         self._throttle = LogThrottle(1 / LINES_PER_SECOND, BURST)  # It limits each kind and user separately.
         self._first_uses = _FirstUses()
         self.written = 0
         self._failed = False  # Whether the last write has failed, so that a failure is logged only once.
+        if torn_end is not None:
+            self._lines.put(Line(time.time(), ("torn", ""), {"kind": "torn", "what": torn_end}))
         self._thread = threading.Thread(target=self._write_forever, name="audit", daemon=True)
         self._thread.start()
 
@@ -190,14 +193,19 @@ class AuditLog:
             line["verified"] = False
         if origin is not None:
             line["origin_address"], line["origin_serial"] = origin.address, origin.serial
-        try:
-            self._lines.put_nowait(_QueuedLine(time.time(), limit, line))
-        except queue.Full:  # The disk hangs.
-            with self._lock:
-                self._dropped[limit] += 1
-            return
-        if use is not None:
+        if self._enqueue(Line(time.time(), limit, line), now) and use is not None:
             self._first_uses.on_logged(use, now)
+
+    def _enqueue(self, line: Line, now: float) -> bool:
+        """Pass a line to the writer thread, at once or in a summary. Returns False if it is dropped."""
+        with self._lock:
+            try:
+                if not self._repetitions.hold(line, now):
+                    self._lines.put_nowait(line)
+            except queue.Full:  # The disk hangs.
+                self._dropped[line.limit] += 1
+                return False
+        return True
 
     def close(self) -> None:
         """Write the queued lines, unless the disk hangs."""
@@ -222,17 +230,24 @@ class AuditLog:
                     self._write_queued(queued)
             if is_closing or time.monotonic() - reported_at >= DROP_REPORT_SECONDS:
                 reported_at = time.monotonic()
+                self._write_summaries(due_at=inf if is_closing else reported_at)
                 self._write_drop_counts()
         if self._descriptor >= 0:
             os.close(self._descriptor)
 
-    def _write_queued(self, queued: _QueuedLine) -> None:
+    def _write_queued(self, queued: Line) -> None:
         """Write a line, with the number of lines of its kind and user that were dropped before."""
         with self._lock:
             left_out = self._dropped.pop(queued.limit, 0)
         if left_out:
             queued.fields["left_out"] = left_out
         self._write(queued.timestamp, queued.limit, queued.fields)
+
+    def _write_summaries(self, due_at: float) -> None:
+        with self._lock:
+            summaries = self._repetitions.take_summaries(due_at)
+        for summary in summaries:
+            self._write(summary.timestamp, summary.limit, summary.fields)
 
     def _write_drop_counts(self) -> None:
         with self._lock:
@@ -254,7 +269,8 @@ class AuditLog:
                 self._reopen_if_moved(self._path)
                 if self._size and self._size + len(data) > self._max_file_bytes:
                     self._rotate(self._path)
-                self._size += os.write(self._descriptor, data)
+                _append_whole(self._descriptor, data)
+                self._size += len(data)
             self.written += 1
             self._failed = False
         except (OSError, ValueError) as error:
@@ -286,9 +302,33 @@ class AuditLog:
 
 
 def _open(path: Path) -> int:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     os.fchmod(descriptor, 0o600)
     return descriptor
+
+
+def _append_whole(descriptor: int, line: bytes) -> None:
+    """Append a line or nothing, because a part of it would spoil the next line too. Raises OSError."""
+    written = os.write(descriptor, line)
+    if written < len(line):
+        os.ftruncate(descriptor, os.fstat(descriptor).st_size - written)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def _cut_torn_end(descriptor: int) -> str | None:
+    """Remove what follows the file's last line, and return its text. Returns None if nothing was removed.
+
+    After a power cut, the file may end with a part of a line, and with NUL bytes in place of unwritten data.
+    Then `grep` takes the file for binary, and `jq` stops there.
+    """
+    with suppress(OSError):  # The replica must start even if its disk is full.
+        size = os.fstat(descriptor).st_size
+        if size and os.pread(descriptor, 1, size - 1) != b"\n":
+            last_bytes = os.pread(descriptor, MAX_FILE_BYTES, max(0, size - MAX_FILE_BYTES))
+            torn_end = last_bytes.rpartition(b"\n")[2]
+            os.ftruncate(descriptor, size - len(torn_end))
+            return torn_end.replace(b"\0", b"").decode(errors="backslashreplace")
+    return None
 
 
 def printable(text: str) -> str:

@@ -25,6 +25,7 @@ MAX_USER_NAME_LENGTH = 128  # The limit is in characters.
 SECRET_FILE_BYTES = 16 << 10
 CERTIFICATE_ID_BYTES = 16
 LOGIN = "login"  # The method name of the record that contains the client's proof.
+PROCESS_NAME_PREFIX = "replica "  # In the audit log, the names of the cluster's processes begin with this.
 # In the audit log, a login is one of these two, or `LOGIN` if it uses a token or the secret.
 CERTIFICATE_LOGIN, ASSERTED_LOGIN = "certificate login", "asserted login"
 
@@ -269,7 +270,7 @@ class Caller:
     def name(self) -> str:
         """The caller's name for the audit log."""
         if self.member is not None:
-            return f"replica {self.member.replica} of group {self.member.group}"
+            return f"{PROCESS_NAME_PREFIX}{self.member.replica} of group {self.member.group}"
         return "operator" if self.operator else self.user
 
 
