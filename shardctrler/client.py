@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from math import inf
@@ -27,7 +27,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.codec import decode_change, decode_config, groups_from_pb
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Change, Config, Gid, Incarnation
+from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation
 from shardkv.wire.calls import (
     WITHOUT_SIZES,
     Code,
@@ -40,7 +40,7 @@ from shardkv.wire.calls import (
 from shardkv.wire.rpc import attempts
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
 from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of
-from shardkv.wire.rpc.resolver import timeout_text
+from shardkv.wire.rpc.lookups import lookup_failure, needs_lookups, prefetch, timeout_text
 from shardkv.wire.rpc.retries import Retries
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.security.auth import Login, Operator
@@ -85,7 +85,7 @@ class ControllerUnavailable(Exception):
 
         `tried` lists each controller's failure. `has_replied` means that a controller replied, but could not
         serve the call, for example because it has no leader. `reason` is the first of `REPORTED_REASONS` that
-        is among those failures.
+        is among those failures, or `LOOKUP_FAILED` if that applies to all of them.
         """
         super().__init__(text)
         self.retry_after = retry_after
@@ -132,7 +132,8 @@ def no_result_text(has_replied: bool) -> str:
 class _Failures:
     """The failed attempts of one call."""
 
-    def __init__(self, timeout: float, is_change: bool) -> None:
+    def __init__(self, dialer: Dialer, timeout: float, is_change: bool) -> None:
+        self._dialer = dialer
         self._timeout = timeout
         self._is_change = is_change
         self.by_address: dict[str, Rejection] = {}  # The last failure at each address.
@@ -168,6 +169,9 @@ class _Failures:
             text += ". The change may have been made, or may still happen"
         reasons = [failure.reason for failure in self.by_address.values()]
         reason = next((each for each in REPORTED_REASONS if each in reasons), Reason.OTHER)
+        lookup_failures = [lookup_failure(self._dialer, address) for address in self.by_address]
+        if reason is Reason.OTHER and lookup_failures and all(lookup_failures):
+            reason = Reason.LOOKUP_FAILED
         return ControllerUnavailable(text, self.retry_after, tried, has_replied, reason)
 
 
@@ -203,7 +207,7 @@ class _HedgedRequest:
                 if sender == address:
                     raise reply
             wait = self._remaining(began, timeout)
-        raise Unreachable(f"{address}: {timeout_text(address)} within {timeout:.3g} s")
+        raise Unreachable(f"{address}: {timeout_text(self._dialer, address)} within {timeout:.3g} s")
 
     def _remaining(self, began: float, timeout: float) -> float:
         """What is left of a stall timeout that has started at `began`."""
@@ -348,7 +352,10 @@ class ControllerClient:
         attempt = ATTEMPT_SECONDS if num is None else timeout
         body = await self.call("ctl.query", request, timeout, attempt, is_firm=is_firm)
         self._adopt_founding(self._leader.address)
-        return await run_in_steps(decode_config(pb.Config.FromString(body)))
+        config = await run_in_steps(decode_config(pb.Config.FromString(body)))
+        if num is None:
+            self.prefetch(config.groups.values())
+        return config
 
     async def query_groups(self, timeout: float) -> Config:
         """The number, groups and claims of the latest configuration, linearizably, but not its shards.
@@ -357,7 +364,13 @@ class ControllerClient:
         """
         message = await self._query_without_shards(timeout)
         self._adopt_founding(self._leader.address)
-        return groups_from_pb(message)
+        config = groups_from_pb(message)
+        self.prefetch(config.groups.values())
+        return config
+
+    def prefetch(self, groups: Iterable[Group]) -> None:
+        """Look up the hosts of these groups' replicas, any of which a failover may need."""
+        prefetch(self._dialer, (address for group in groups for address in group.addresses))
 
     async def _query_without_shards(self, timeout: float) -> pb.Config:
         """Controllers up to version 0.9 send the shards nevertheless."""
@@ -391,7 +404,9 @@ class ControllerClient:
         if request.member.gid:
             request.known_move_rate = self.max_move_rate
         page = await self._changes(request, wait, timeout, is_firm)
-        return [await run_in_steps(decode_change(change)) for change in page]
+        changes = [await run_in_steps(decode_change(change)) for change in page]
+        self.prefetch(group for change in changes for group in (*change.joined, *change.readdressed))
+        return changes
 
     async def history(self, since: int, timeout: float) -> list[pb.Change]:
         """A page of the changes after configuration `since`, with their times. Admins also get the users.
@@ -420,6 +435,7 @@ class ControllerClient:
             self._adopt_founding(self._leader.address)
             self.address_list.update(reply.controllers or reply.voters, have_moved=bool(reply.controllers))
             self._leader.choose_among(self.addresses)
+            prefetch(self._dialer, self.addresses)
         return list(reply.changes)
 
     async def follow_addresses(
@@ -428,7 +444,8 @@ class ControllerClient:
         """Keep the list of addresses up to date by long polling, until cancelled.
 
         `replicas` returns addresses of group replicas, for `discover`. If a controller denies access, this
-        raises AccessDenied, unless `retry_denied` is set.
+        raises AccessDenied, unless `retry_denied` is set. If the cluster uses host names, this also keeps the
+        addresses of all replicas at hand for an outage of the name server.
         """
         wait = 0.0
         while True:
@@ -436,6 +453,9 @@ class ControllerClient:
             request = pb.ChangesRequest(since=NO_CHANGES, wait_ms=int(wait * 1000), known_voters=known)
             try:
                 await self._changes(request, wait, CALL_SECONDS)
+                if needs_lookups(self._dialer, self.addresses):
+                    latest = groups_from_pb(await self._query_without_shards(CALL_SECONDS))
+                    self.prefetch(latest.groups.values())
             except ControllerUnavailable:
                 wait = 0.0
                 await self.discover(replicas())
@@ -623,6 +643,7 @@ class ControllerClient:
         part of the timeout that earlier calls have used. With `is_change`, a timeout's message says whether the
         request may still take effect.
         """
+        prefetch(self._dialer, self.addresses)
         deadline = asyncio.get_running_loop().time() + (timeout - spent)
         with closing(
             _HedgedRequest(self._dialer, method, request.SerializeToString(), deadline, is_firm)
@@ -635,7 +656,7 @@ class ControllerClient:
         """The retry loop of `_call_with_retries`."""
         loop, deadline = asyncio.get_running_loop(), hedged.deadline
         backoff = BACKOFF_SECONDS[0]
-        failures = _Failures(timeout, is_change)
+        failures = _Failures(self._dialer, timeout, is_change)
         tried = failures.by_address
         denied: set[Candidate] = set()
         while True:

@@ -78,6 +78,14 @@ def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory):
 
 
 @pytest.fixture(autouse=True)
+def _no_known_names():
+    """Forget the addresses that a test's host names had, and its lookups that hang."""
+    yield
+    if (resolver := sys.modules.get("shardkv.wire.rpc.resolver")) is not None:
+        resolver._shared = resolver.system_resolver()
+
+
+@pytest.fixture(autouse=True)
 def _same_process_state():
     """Undo what a command run in this process may have changed: its login, the umask and signal handlers.
 

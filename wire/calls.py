@@ -183,6 +183,7 @@ class Reason(Enum):
     NOT_FOUNDED = auto()  # The node has an empty directory, and has not joined a cluster.
     FEATURE_NOT_ENABLED = auto()  # Not all replicas of the group are known to support the operation.
     ASSERTION_REJECTED = auto()  # The replica does not let this process call in the name of a user.
+    LOOKUP_FAILED = auto()  # There was no reply, and the lookups of all host names have failed.
     CERTIFICATE_REJECTED = auto()  # There was no reply, but the error `CertificateRejected`.
 
 

@@ -71,6 +71,8 @@ class Router:
         """Request the changes of the map. The reply also has the controllers' current addresses."""
         self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
         self.refresh()
+        assert self.config is not None
+        self._controller.prefetch(self.config.groups.values())
 
     def lookup(self, key: bytes) -> tuple[Shard, Gid]:  # Hot path: runs per operation.
         """Return the shard that contains `key`, and the group to send to (0 if no group serves it now)."""
@@ -254,6 +256,7 @@ class Router:
     def _remember_addresses(self, config: Config) -> None:
         for group in config.groups.values():
             self._addresses[group.gid] = group.addresses
+        self._controller.prefetch(config.groups.values())
 
     async def close(self) -> None:
         cancel(self._timer)

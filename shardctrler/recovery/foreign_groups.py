@@ -29,6 +29,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import attempt
+from shardkv.wire.rpc.lookups import unanswered_lookup
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
@@ -164,6 +165,9 @@ class ForeignGroups:
                     f"group {behind[0]} is still learning what this history has: repeat the command in some "
                     "seconds",
                 )
+            for addresses, holdings in zip(queried, replies, strict=True):
+                if isinstance(holdings, str):
+                    check_lookups(self._dialer, addresses)
             message = plan(reports, self._machine.config.num, self._machine.next_shard, request.data_is_lost)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
@@ -230,6 +234,17 @@ async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holding
         except (Unreachable, ValueError, DecodeError) as error:
             reason = str(error)
     return f"{REJECTS_LOGIN}: {rejection}" if rejection else f"does not answer: {reason}"
+
+
+def check_lookups(dialer: Dialer, silent: Iterable[str]) -> None:
+    """Raise AdminRejection if one of these replicas may be silent only because the name server is."""
+    failure = unanswered_lookup(dialer, silent)
+    if failure:
+        raise AdminRejection(
+            RejectionCode.UNSAFE,
+            f"{failure}, so a replica there may be running and have the data: repair the name server of the "
+            "controllers' machines, and repeat the command",
+        )
 
 
 def as_json(lines: list[str], lost: Iterable[KeyRange] = (), **more: object) -> bytes:

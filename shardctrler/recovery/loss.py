@@ -22,7 +22,12 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
-from shardkv.shardctrler.recovery.foreign_groups import CALL_TIMEOUT_SECONDS, as_json, fetch_holdings
+from shardkv.shardctrler.recovery.foreign_groups import (
+    CALL_TIMEOUT_SECONDS,
+    as_json,
+    check_lookups,
+    fetch_holdings,
+)
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Move, ShardId
@@ -202,6 +207,7 @@ class GroupLossRecovery:
                 "the cluster's --secret-file or TLS files, or stop it",
             ) from None
         except (Unreachable, ValueError):
+            check_lookups(self._dialer, [address])
             return 0, 0
         incarnation = int(status.incarnation or "0", 16)
         if not incarnation and status.last_index:

@@ -69,6 +69,9 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             )
         case ControllerUnavailable(reason=Reason.CERTIFICATE_REJECTED):
             return str(error), UNREACHABLE
+        case ControllerUnavailable(reason=Reason.LOOKUP_FAILED):
+            advice = "Check this machine's name servers, or correct --controllers"
+            return f"{error}. {advice}. If they are only slow, raise --timeout", UNREACHABLE
         case ControllerUnavailable():
             how = "(`shardkv up` on this machine)" if is_local else "or their nodes"
             return f"{error}. Start the controllers {how}, or correct --controllers", UNREACHABLE

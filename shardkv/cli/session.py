@@ -6,8 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+import click
+
 from shardkv.admin.session import Session
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
+from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
 from shardkv.wire.security.client_contexts import ClientContexts, RefreshingContexts
@@ -28,7 +31,14 @@ def with_session(
     login: Callable[[], Credentials] = find_login,
 ) -> T:
     """Open a session, run `work` with it on the background event loop, close it, and return the result."""
-    return run_async(lambda: in_session(controllers, work, login))
+    timeout = _timeout_of_command()
+    return run_async(lambda: in_session(controllers, work, login, lookup_seconds=timeout))
+
+
+def _timeout_of_command() -> float:
+    context = click.get_current_context(silent=True)
+    timeout: float | None = context.params.get("timeout") if context else None
+    return timeout or DEFAULT_TIMEOUT
 
 
 async def in_session(
@@ -36,12 +46,14 @@ async def in_session(
     work: Callable[[Session], Awaitable[T]],
     login: Callable[[], Credentials] = find_login,
     tls: Callable[[], RefreshingContexts | None] = load_tls,
+    lookup_seconds: float = DEFAULT_TIMEOUT,
 ) -> T:
-    """Like `with_session`, on the running event loop."""
+    """Like `with_session`, on the running event loop. A host's first lookup may take `lookup_seconds`."""
     if IS_POSIX:
         raise_open_file_limit()  # A session may connect to every replica.
     who = login()
     session = Session(find_controllers(controllers), TcpDialer(tls=tls(), login=who))
+    session.dialer.lookup_seconds = lookup_seconds
     following = asyncio.create_task(session.follow_controllers())
     try:
         return await work(session)

@@ -27,6 +27,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.kv.frames import as_retry
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_poll
+from shardkv.wire.rpc.lookups import resolver_of
 from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, recheck_permissions
 
 # After this time without progress a watch ends, so that the gRPC caller can watch at another replica, because
@@ -65,6 +66,7 @@ class LocalDialer:
         """
         self._caller = Caller(user=user)
         self._controllers = controllers
+        self.resolver = resolver_of(controllers)
         self._asserting = asserting
         self._own_addresses = own_addresses
         self._handler = handler

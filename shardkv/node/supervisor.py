@@ -52,6 +52,7 @@ from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
 from shardkv.wire.rpc.listener import Listener
+from shardkv.wire.rpc.lookups import resolver_of
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
 from shardkv.wire.security.certificate_checks import Holder
@@ -365,6 +366,7 @@ class _DenialAsFailure:
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
         self.candidates = partial(candidates_of, dialer)
+        self.resolver = resolver_of(dialer)
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         reply = await self._dialer.call(address, method, payload, timeout)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
+from shardkv.observe.group_statuses import silent_addresses
 from shardkv.observe.logins import LOGIN_ADVICE
+from shardkv.observe.lookup_problems import is_hidden, lookup_problems
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.node_advice import (
     has_revocations,
@@ -120,6 +122,7 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     ]
     yield
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
+    found += lookup_problems(overview)
     found += _exposed_processes(overview)
     running = running_replicas(overview)
     abandoned = abandoned_replicas(overview)
@@ -154,6 +157,7 @@ def unserved_reasons(overview: Overview) -> list[str]:
         for gid in sorted(overview.groups)
         for address, problem in list(overview.login_problems(gid).items())[:1]
     ]
+    lines += lookup_problems(overview)
     lines += map(str, blocked_migrations(overview).values())
     lines += [
         f"group {gid} has no leader that replies"
@@ -181,6 +185,8 @@ def diagnose_controllers(overview: Overview) -> Problem | None:
         return Problem(ProblemKind.LOGIN, f"the controller: {address} {problem}. {LOGIN_ADVICE}")
     if not reachable(overview.controllers) or overview.leader(0):
         return None
+    if is_hidden(overview, 0):
+        return lookup_problems(overview)[0]
     return no_leader_problem("the controller", 0, overview.controllers)
 
 
@@ -198,12 +204,13 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     has_nodes = overview.has_nodes
 
     found = []
-    # If a replica rejects our login, the group may have a leader that we just cannot see.
-    if not leader and has_nodes:
+    # If a lookup has failed, or a replica rejects our login, the group may have a leader that we cannot see.
+    is_leaderless = not leader and not is_hidden(overview, gid)
+    if is_leaderless and has_nodes:
         problem = leaderless_problem(overview, gid, name)
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
             found.append(problem)
-    elif not leader and not logins:
+    elif is_leaderless and not logins:
         found.append(no_leader_problem(name, gid, replicas))
     blocker = commit_blocker(name, replicas)
     if blocker:
@@ -233,6 +240,9 @@ def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool
     status = replicas[address]
     leader = overview.leader(gid)
     if not status:
+        is_missed_by_leader = leader is not None and address in silent_addresses(leader)
+        if address in overview.lookup_failures and not is_missed_by_leader:
+            return []  # It may be well, and `lookup_problems` names it.
         if has_nodes:
             return voter_problems(overview, gid, address, status)
         return [Problem(ProblemKind.SILENT, f" does not answer: {restart_advice(address, leader)}")]

@@ -35,7 +35,7 @@ async def gather_statuses(
     try:
         while pending := {address: call for address, call in calls.items() if not call.done()}:
             leader = leader_among([*earlier, *replies().values()])
-            if leader and pending.keys() <= _silent_addresses(leader):
+            if leader and pending.keys() <= silent_addresses(leader):
                 await asyncio.wait(pending.values(), timeout=clock() - began + GRACE_SECONDS)
                 break
             await asyncio.wait(pending.values(), return_when=asyncio.FIRST_COMPLETED)
@@ -44,5 +44,6 @@ async def gather_statuses(
         cancel(*calls.values())
 
 
-def _silent_addresses(leader: ReplicaStatus) -> set[str]:
+def silent_addresses(leader: ReplicaStatus) -> set[str]:
+    """The addresses of the followers that have stopped replying to this leader."""
     return {address for number, address in leader.members.everyone() if int(number) in leader.silent_followers}

@@ -211,6 +211,8 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         overview.login_problems(group) for group in (gid, status.peer) if group
     ):
         return LOGIN_ADVICE
+    if "lookup_failed" in reasons:
+        return f"Check the name servers on the machines of group {gid}"
     if "archiver_lags" in reasons:
         return "Check the archiver and its store. Stopping it lets the move continue, but may leave a gap"
     source = status.peer if status.state == "PULLING" else gid

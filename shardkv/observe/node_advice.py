@@ -29,6 +29,7 @@ from __future__ import annotations
 import shlex
 
 from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
+from shardkv.observe.lookup_problems import is_hidden
 from shardkv.observe.node_reports import node_of
 from shardkv.observe.nodes import REVOKED_ADVICE, running_node_advice
 from shardkv.observe.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice
@@ -292,6 +293,9 @@ def machine_problems(overview: Overview) -> list[Problem]:
 
     found = []
     for address, report in overview.reports.items():
+        failure = overview.lookup_failures.get(address)
+        if failure and (not failure.is_missing or is_hidden(overview, CONTROLLERS)):
+            continue  # It may be well, and `lookup_problems.py` names it.
         if report is None:
             found.append(_unreported_node_problem(overview, address, address in running_nodes, old_disk))
         elif not report.is_member:
@@ -300,7 +304,7 @@ def machine_problems(overview: Overview) -> list[Problem]:
             if has_members:
                 text += ". Otherwise it joins as a new node once the controllers are back"
             found.append(Problem(ProblemKind.NODE, text))
-    if not has_members and not reachable(overview.controllers):
+    if not has_members and not reachable(overview.controllers) and not overview.lookup_failures:
         text = (
             "no node that replies belongs to a cluster. If the cluster has other nodes, start them, and name "
             "one in --controllers. Only if these machines are new, or all disks of the cluster are lost, found "

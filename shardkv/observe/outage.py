@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from shardkv.observe.fan_out import FanOut
 from shardkv.observe.node_reports import fetch_node_report
-from shardkv.observe.overview import Overview, drop_non_members, subtract_median_clock
+from shardkv.observe.overview import Overview, add_lookup_failures, drop_non_members, subtract_median_clock
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, SUPERVISORS
 from shardkv.shardctrler.shard_map import Config, Gid
@@ -95,6 +95,7 @@ class _Crawl:
         overview.controllers = dict(sorted(overview.controllers.items()))
         overview.groups = {gid: dict(sorted(each.items())) for gid, each in sorted(overview.groups.items())}
         subtract_median_clock(overview)
+        add_lookup_failures(overview, self._dialer)
         return overview
 
     def _complete_nodes(self) -> None:

@@ -23,6 +23,8 @@ from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Rejection
 from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.rpc.lookups import lookup_failure
+from shardkv.wire.rpc.resolver import LookupFailure
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
 from shardkv.wire.status import NodeReport, ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
 
@@ -45,6 +47,8 @@ class Overview:
     groups: dict[Gid, Statuses] = field(default_factory=dict)
     # This maps the address of each process that rejected the status request to its reason.
     rejections: dict[str, Rejection] = field(default_factory=dict)
+    # The addresses that did not reply, and whose host names could not be looked up (`lookup_problems.py`).
+    lookup_failures: dict[str, LookupFailure] = field(default_factory=dict)
     # The statuses of replicas that are catching up and are not in the map yet, by address.
     newcomers: Statuses = field(default_factory=dict)
     # The list is empty in a cluster that was started by hand.
@@ -66,7 +70,9 @@ class Overview:
         return sum(map(len, self.groups.values()))
 
     def role(self, address: str, status: ReplicaStatus | None) -> str:
-        """Like `format_role`, but distinguishes a process that rejects our login from a dead one."""
+        """Like `format_role`, but distinguishes a rejected login and a failed lookup from a dead process."""
+        if address in self.lookup_failures:
+            return "lookup failed"
         return role_if_rejected(self.rejections[address]) if address in self.rejections else format_role(status)
 
     def replicas(self, gid: Gid) -> Statuses:
@@ -239,6 +245,7 @@ async def fetch_overview(
         await _add_node_reports(overview, dialer, fan_out, status_timeout)
     subtract_median_clock(overview)
     await _add_newcomers(overview, dialer, status_timeout)
+    add_lookup_failures(overview, dialer)
     return overview
 
 
@@ -353,6 +360,17 @@ async def _add_newcomers(overview: Overview, dialer: Dialer, timeout: float) -> 
         *(fetch_status(dialer, address, "kv.status", timeout, WITHOUT_SIZES) for address in addresses)
     )
     overview.newcomers = dict(zip(addresses, statuses, strict=True))
+
+
+def add_lookup_failures(overview: Overview, dialer: Dialer) -> None:
+    """Record which of the silent replicas and nodes may only be silent because of the name server."""
+    groups = (overview.controllers, *overview.groups.values())
+    silent = [address for replicas in groups for address, status in replicas.items() if status is None]
+    silent += [address for address, report in overview.reports.items() if report is None]
+    for address in silent:
+        failure = lookup_failure(dialer, address)
+        if failure and address not in overview.rejections:
+            overview.lookup_failures[address] = failure
 
 
 def subtract_median_clock(overview: Overview) -> None:

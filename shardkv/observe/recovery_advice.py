@@ -20,6 +20,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 
+from shardkv.observe.lookup_problems import is_hidden
 from shardkv.observe.node_reports import UNKNOWN_DATA, node_of
 from shardkv.observe.overview import Overview
 from shardkv.observe.pods import any_pod, pod_of
@@ -39,7 +40,7 @@ def recovery_problems(overview: Overview) -> list[Problem]:
     groups_by_node: dict[str, dict[Gid, list[str]]] = {}
     has_lost_controllers = False
     for gid in (CONTROLLERS, *sorted(overview.groups)):
-        if overview.leader(gid) is not None:
+        if overview.leader(gid) is not None or is_hidden(overview, gid):
             continue
         alive, lost = find_survivors(overview, gid)
         if lost and alive:

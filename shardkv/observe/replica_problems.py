@@ -52,6 +52,7 @@ class ProblemKind(StrEnum):
     GIVEN_UP = auto()
     GUESSABLE_SECRET = auto()
     LOGIN = auto()
+    LOOKUP = auto()
     LOST_GROUP = auto()
     LOST_MAP = auto()
     MAP_IN_DOUBT = auto()

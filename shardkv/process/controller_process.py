@@ -25,7 +25,7 @@ from shardkv.process.wiring import build_controller_server
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.client import POLL_SECONDS, ControllerClient
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
 from shardkv.wire.security.sealing import seal, unseal
@@ -68,6 +68,7 @@ class ControllerProcess(ServerProcess):
         )
         self._preflight = PreflightChecks(server, resources.dialer, self._view.overview)
         self._export_metrics()
+        self._tasks.append(asyncio.create_task(self._prefetch_hosts()))
 
         self._frontend = Frontend(
             resources,
@@ -78,6 +79,12 @@ class ControllerProcess(ServerProcess):
             batch_handler=None,
             controls_nodes=lambda: bool(server.machine.nodes.founding),
         )
+
+    async def _prefetch_hosts(self) -> None:
+        """Keep the groups' addresses at hand, since this replica may become the leader during a DNS outage."""
+        while True:
+            self._client.prefetch(self.server.machine.config.groups.values())
+            await asyncio.sleep(POLL_SECONDS)
 
     def _export_metrics(self) -> None:
         metrics, replica, nodes = self._resources.metrics, self._replica, self.server.nodes

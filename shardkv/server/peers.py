@@ -8,6 +8,7 @@ from random import Random
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
 from shardkv.wire.rpc.attempts import is_absent
+from shardkv.wire.rpc.lookups import unanswered_lookup
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -30,6 +31,10 @@ class PeerClient:
     def describe_failure(self, gid: Gid) -> str:
         """Why the last call to the group failed, in words that follow the group's name."""
         return REJECTS_LOGIN if gid in self.rejecting_login else "does not answer"
+
+    def unanswered_lookup(self, addresses: Sequence[str]) -> str:
+        """See `wire.rpc.lookups.unanswered_lookup`."""
+        return unanswered_lookup(self._dialer, addresses)
 
     async def call(self, gid: Gid, addresses: Sequence[str], method: str, payload: bytes) -> bytes | None:
         """Call another group, and return the reply's body. After a failure this returns None, and the next call

@@ -39,12 +39,14 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.util.address import host_of
 from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
 from tests.server.test_versions import inline
 from tests.sim.console import NAMED, Console
 from tests.sim.loop import world_time
+from tests.sim.name_server import OUTAGE, NameServer
 from tests.sim.network import SimDialer
 from tests.sim.node_world import with_nodes
 from tests.sim.processes import Process
@@ -224,6 +226,16 @@ async def all_replicas_of_a_group_are_down(operator: Operator) -> None:
     for process in operator.world.of(2):
         assert process.address in line
         await operator.world.start(process)
+
+
+@scenario_for(ProblemKind.LOOKUP)
+async def the_name_server_fails_for_a_group(operator: Operator) -> None:
+    name_server = NameServer()
+    name_server.results = {host_of(process.address): OUTAGE for process in operator.world.of(2)}
+    operator.world.network.name_servers["console:1"] = name_server
+    assert "Check the name and this machine's name servers" in (await operator.type("status")).output
+    name_server.results.clear()
+    assert "name server" not in (await operator.type("status")).output
 
 
 @scenario_for(ProblemKind.NO_LEADER)

@@ -102,6 +102,9 @@ class Source:
             start = cursor_from_pb(pb.PullReply.FromString(commands.split_table(body)[1]).next)
         await asyncio.Event().wait()
 
+    def unanswered_lookup(self, addresses):
+        return ""
+
     def try_another(self, gid, addresses):
         self.replica_changes += 1
 

@@ -26,14 +26,18 @@ from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, Unreachable
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
+from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailed
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     MIN_PONG_TIMEOUT_SECONDS,
     PING_SECONDS,
     SMALL_PAYLOAD_BYTES,
 )
+from shardkv.wire.util.address import host_of
 from tests.sim.loop import Host, world_time
+from tests.sim.name_server import NameServer
 
 # A call fails after this long without any sign of life.
 SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
@@ -75,6 +79,8 @@ class SimNetwork:
         self.blocked_links: set[tuple[str, str]] = set()
         # A firewall drops the connections for which this is false. Replies on other connections still pass.
         self.may_connect: Callable[[str, str], bool] = lambda source, target: True
+        # The dialers that are created at these addresses look up names there. All others need no lookups.
+        self.name_servers: dict[str, NameServer] = {}
         # On these (caller, server) links, the server rejects the caller's certificate.
         self.revoked_links: set[tuple[str, str]] = set()
         # Messages on these (source, target) links take this many extra seconds.
@@ -385,17 +391,41 @@ class SimDialer:
 
     def __init__(self, network: SimNetwork, address: str, host: Host | None = None) -> None:
         self._network, self._address, self.host = network, address, host
+        name_server = network.name_servers.get(address)
+        self.resolver = name_server and name_server.new_resolver()
+        self._connected: set[str] = set()  # The last calls to these addresses have had a reply.
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         if self.host is not None and not self.host.alive:
             raise Unreachable("the caller is dead", was_sent=False)
-        return await self._network.call(self._address, address, method, payload, timeout)
+        if self.resolver is None:
+            return await self._network.call(self._address, address, method, payload, timeout)
+        if address not in self._connected:
+            timeout -= await self._look_up(address, min(timeout, CONNECT_SECONDS))
+        try:
+            reply = await self._network.call(self._address, address, method, payload, timeout)
+        except Unreachable:
+            self._connected.discard(address)
+            raise
+        self._connected.add(address)
+        return reply
+
+    async def _look_up(self, address: str, timeout: float) -> float:
+        """Resolve a host as a dial does, and return how long that took."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            await asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout)
+        except (LookupFailed, TimeoutError) as error:
+            raise Unreachable(f"{address}: cannot connect: {str(error) or NO_REPLY}", was_sent=False) from None
+        return loop.time() - began
 
     def rtt(self, address: str) -> float:
         return 2 * self._network.distance(self._address, address)
 
     def is_connected(self, address: str) -> bool:
-        return self._network.is_connected(self._address, address)
+        is_resolved = self.resolver is None or self.resolver.has_addresses(host_of(address))
+        return is_resolved and self._network.is_connected(self._address, address)
 
     def seconds_since_transfer(self, address: str) -> float:
         return self._network.seconds_since_transfer(self._address, address)

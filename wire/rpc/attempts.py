@@ -24,7 +24,7 @@ from typing import Protocol, runtime_checkable
 
 from shardkv.wire.calls import Dialer, Unreachable
 from shardkv.wire.rpc.dialer import rtt_lookup_of
-from shardkv.wire.rpc.resolver import timeout_text
+from shardkv.wire.rpc.lookups import timeout_text, wait_for_lookup
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.util.tasks import cancel
 
@@ -84,6 +84,7 @@ async def attempt(
     The RTT is added to `stall_seconds`. `deadline` is a time of the event loop, and is never extended. If the
     `replicas` of its group are given, an absent replica is skipped.
     """
+    await wait_for_lookup(dialer, address, deadline)
     loop = asyncio.get_running_loop()
     # The dialer enforces only this outer limit. The watchdog ends an attempt sooner if it makes no progress.
     timeout = min(deadline - loop.time(), stall_seconds + MAX_ATTEMPT_SECONDS)
@@ -125,12 +126,14 @@ class _Watchdog:
         if remaining > TIMER_SLACK_SECONDS:
             self._stall_timer = self._loop.call_later(remaining, self._check_progress)
         else:
-            self._interrupt(Stalled(f"{self._address}: {timeout_text(self._address)} within {limit:.3g} s"))
+            text = timeout_text(self._dialer, self._address)
+            self._interrupt(Stalled(f"{self._address}: {text} within {limit:.3g} s"))
 
     def _check_absence(self) -> None:
         """Interrupt the attempt if the replica is absent. The checks end once there is a stream to it."""
         if is_absent(self._dialer, self._address, self._replicas):
-            self._interrupt(Unreachable(f"{self._address}: cannot connect: {timeout_text(self._address)}"))
+            text = timeout_text(self._dialer, self._address)
+            self._interrupt(Unreachable(f"{self._address}: cannot connect: {text}"))
         elif not is_connected(self._dialer, self._address):
             self._absence_timer = self._loop.call_later(SKIP_SECONDS, self._check_absence)
 

@@ -35,7 +35,8 @@ from shardkv.wire.calls import (
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
-from shardkv.wire.rpc.resolver import resolve, timeout_text
+from shardkv.wire.rpc.lookups import lookup_failure, timeout_text
+from shardkv.wire.rpc.resolver import resolve, shared_resolver
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
     CALL,
@@ -69,7 +70,7 @@ RETRY_SECONDS = 0.05  # The delay before the next attempt, after a connection ha
 REDIAL_SECONDS = 1.0  # The delay before a broken stream is reopened, if it is kept open.
 # The maximum backoff between dials for one-way messages, while the peer rejects our handshake.
 MAX_BACKOFF_SECONDS = 5.0
-LOOKUP_SECONDS = 1.0  # The minimum time between two lookups for `Connection.candidates`.
+LOOKUP_SECONDS = 1.0  # The minimum time between two lookups of an open connection.
 DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the replies to its calls.
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 SUSPECT_CERTIFICATE = "our certificate may have expired or be revoked"
@@ -298,6 +299,9 @@ class Connection:
         self._ips: dict[str, int] = {}
         self._attempts = 0  # This numbers the attempts of all races.
         self._lookup: asyncio.Task[None] | None = None  # The lookup that `candidates` has started last.
+        self.resolver = shared_resolver()
+        self._has_stale_ips = False  # Whether the last dial had only the last known addresses.
+        self._confirming: asyncio.Task[None] | None = None  # See `_confirm_ip`.
 
         # ---- What the last stream has shown about the server
         self.ip = ""  # The IP address of the last stream that was welcomed.
@@ -378,6 +382,24 @@ class Connection:
         self._ips = {ip: self._ips.get(ip, 0) for ip in ips}
         return ips
 
+    async def _confirm_ip(self, stream: _ClientStream) -> None:
+        """Close a stream to a last known address if the name turns out to have moved.
+
+        Another process of the cluster may have that address now. It would redirect us to the name for ever.
+        """
+        while stream is self._stream:
+            try:
+                ips = await self._look_up()
+            except OSError:
+                ips = []  # The name no longer exists.
+            if stream.ip not in ips:
+                stream.failure_reason = "its name has moved to another address"
+                stream.abort()
+                return
+            if not lookup_failure(self, self.address):
+                return
+            await asyncio.sleep(LOOKUP_SECONDS)
+
     def send_message(self, method: str, payload: bytes, can_wait: bool = False) -> None:
         """Send a one-way message. It is dropped while there is no connection, or if the send queue is full.
 
@@ -445,7 +467,7 @@ class Connection:
         if stream is not None and not stream.is_welcomed:
             for number in list(self._calls):
                 if stream.withdraw(number):
-                    text = f"{self.address}: cannot connect: {timeout_text(self.address)} yet"
+                    text = f"{self.address}: cannot connect: {timeout_text(self, self.address)} yet"
                     self.complete_call(number, Unreachable(text, was_sent=False))
 
     def _forget(self, number: int) -> ReplyCallback | None:
@@ -461,7 +483,7 @@ class Connection:
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
         was_sent = not self._withdraw(number)
-        text = f"{self.address}: {timeout_text(self.address)} within {timeout:.3g} s"
+        text = f"{self.address}: {timeout_text(self, self.address)} within {timeout:.3g} s"
         self.complete_call(number, Unreachable(text, was_sent))
         if stream is not None and stream.keepalive.is_unresponsive(self._loop.time()):
             stream.abort()  # The peer ignores pings too, so let the next call dial again.
@@ -513,7 +535,7 @@ class Connection:
     def _describe_error(self, error: OSError | TimeoutError) -> str:
         """Describe a connection error that has no message of its own."""
         if isinstance(error, TimeoutError):
-            return timeout_text(self.address)
+            return timeout_text(self, self.address)
         tls = " during the TLS handshake: it may not use TLS" if self._tls is not None else ""
         return f"the other end closed the connection{tls}"
 
@@ -530,6 +552,7 @@ class Connection:
             async with asyncio.timeout(seconds):
                 await _refresh(self._tls)
                 ips = await self._look_up()
+                self._has_stale_ips = lookup_failure(self, self.address) is not None
                 if len(ips) == 1:
                     await self._open_socket(stream, ips[0])
                 else:
@@ -611,7 +634,7 @@ class Connection:
     def _fail_over(self, stream: _ClientStream) -> None:
         """Fail the waiting calls while the attempt continues, unless it has just connected."""
         if not stream.is_connected:
-            self.on_broken(stream, f"cannot connect: {timeout_text(self.address)}")
+            self.on_broken(stream, f"cannot connect: {timeout_text(self, self.address)}")
 
     def on_connected(self, stream: _ClientStream) -> bool:
         """Handle a successful attempt. Returns whether its stream is used, since a later one may have won."""
@@ -658,6 +681,9 @@ class Connection:
         """Reset the backoff after a successful handshake."""
         self.ip = ip
         self.server_founding = founding
+        if self._has_stale_ips and self._stream is not None:
+            cancel(self._confirming)
+            self._confirming = self._loop.create_task(self._confirm_ip(self._stream))
         self.pong_seconds /= 2  # The allowance for a slow peer fades with each new stream.
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
@@ -704,6 +730,8 @@ class Connection:
             return
         self._stream = None
         self._denial = None
+        if not stream.is_welcomed:
+            reason += self._describe_stale_ips()
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
         if stream.failure_type is ConnectionBroken and isinstance(self._tls, RefreshingContexts):
             # Count the delay from the last handshake, so that an old stream is replaced at once. A revocation
@@ -719,6 +747,13 @@ class Connection:
             self._redial_timer = self._loop.call_later(REDIAL_SECONDS, self.keep_open)
         self._on_break()
 
+    def _describe_stale_ips(self) -> str:
+        """What to add to the reason of a failed dial, because its peer may be well at another address."""
+        failure = lookup_failure(self, self.address)
+        if failure is None or not self.resolver.has_addresses(host_of(self.address)):
+            return ""
+        return f" (at its last known address: {failure.text})"
+
     def _fail_call(self, stream: _ClientStream, number: int, reason: str) -> None:
         was_sent = not stream.withdraw(number)
         self.complete_call(number, stream.failure_type(f"{self.address}: {reason}", was_sent=was_sent))
@@ -726,7 +761,7 @@ class Connection:
     async def close(self) -> None:
         self._closed = True
         cancel(self._redial_timer)
-        await cancel_and_wait(self._connecting, self._long_attempt, self._lookup)
+        await cancel_and_wait(self._connecting, self._long_attempt, self._lookup, self._confirming)
         for stream in (*self._replaced, self._stream):
             if stream is not None:
                 stream.abort()
@@ -755,6 +790,8 @@ class TcpDialer:
         self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
+        self.resolver = shared_resolver()
+        self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
         self._connections: dict[str, Connection] = {}
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
 
@@ -827,7 +864,8 @@ class TcpDialer:
                     address, handshake, context, connection.rtt_seconds, connection.ip
                 )
         except TimeoutError:
-            raise Unreachable(f"{address}: cannot connect: {timeout_text(address)}", was_sent=False) from None
+            text = timeout_text(self, address)
+            raise Unreachable(f"{address}: cannot connect: {text}", was_sent=False) from None
 
     def _on_message(self, address: str, payload: bytes) -> None:
         if payload == HAS_CONNECTION_QUOTA:

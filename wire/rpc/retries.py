@@ -23,6 +23,7 @@ from random import Random
 
 from shardkv.wire.calls import Code, Dialer, Rejection, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import Stalled, attempt
+from shardkv.wire.rpc.lookups import prefetch
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.backoff import BackoffBounds, delay_after, with_jitter
 
@@ -123,6 +124,7 @@ class ReplicaCaller:
         deadline: float = inf,
     ) -> CallResult:
         """Make one attempt at the presumed leader, and choose the replica for the next one."""
+        prefetch(self._dialer, replicas)
         result = await self.call(leader.address, method, payload, stall_seconds, deadline, replicas)
         if result.code is Code.OK:
             leader.on_reply(result.address)

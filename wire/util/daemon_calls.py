@@ -12,6 +12,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -38,11 +39,7 @@ class DaemonCalls(Generic[T]):
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         self._running[loop, key] = future
-        start_thread = unpatched("_thread", "start_new_thread", _thread.start_new_thread)
-        try:
-            start_thread(self._call, (loop, key, function))
-        except RuntimeError:  # Python 3.12 starts no thread while `atexit` functions run.
-            self._call(loop, key, function)
+        start_daemon(partial(self._call, loop, key, function))
         return future
 
     def _forget_closed_loops(self) -> None:
@@ -68,6 +65,15 @@ class DaemonCalls(Generic[T]):
             future.set_exception(result)
         else:
             future.set_result(result)
+
+
+def start_daemon(function: Callable[[], None]) -> None:
+    """Call `function` on a new daemon thread, or on this thread if none can start."""
+    start_thread = unpatched("_thread", "start_new_thread", _thread.start_new_thread)
+    try:
+        start_thread(function, ())
+    except RuntimeError:  # Python 3.12 starts no thread while `atexit` functions run.
+        function()
 
 
 def unpatched(module: str, name: str, current: object) -> Any:

@@ -29,6 +29,8 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.wire.calls import Dialer, HandshakeFailed
 from shardkv.wire.rpc.candidates import Candidate, candidates_of
+from shardkv.wire.rpc.lookups import resolver_of
+from shardkv.wire.rpc.resolver import Resolver
 from shardkv.wire.security.auth import NodeLogin, Operator
 
 POLL_SECONDS = 0.5
@@ -47,6 +49,10 @@ class _LimitedDialer:
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         return await self.dialer.call(address, method, payload, min(timeout, self.max_seconds))
+
+    @property
+    def resolver(self) -> Resolver | None:
+        return resolver_of(self.dialer)
 
     def candidates(self, address: str) -> Sequence[Candidate]:
         return candidates_of(self.dialer, address)

@@ -33,6 +33,7 @@ class StallReason(StrEnum):
     """Why a migration makes no progress. The values appear in a shard's status, so they must not change."""
 
     UNREACHABLE = "unreachable"  # No replica of the peer group replies.
+    LOOKUP_FAILED = "lookup_failed"  # The name server does not say where the peer group is.
     LOGIN_REJECTED = "login_rejected"  # The peer group rejects this group's credentials.
     OTHER_GROUP = "other_group"  # A different incarnation of the peer group replies at its addresses.
     NOT_LEARNED = "not_learned"  # The source has not applied the configuration yet.
@@ -48,6 +49,7 @@ class StallReason(StrEnum):
 # The description of each stall that the peer group causes. It follows the group's name in the message.
 PEER_PROBLEMS = {
     StallReason.UNREACHABLE: "does not answer",
+    StallReason.LOOKUP_FAILED: "cannot be found: {lookup}",
     StallReason.LOGIN_REJECTED: REJECTS_LOGIN,
     StallReason.OTHER_GROUP: (
         "is another group now (incarnation {incarnation:016x}): the one that joined in configuration {joined} "
@@ -101,7 +103,10 @@ class StallTracker:
         assert peer is not None
         if reason is StallReason.UNREACHABLE and peer.gid in self._peers.rejecting_login:
             reason = StallReason.LOGIN_REJECTED
-        problem = PEER_PROBLEMS[reason].format(incarnation=incarnation, joined=peer.joined)
+        lookup = self._peers.unanswered_lookup(peer.addresses)
+        if reason is StallReason.UNREACHABLE and lookup:
+            reason = StallReason.LOOKUP_FAILED
+        problem = PEER_PROBLEMS[reason].format(incarnation=incarnation, joined=peer.joined, lookup=lookup)
         message = f"group {peer.gid} at {', '.join(peer.addresses)} {problem}"
         self.record(descriptor.shard, descriptor.epoch, reason, message)
 

@@ -1,0 +1,72 @@
+"""What the callers of a `Dialer` need of its `Resolver`: early lookups, waits for them, and their failures.
+
+A dialer that looks up names has the attribute `resolver`. With any other, these functions do nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.candidates import Candidate
+from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailure, Resolver, is_ip_address
+from shardkv.wire.util.address import host_of
+
+
+def resolver_of(dialer: object) -> Resolver | None:
+    resolver = getattr(dialer, "resolver", None)
+    return resolver if isinstance(resolver, Resolver) else None
+
+
+def prefetch(dialer: object, addresses: Iterable[str]) -> None:
+    """See `Resolver.prefetch`."""
+    resolver = resolver_of(dialer)
+    if resolver is not None:
+        resolver.prefetch(dict.fromkeys(map(host_of, addresses)))
+
+
+def needs_lookups(dialer: object, addresses: Iterable[str]) -> bool:
+    """Whether the dialer would look up the host of any of these addresses."""
+    return resolver_of(dialer) is not None and not all(map(is_ip_address, map(host_of, addresses)))
+
+
+def lookup_failure(dialer: object, address: str) -> LookupFailure | None:
+    """See `Resolver.failure`. With such a failure, a call without a reply says nothing about its peer."""
+    resolver = resolver_of(dialer)
+    if resolver is None or isinstance(address, Candidate):
+        return None
+    return resolver.failure(host_of(address))
+
+
+def unanswered_lookup(dialer: object, addresses: Iterable[str]) -> str:
+    """Describe a failed lookup that leaves open whether one of these hosts exists. Empty if there is none."""
+    failures = (lookup_failure(dialer, address) for address in addresses)
+    return next((failure.text for failure in failures if failure and not failure.is_missing), "")
+
+
+def timeout_text(dialer: object, address: str) -> str:
+    """The error text for a timeout. It blames the name server if no address could be dialled."""
+    resolver = resolver_of(dialer)
+    is_unresolved = resolver is not None and not resolver.has_addresses(host_of(address))
+    return NO_REPLY if is_unresolved and lookup_failure(dialer, address) else "no reply"
+
+
+async def wait_for_lookup(dialer: object, address: str, deadline: float) -> None:
+    """Wait for the first lookup of a host, if the dialer has `lookup_seconds` for that. Raises Unreachable.
+
+    A command calls many processes only once, with a short timeout that detects a dead one. A slow lookup must
+    not use that time up. Servers and clerks do not wait, because they repeat their calls. `deadline` is a time
+    of the event loop.
+    """
+    resolver, seconds = resolver_of(dialer), getattr(dialer, "lookup_seconds", 0.0)
+    if resolver is None or not seconds or isinstance(address, Candidate):
+        return
+    host = host_of(address)
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline if deadline < inf else None):
+            if await resolver.wait_for_first_lookup(host, seconds):
+                return
+    raise Unreachable(f"{address}: cannot connect: {NO_REPLY} for {host}", was_sent=False)
