@@ -213,7 +213,7 @@ class NodeFile(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems", "timers")
+    __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems", "timers", "old_machines")
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -224,6 +224,7 @@ class Heartbeat(_message.Message):
     NODES_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TLS_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     TIMERS_FIELD_NUMBER: _ClassVar[int]
+    OLD_MACHINES_FIELD_NUMBER: _ClassVar[int]
     founding: int
     generation: int
     node: Node
@@ -234,7 +235,8 @@ class Heartbeat(_message.Message):
     nodes_checksum: int
     tls_problems: _containers.RepeatedScalarFieldContainer[str]
     timers: Timers
-    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ..., timers: _Optional[_Union[Timers, _Mapping]] = ...) -> None: ...
+    old_machines: _containers.RepeatedCompositeFieldContainer[OldMachine]
+    def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ..., timers: _Optional[_Union[Timers, _Mapping]] = ..., old_machines: _Optional[_Iterable[_Union[OldMachine, _Mapping]]] = ...) -> None: ...
 
 class LocalReplica(_message.Message):
     __slots__ = ("assignment", "is_missing", "failure", "bytes")
@@ -403,6 +405,86 @@ class Replication(_message.Message):
     snapshot_bytes_left: int
     failed_snapshots: int
     def __init__(self, match_index: _Optional[int] = ..., snapshot_bytes_left: _Optional[int] = ..., failed_snapshots: _Optional[int] = ...) -> None: ...
+
+class ReplicaDirectory(_message.Message):
+    __slots__ = ("founding", "gid", "replica", "incarnation")
+    FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    GID_FIELD_NUMBER: _ClassVar[int]
+    REPLICA_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    founding: int
+    gid: int
+    replica: int
+    incarnation: int
+    def __init__(self, founding: _Optional[int] = ..., gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+
+class AbandonmentQuestion(_message.Message):
+    __slots__ = ("address", "replicas")
+    class Replica(_message.Message):
+        __slots__ = ("directory", "peers", "is_stopped")
+        DIRECTORY_FIELD_NUMBER: _ClassVar[int]
+        PEERS_FIELD_NUMBER: _ClassVar[int]
+        IS_STOPPED_FIELD_NUMBER: _ClassVar[int]
+        directory: ReplicaDirectory
+        peers: _containers.RepeatedScalarFieldContainer[int]
+        is_stopped: bool
+        def __init__(self, directory: _Optional[_Union[ReplicaDirectory, _Mapping]] = ..., peers: _Optional[_Iterable[int]] = ..., is_stopped: bool = ...) -> None: ...
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    replicas: _containers.RepeatedCompositeFieldContainer[AbandonmentQuestion.Replica]
+    def __init__(self, address: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[AbandonmentQuestion.Replica, _Mapping]]] = ...) -> None: ...
+
+class AbandonmentReply(_message.Message):
+    __slots__ = ("notices",)
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
+    notices: _containers.RepeatedCompositeFieldContainer[AbandonmentNotice]
+    def __init__(self, notices: _Optional[_Iterable[_Union[AbandonmentNotice, _Mapping]]] = ...) -> None: ...
+
+class AbandonmentNotice(_message.Message):
+    __slots__ = ("sealed", "known_peer")
+    SEALED_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_PEER_FIELD_NUMBER: _ClassVar[int]
+    sealed: bytes
+    known_peer: int
+    def __init__(self, sealed: _Optional[bytes] = ..., known_peer: _Optional[int] = ...) -> None: ...
+
+class AbandonmentInvitation(_message.Message):
+    __slots__ = ("address", "fingerprints")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    fingerprints: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, address: _Optional[str] = ..., fingerprints: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class SealedNotices(_message.Message):
+    __slots__ = ("by_incarnation",)
+    class ByIncarnationEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bytes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    BY_INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    by_incarnation: _containers.ScalarMap[int, bytes]
+    def __init__(self, by_incarnation: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
+
+class OldMachine(_message.Message):
+    __slots__ = ("address", "state")
+    class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        RUNNING: _ClassVar[OldMachine.State]
+        STOPPED: _ClassVar[OldMachine.State]
+        OLD_RELEASE: _ClassVar[OldMachine.State]
+    RUNNING: OldMachine.State
+    STOPPED: OldMachine.State
+    OLD_RELEASE: OldMachine.State
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    state: OldMachine.State
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[_Union[OldMachine.State, str]] = ...) -> None: ...
 
 class NodeAdminRequest(_message.Message):
     __slots__ = ("decommission", "cancel", "can_stop", "pause", "groups", "user")

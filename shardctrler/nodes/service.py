@@ -36,6 +36,20 @@ BY_HAND = (
     "this cluster was started by hand, and cannot have nodes: found a new cluster with `shardkv init`, and "
     "move the data with `shardkv backup create` and `shardkv backup restore`"
 )
+OLD_MACHINE_TEXTS = {
+    pb.OldMachine.STOPPED: (
+        "has returned with replicas that `shardkv recover` has abandoned, and has stopped them. Turn the "
+        "machine off, or give it an empty disk"
+    ),
+    pb.OldMachine.RUNNING: (
+        "STILL RUNS replicas that `shardkv recover` has abandoned, and may accept writes that this cluster "
+        "never gets. Turn the machine off now"
+    ),
+    pb.OldMachine.OLD_RELEASE: (
+        "runs, but sends no heartbeats, and its release is too old to stop replicas that `shardkv recover` has "
+        "abandoned. If it has any, it may accept writes that this cluster never gets: turn the machine off now"
+    ),
+}
 COMMIT_ATTEMPTS = 5  # A change is rejected if one of the planner's is committed first.
 
 
@@ -344,6 +358,19 @@ def _obstacle_to_stop(report: pb.GroupReport | None, stopping: Collection[int]) 
     return reason
 
 
+def _old_machine_problems(survey: Survey, heartbeat: pb.Heartbeat) -> list[str]:
+    """The old machines that a node has noticed. One that sends heartbeats itself gets orders instead."""
+    if not heartbeat.old_machines:
+        return []
+    reachable = {each.node.address for each in survey.seen.heartbeats.values()}
+    return [
+        f"node {machine.address} {OLD_MACHINE_TEXTS[machine.state]}"
+        for machine in heartbeat.old_machines
+        if machine.state in OLD_MACHINE_TEXTS
+        and (machine.state == pb.OldMachine.RUNNING or machine.address not in reachable)
+    ]
+
+
 def _problems_of(survey: Survey, site: Site) -> list[str]:
     """What is wrong with a node and with its replicas, as far as its heartbeat tells."""
     problems = []
@@ -354,6 +381,7 @@ def _problems_of(survey: Survey, site: Site) -> list[str]:
         if site.heartbeat.failure:
             problems.append(f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}")
         problems += [f"node {site.address} {text}" for text in site.heartbeat.tls_problems]
+        problems += _old_machine_problems(survey, site.heartbeat)
     for replica in survey.table.replicas_on(site.node.id):
         if replica.state not in RUNNING:
             continue

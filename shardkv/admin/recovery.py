@@ -23,10 +23,11 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.ownership import as_owner_of
 from shardkv.admin.stored_members import UnlockedDirectory, read_membership
 from shardkv.process.child import STOP_SECONDS
-from shardkv.process.file_names import IDENTITY, NODE_FILE
+from shardkv.process.file_names import ABANDONED, IDENTITY, NODE_FILE, REINSTATED
 from shardkv.process.identity import Identity, read_identity
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
+from shardkv.process.recovered_members import record_recovery
 from shardkv.process.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
@@ -86,7 +87,9 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
         lines = []
         for survivor in survivors:
             with as_owner_of(survivor.data):
-                index, before = await _make_only_voter(directories[survivor.data], survivor.identity, address)
+                directory = directories[survivor.data]
+                index, before = await _make_only_voter(directory, survivor.identity, address)
+                await record_recovery(directory, read_membership(directory, survivor.identity))
             lines.append(_describe(survivor, index, before))
     return "\n".join([*lines, *_next_steps_on_nodes(survivors)])
 
@@ -132,6 +135,12 @@ def _check(
 ) -> None:
     """Raise Failed unless the replica may be recovered. It may be running."""
     data, own_id = survivor.data, survivor.identity.replica
+    if (data / ABANDONED).exists() and not (data / REINSTATED).exists():
+        raise Failed(
+            f"{data}: an earlier recovery has abandoned this replica, so it lacks all writes since then. "
+            "Recover a replica of the recovered cluster instead. If none is left, create the file "
+            f"{data / REINSTATED}, and repeat the command"
+        )
     membership = _read_intact_membership(survivor, directory)
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
     for node in membership.members():

@@ -9,6 +9,7 @@ Like a kubelet, it reconciles its processes with a list. Unlike one, it treats i
 - It obeys only orders with its own founding id.
 - It stops once the path of its directory leads elsewhere, because the directory there is another node.
 - It remembers all nodes, so that any of them can lead it to the controllers.
+- It does not run a replica that `shardkv recover` has abandoned, whatever its orders say (`abandonment.py`).
 
 Disk, network, clock and processes are parameters, so the simulator runs this code.
 """
@@ -25,6 +26,8 @@ from typing import Protocol
 from google.protobuf.message import DecodeError
 
 from shardkv.access.accounts import ACCOUNTS
+from shardkv.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
+from shardkv.node.witness import Witness
 from shardkv.observe.node_reports import report_of
 from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.process.identity import CannotStart, Identity, claim_directory
@@ -40,13 +43,16 @@ from shardkv.shardctrler.client import (
     ControllerClient,
     ControllerUnavailable,
 )
+from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
 from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import NodeReport
 from shardkv.wire.util.backoff import delay_after
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +62,7 @@ IS_EMPTY = f"{NOT_FOUNDED}: a new cluster needs `shardkv init`; otherwise see `s
 IS_REMOVED = f"the node {REMOVED_ADVICE}"
 
 
-class Machine(Protocol):
+class Machine(ReplicaFiles, Protocol):
     """The replicas' directories and processes. A replica is identified by its `gid` and `replica`.
 
     All methods act on the directory that the node has locked, also if its path leads elsewhere by now.
@@ -91,7 +97,7 @@ class Machine(Protocol):
 
 
 class NodeAgent:
-    """One node. Create it with `open`, serve `handle_found` and `redirect` on its port, and call `run`."""
+    """One node. Create it with `open`, serve the calls to its port, and call `run`."""
 
     def __init__(
         self,
@@ -103,6 +109,7 @@ class NodeAgent:
         dialer: Dialer,
         rng: Random,
         options: NodeOptions,
+        channel: Channel | None = None,
     ) -> None:
         self.node = node
         self._stored = stored  # The node's own state. `_store` writes it to the disk.
@@ -128,6 +135,9 @@ class NodeAgent:
         self._processes: dict[int, asyncio.Task[None]] = {}  # The task that supervises each replica.
         self._failures: dict[int, str] = {}  # For each replica that keeps exiting, the last reason.
         self._timers = HeldTimers()  # The node keeps them for the next leader of the controllers.
+        channel = channel or Channel(dialer, Secrets())
+        self.notices = NoticeReceiver(self, machine, channel, options, self._begin_stop)
+        self.witness = Witness(self, machine, channel, options, directory, self._list_nodes)
 
     @classmethod
     async def open(
@@ -139,10 +149,11 @@ class NodeAgent:
         dialer: Dialer,
         rng: Random,
         options: NodeOptions = OPTIONS,
+        channel: Channel | None = None,
     ) -> NodeAgent:
         """Load the node's identity, or give an empty directory a new one. `node` needs no id.
 
-        Raises CannotStart, OSError.
+        Abandonment notices use `channel`, or else `dialer`. Raises CannotStart, OSError.
         """
         stored = read_node_file(directory)
         # A directory from another address may be part of a machine image, whose copies must not share an id.
@@ -153,7 +164,7 @@ class NodeAgent:
         except ValueError as error:
             raise CannotStart(str(error)) from None
         check_address(stored, node.address)
-        agent = cls(stored or pb.NodeFile(), node, join, directory, machine, dialer, rng, options)
+        agent = cls(stored or pb.NodeFile(), node, join, directory, machine, dialer, rng, options, channel)
         await agent._store(changed(agent._stored, id=node.id, address=node.address))
         return agent
 
@@ -172,6 +183,11 @@ class NodeAgent:
         return self._stored.replicas
 
     @property
+    def due_replicas(self) -> Sequence[pb.Assignment]:
+        """The replicas that are assigned to run here, and whose directories are intact."""
+        return [each for each in self.replicas if each.state in RUNNING and self._is_intact(each)]
+
+    @property
     def is_removed(self) -> bool:
         """Whether the node has been decommissioned."""
         return self._stored.state == pb.Node.REMOVED
@@ -186,6 +202,14 @@ class NodeAgent:
     def nodes(self) -> Sequence[str]:
         """The addresses of the cluster's nodes, as far as this one knows them."""
         return self._stored.nodes or [node.address for node in self._stored.founding.nodes]
+
+    @property
+    def other_nodes(self) -> Sequence[str]:
+        """The addresses of the other nodes, including those in --join."""
+        return sorted({*self.nodes, *self._join} - {self.node.address})
+
+    async def _list_nodes(self) -> pb.NodeList:
+        return await list_nodes(self._client, self._options.call_seconds)
 
     async def _store(self, stored: pb.NodeFile) -> None:
         if stored != self._written:
@@ -214,6 +238,12 @@ class NodeAgent:
         except (CannotStart, OSError, StorageError) as error:
             return reject(Code.BAD_REQUEST, f"the node cannot write to its directory: {error}")
         return ok_reply(self._info().SerializeToString())
+
+    async def handle_notice_call(self, method: str, payload: bytes) -> bytes:
+        """Serve one of `NOTICE_CALLS`."""
+        if method == QUESTION:
+            return await self.witness.handle_question(payload)
+        return await self.notices.handle_invitation(payload)
 
     def report(self, data: str) -> NodeReport:
         """The report for `node.status`. `data` is the path of the node's directory."""
@@ -258,7 +288,10 @@ class NodeAgent:
         Raises CannotStart if the controllers reject a node that does not belong to their cluster yet, or if the
         path of its directory leads elsewhere.
         """
+        jobs = (self.notices.ask_all, self.witness.follow_missing_nodes, self.witness.invite_missing_nodes)
+        tasks = [asyncio.get_running_loop().create_task(job()) for job in jobs]
         try:
+            await self._wait_for_notices()
             # The replicas of groups wait for one heartbeat, because they may have been replaced meanwhile.
             self._start_processes(only_controllers=True)
             while True:
@@ -270,11 +303,27 @@ class NodeAgent:
                 async with self._lock:
                     self._machine.check_path()
                     self._start_processes()
+                await self.notices.store_markers()
+                for task in tasks:
+                    if task.done():
+                        task.result()  # An unexpected error ends the node.
                 if not self._has_controllers:  # All controllers and all --join nodes may have been replaced.
                     await self._discover()
                 await asyncio.sleep(self._options.heartbeat_seconds)
         finally:
+            cancel(*tasks)
             await self._stop(list(self._processes))
+            await cancel_and_wait(*tasks)
+            await self.notices.close()
+
+    async def _wait_for_notices(self) -> None:
+        """Wait until all other nodes have replied or failed, but not for long. A later notice counts too."""
+        for replica in filter(self.notices.is_stopped, self.due_replicas):
+            log.error("%s", describe_abandonment(replica))
+        if self.due_replicas:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.notices.has_asked_all.wait(), self._options.heartbeat_seconds)
+            self._machine.check_path()
 
     async def _discover(self) -> None:
         """Look for the controllers through this node's replicas, and through a few of the other nodes."""
@@ -304,6 +353,7 @@ class NodeAgent:
             failure=self._disk_failure,
             nodes_checksum=self._nodes_checksum,
             tls_problems=self.tls_problems(),
+            old_machines=self.witness.old_machines(),
         )
         for replica in stored.replicas:
             heartbeat.replicas.add(
@@ -463,13 +513,21 @@ class NodeAgent:
     def _start_processes(self, only_controllers: bool = False) -> None:
         for replica in self._stored.replicas:
             task = self._processes.get(replica.replica)
-            if task is not None and task.done():
+            if task is not None and task.done() and not task.cancelled():
                 task.result()  # An unexpected error ends the node.
             is_due = replica.state in RUNNING and (replica.gid == CONTROLLERS or not only_controllers)
-            if is_due and (task is None or task.done()) and self._is_intact(replica):
+            is_idle = task is None or task.done()
+            if is_due and is_idle and self._is_intact(replica) and not self.notices.is_stopped(replica):
                 self._processes[replica.replica] = asyncio.get_running_loop().create_task(
                     self._supervise(replica)
                 )
+
+    def _begin_stop(self, replica: pb.Assignment) -> None:
+        """Stop a replica without waiting for it. Its task stays listed, so that `_stop` can wait."""
+        task = self._processes.get(replica.replica)
+        if task is not None and not task.cancelling():
+            task.cancel()
+        self._failures.pop(replica.replica, None)
 
     async def _stop(self, numbers: Sequence[int]) -> None:
         tasks = [self._processes[number] for number in numbers if number in self._processes]
@@ -492,7 +550,10 @@ class NodeAgent:
             exits = 0
             self._failures.pop(replica.replica, None)
 
-        while self._is_intact(replica):
+        task = asyncio.current_task()
+        assert task is not None
+        # A process that is already stopping for a pause absorbs a cancellation.
+        while self._is_intact(replica) and not task.cancelling():
             timer = loop.call_later(options.stable_seconds, become_stable)
             try:
                 # The node's own port redirects to the controllers, wherever they move.

@@ -28,7 +28,7 @@ from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.process.identity import Identity
 from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.raft.disk import RealDirectory, free_bytes
-from shardkv.raft.file_permissions import DIRECTORY_MODE
+from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
@@ -90,6 +90,15 @@ class RealMachine:
             with suppress(OSError):
                 await asyncio.to_thread(trim_retired, HERE)
                 self._is_trim_due = False
+
+    def read_file(self, replica: pb.Assignment, name: str) -> bytes:
+        return (self._path(replica) / name).read_bytes()
+
+    async def create_marker(self, replica: pb.Assignment, name: str) -> None:
+        (self._path(replica) / name).touch(
+            FILE_MODE
+        )  # An empty file needs no block, so a full disk may take it.
+        await asyncio.to_thread(sync_directory, self._path(replica))
 
     def used_bytes(self, replica: pb.Assignment) -> int:
         return self._sizes.get(directory_name(replica), 0)

@@ -23,6 +23,7 @@ from collections.abc import Collection, Sequence
 
 from google.protobuf.message import DecodeError
 
+from shardkv.node.abandonment import describe_abandonment
 from shardkv.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
@@ -87,6 +88,8 @@ class NodeReadiness:
 
     async def _replica_reason(self, replica: pb.Assignment) -> str:
         """Why one of the node's replicas is not ready, or an empty string."""
+        if self._agent.notices.is_stopped(replica):
+            return describe_abandonment(replica)
         try:
             code, body = parse_reply(await self._dialer.call(replica.address, "node.ready", b"", CALL_SECONDS))
         except (Unreachable, ValueError):

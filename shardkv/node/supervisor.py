@@ -12,6 +12,7 @@ import asyncio
 import json
 import logging
 import signal
+import socket
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, closing
@@ -26,11 +27,13 @@ from google.protobuf.message import DecodeError
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
 from shardkv.access.audit import AUDIT_FILE, AuditLog
 from shardkv.access.authorizer import AccessControl
+from shardkv.node.abandonment import NOTICE_CALLS, Channel
 from shardkv.node.addresses import check_addresses, wait_for_new_ips
 from shardkv.node.agent import IS_EMPTY, NodeAgent
 from shardkv.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
 from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.machine import RealMachine
+from shardkv.node.notice_port import NoticeDialer, NoticePort
 from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_address, ports_of
 from shardkv.node.readiness import NodeReadiness
 from shardkv.observe.http import http_response, serve_http
@@ -152,6 +155,7 @@ class Supervisor:
         stack.callback(audit.close)
         budget = DescriptorBudget.divide(min(raise_open_file_limit() or MAX_DESCRIPTORS, MAX_DESCRIPTORS))
         listener = self._create_listener(node, directory, machine, budget, audit)
+        self._divert_notices(listener, machine, budget, stack)
         self._follow_credentials(listener, audit)
         await self._listen(listener, machine, budget, audit, stack)
 
@@ -161,7 +165,12 @@ class Supervisor:
         """Load the agent, and create the controllers' client and the readiness check, which depend on it."""
         options, secrets, certificates = self._options, self._secrets, self._certificates
         dialer = _DenialAsFailure(self.dialer)
-        self._agent = await NodeAgent.open(node, options.join, directory, machine, dialer, self._rng)
+        notice_dialer = NoticeDialer(lambda: self.dialer.cluster, certificates)
+        stack.push_async_callback(notice_dialer.close)
+        channel = Channel(notice_dialer, secrets if certificates is None else Secrets())
+        self._agent = await NodeAgent.open(
+            node, options.join, directory, machine, dialer, self._rng, channel=channel
+        )
         self._agent.is_exposed = self._is_exposed
         # The stack closes this lock, so it is held until all replicas have stopped.
         own_lock = stack.enter_context(closing(DirectoryLock(HERE)))
@@ -210,6 +219,21 @@ class Supervisor:
             users=UserRules(has_users=lambda: access.has_users),
             divert=machine.grpc_port.divert,
         )
+
+    def _divert_notices(
+        self, listener: Listener, machine: RealMachine, budget: DescriptorBudget, stack: AsyncExitStack
+    ) -> None:
+        """Under TLS, pass the streams for abandonment notices to an acceptor that needs no certificate."""
+        if self._certificates is None:
+            return
+        # A supervisor has no database, so these streams get the descriptors that are reserved for one.
+        port = NoticePort(self._certified_cluster, self._certificates, self._handle, budget.tables)
+        stack.push_async_callback(port.close)
+
+        async def divert(connection: socket.socket) -> bool:
+            return port.divert(connection) or await machine.grpc_port.divert(connection)
+
+        listener.acceptor.divert = divert
 
     def _follow_credentials(self, listener: Listener, audit: AuditLog) -> None:
         """Watch the users, the secret and the TLS files, and check the open connections when they change."""
@@ -308,6 +332,8 @@ class Supervisor:
             for replica in report.replicas:
                 replica.is_paused = is_pause_requested(Path(replica.directory))
             return ok_reply(ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked)).encode())
+        if method in NOTICE_CALLS:
+            return await self._agent.handle_notice_call(method, payload)
         if method == "node.ready":
             return await self._readiness.handle()
         if method == "node.secret":
@@ -344,6 +370,8 @@ class _NodeAccess(AccessControl):
     agent: NodeAgent
 
     def rejection(self, caller: Caller, method: str, payload: bytes) -> bytes | None:
+        if method in NOTICE_CALLS:
+            return None  # An old machine may have no valid login.
         rejection = super().rejection(caller, method, payload)
         if rejection is None or self.has_users:
             return rejection

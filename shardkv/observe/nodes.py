@@ -183,7 +183,8 @@ def node_problems(
     successors = _successors(listed)
     for status in _present(listed):
         node = status.node
-        found += [Problem(ProblemKind.NODE, text) for text in status.problems]
+        # Several nodes may report the same old machine.
+        found += [Problem(ProblemKind.NODE, text) for text in status.problems if text not in found]
         disk = listed_disk(listed, status, abandoned, leaderless)
         pod = pod_of(node.address)
         successor = successors.get(node.address)

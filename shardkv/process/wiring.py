@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
-from shardkv.process import controller_addresses
+from shardkv.process import controller_addresses, recovered_members
 from shardkv.process.file_names import FOUNDING
 from shardkv.process.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
@@ -103,6 +103,7 @@ async def open_replica(
     interfaces.transport.on_unreachable = replica.node.report_unreachable
     if interfaces.certificate_seconds is not None:
         replica.node.spawn(monitor_certificate(replica.node, interfaces.certificate_seconds))
+    recovered_members.follow_membership(replica, interfaces.directory)
     monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
     return replica, asyncio.get_running_loop().create_task(monitor)
 

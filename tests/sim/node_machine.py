@@ -169,6 +169,19 @@ class SimMachine:
             await disk.open().remove([IDENTITY])
             del directories[replica.replica]
 
+    def read_file(self, replica, name):
+        disk = self._node.directories.get(replica.replica)
+        if disk is None or name not in disk.names:
+            raise FileNotFoundError(name)
+        return bytes(disk._names[name].cached)
+
+    async def create_marker(self, replica, name):
+        self._world.rules.on_notice(replica)
+        disk = self._node.directories[replica.replica]
+        if not self._host.alive or disk.faults.full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        disk.put(name, b"")
+
     async def run(self, replica, cluster, controllers):
         world, node, number = self._world, self._node, replica.replica
         node.launched.add(number)

@@ -1,4 +1,4 @@
-"""The seven safety rules of a cluster of nodes, checked against the simulator's own knowledge.
+"""The eight safety rules of a cluster of nodes, checked against the simulator's own knowledge.
 
 The checks run on every committed step of the planner, on every committed membership, on every action of a
 node, and four times a second. They share no logic with the planner.
@@ -41,6 +41,7 @@ class NodeRules:
         self.joined = set()  # The groups in the newest map.
         self.ordered_at = defaultdict(float)  # When each node last got orders from its own controllers.
         self.added_by_hand = set()  # An operator may add these learners before their versions are known.
+        self.abandoned = set()  # A recovery has given up these replicas, and none has chosen them since.
         self.foreign_orders = self.deletions = 0
         self._founding, self._generation = 0, 0
         self._created = {}  # The directory of every replica that has ever run.
@@ -67,6 +68,9 @@ class NodeRules:
         self._generation += 1
         self._config_num = 0
         self._memberships.pop(0, None)
+
+    def on_recovery(self, survivor, lost):
+        self.abandoned = (self.abandoned | set(lost)) - {survivor}
 
     # ---- Committed entries
 
@@ -262,6 +266,11 @@ class NodeRules:
         self._founding = self._founding or founding
         check(7, founding == self._founding, "the cluster was founded twice")
 
+    def on_notice(self, replica):
+        check(
+            8, replica.replica in self.abandoned, f"a notice stops replica {replica.replica}, which is in use"
+        )
+
     def on_delete(self, node, replica):
         gid, number = replica.gid, replica.replica
         self.deletions += 1
@@ -351,7 +360,7 @@ class NodeRules:
             if self._options.call_seconds + 1.0 < now - node.started_at < self._options.call_seconds + 1.5:
                 for each in node.agent.replicas:
                     has_run = each.replica in self._created and node.incarnation(each.replica)
-                    is_due = has_run and each.state in RUNS
+                    is_due = has_run and each.state in RUNS and each.replica not in self.abandoned
                     check(
                         4,
                         not is_due or each.replica in node.launched,

@@ -12,11 +12,14 @@ from dataclasses import replace
 from random import Random
 from unittest import mock
 
+from shardkv.node.abandonment import NOTICE_CALLS
 from shardkv.node.agent import NodeAgent
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
 from shardkv.node.readiness import NodeReadiness
+from shardkv.process import recovered_members
 from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
+from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
@@ -200,6 +203,8 @@ class NodeWorld(World):
             async def handle(method, payload):
                 if method == "node.ready":
                     return await readiness.handle()
+                if method in NOTICE_CALLS:
+                    return await agent.handle_notice_call(method, payload)
                 if method == "node.status":
                     return ok_reply(ReplicaStatus(node=agent.report("/data")).encode())
                 return await agent.handle_found(payload) if method == "node.found" else agent.redirect()
@@ -417,7 +422,16 @@ class NodeWorld(World):
         disk = self.node_of(replica).directories[replica.replica]
         survivor = Process(replica.gid, replica.replica, replica.address, {}, disk)
         with mock.patch.object(self, "start", mock.AsyncMock()):  # Its node starts it.
-            await self.recover(survivor)
+            before = await self.recover(survivor)
+        lost = {number: before.incarnations.get(number, 0) for number in before.members()}
+        del lost[replica.replica]
+        self.rules.on_recovery(replica.replica, lost)
+        membership = replace(
+            Membership.of({replica.replica: replica.address}),
+            incarnations={replica.replica: self.node_of(replica).incarnation(replica.replica)},
+            abandoned={**before.abandoned, **lost},
+        )
+        await recovered_members.record_recovery(disk.open(), membership)
 
     async def rebuild_map(self):
         reply = {"lines": []}

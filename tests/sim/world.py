@@ -379,10 +379,10 @@ class World(Inspection):
             await asyncio.sleep(0.1)
         raise TimeoutError(f"{process.address} did not get its place")
 
-    async def recover(self, survivor: Process, wall_ms: int = 0) -> None:
+    async def recover(self, survivor: Process, wall_ms: int = 0) -> Membership:
         """The other disks of its group are lost for good, and an operator lets this replica continue alone.
 
-        By default, the operator's clock is as wrong as it can be.
+        By default, the operator's clock is as wrong as it can be. Returns the previous membership.
         """
         for process in self.of(survivor.gid):
             self.kill(process, power=False)
@@ -407,11 +407,12 @@ class World(Inspection):
         def command(entries: Sequence[Entry]) -> bytes:
             return recovery_command(machine, entries, wall_ms) if isinstance(machine, ShardMachine) else doubt
 
-        index, _ = await force_single_voter(
+        index, before = await force_single_voter(
             directory, self.rng, survivor.replica, disk, "", applied, known, command
         )
         self.invariants.skip_replay(survivor.gid, index)
         await self.start(survivor)
+        return before
 
     async def lose_group(self, gid: int) -> None:
         """A group loses all of its disks at once, and starts again on empty ones."""

@@ -567,6 +567,10 @@ class Acceptor:
             )
         await self._listening.open(host, port)
 
+    def use_tls(self, context: Callable[[], ssl.SSLContext]) -> None:
+        """Require TLS at an acceptor that does not listen itself, but only adopts connections."""
+        self._context = context
+
     @property
     def port(self) -> int:
         return self._listening.port

@@ -87,6 +87,12 @@ def is_grpc(first: bytes) -> bool | None:
     return ALPN_HTTP2 in _offered_protocols(hello)
 
 
+def offers_protocol(first: bytes, protocol: bytes) -> bool:
+    """Whether these first bytes of a connection are a complete ClientHello that offers `protocol` by ALPN."""
+    hello = _client_hello(first) if TLS.matches(first) else None
+    return hello is not None and protocol in _offered_protocols(hello)
+
+
 def _client_hello(first: bytes) -> bytes | None:
     """Join the ClientHello from its TLS records, of which there may be several. None if it is incomplete."""
     hello = b""

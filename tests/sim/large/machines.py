@@ -82,6 +82,9 @@ class ModelMachine:
     async def delete(self, replica):
         del self._directories[replica.replica], self._identities[replica.replica]
 
+    def read_file(self, replica, name):
+        raise FileNotFoundError(name)
+
     def used_bytes(self, replica):
         group = self._cluster.groups.get(replica.gid)
         return group.bytes_at(replica.replica) if group else 0
