@@ -17,10 +17,12 @@ from shardkv.node.grpc_port import GrpcPort
 from shardkv.node.options import WEB_OFFSET, SupervisorOptions, metrics_address
 from shardkv.node.retired_logs import retire, trim_retired
 from shardkv.process.child import (
+    ABANDONED_VARIABLE,
     FOUNDING_VARIABLE,
     HANDOFF_VARIABLE,
     STOP_SECONDS,
     exit_reason,
+    format_abandoned,
     serve_command,
     spawn,
 )
@@ -54,6 +56,7 @@ class RealMachine:
         self.grpc_port = GrpcPort()
         self._die_with_parent = die_with_parent()
         self.founding: Callable[[], int] = int  # It returns the cluster's founding id.
+        self.abandoned: Callable[[], list[tuple[int, int]]] = list  # See `Witness.abandoned_replicas`.
         # The node has resolved all options. A variable that was meant for a command must not override them.
         self._variables = {name: value for name, value in os.environ.items() if not name.startswith("SHARDKV_")}
 
@@ -167,6 +170,7 @@ class RealMachine:
         path, loop = self._path(replica), asyncio.get_running_loop()
         command = self.command(replica, cluster, controllers)
         variables = self._variables | {FOUNDING_VARIABLE: str(self.founding())}
+        variables[ABANDONED_VARIABLE] = format_abandoned(self.abandoned())
         handoff = ExitStack()  # Until it is closed, the node passes gRPC connections to the process.
         inherited = []  # The descriptors that the process inherits.
         try:

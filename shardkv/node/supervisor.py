@@ -176,6 +176,7 @@ class Supervisor:
         own_lock = stack.enter_context(closing(DirectoryLock(HERE)))
         self._jobs += [partial(machine.offer_pauses, own_lock), self._agent.run, machine.survey]
         machine.founding = lambda: self._agent.founding
+        machine.abandoned = self._agent.witness.abandoned_replicas
         machine.grpc_port.is_spare = lambda: self._agent.is_spare
         self._controller = ControllerClient(self._agent.controllers, self.dialer, self._rng)
         if certificates is None:

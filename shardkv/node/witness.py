@@ -92,8 +92,9 @@ class Witness:
                     )
                     yield _Abandoned(directory, known)
 
-    def abandoned_numbers(self) -> list[int]:
-        return sorted({each.directory.replica for each in self._abandoned()})
+    def abandoned_replicas(self) -> list[tuple[int, int]]:
+        """The group and the number of each abandoned replica. The node's replicas announce them to clients."""
+        return sorted({(each.directory.gid, each.directory.replica) for each in self._abandoned()})
 
     # ---- Questions
 

@@ -7,10 +7,11 @@ only the parent, which then stops the children in order.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from shardkv.process.file_names import LOG_FILE
@@ -19,6 +20,8 @@ from shardkv.raft.file_permissions import FILE_MODE
 # A node passes the founding id in this variable. An option would stop the replicas of a node whose package was
 # rolled back while it runs.
 FOUNDING_VARIABLE = "SHARDKV_FOUNDING"
+# A node passes the abandoned replicas of all groups that it knows in this variable, as in "0/2,1/5".
+ABANDONED_VARIABLE = "SHARDKV_ABANDONED"
 HANDOFF_VARIABLE = "SHARDKV_HANDOFF"  # The descriptor over which a node passes gRPC connections to a replica.
 STOP_SECONDS = 10.0  # A process gets this long to exit after SIGTERM, and is then killed.
 LOG_TAIL_BYTES = 64 << 10  # The reason for an exit is searched in this many bytes at the end of the log.
@@ -28,6 +31,17 @@ def founding_from_node() -> int:
     """The founding id that this process's node has passed on, or 0."""
     text = os.environ.get(FOUNDING_VARIABLE, "")
     return int(text) % (1 << 64) if text.isdecimal() else 0
+
+
+def format_abandoned(replicas: Iterable[tuple[int, int]]) -> str:
+    """The value of `ABANDONED_VARIABLE` for these pairs of a group and a replica."""
+    return ",".join(f"{gid}/{replica}" for gid, replica in replicas)
+
+
+def abandoned_from_node() -> tuple[tuple[int, int], ...]:
+    """The group and the number of each abandoned replica that this process's node has passed on."""
+    pairs = re.findall(r"(\d{1,19})/(\d{1,19})", os.environ.get(ABANDONED_VARIABLE, ""))
+    return tuple((int(gid), int(replica)) for gid, replica in pairs)
 
 
 def handoff_from_node() -> int | None:

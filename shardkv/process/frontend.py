@@ -16,6 +16,7 @@ from shardkv.process.listeners import Listeners, build_greeter
 from shardkv.process.resources import Resources
 from shardkv.process.wiring import Server
 from shardkv.wire.calls import BatchHandler
+from shardkv.wire.rpc.abandoned_replicas import announcement_of
 from shardkv.wire.rpc.acceptor import UserRules
 from shardkv.wire.rpc.listener import GrpcConnections, Listener
 from shardkv.wire.rpc.server_stream import timed
@@ -62,8 +63,11 @@ class Frontend:
         )
 
         quotas = authorizer.quotas
+        greeter = build_greeter(options, resources.secrets, authorizer, certificates)
+        if options.founding:
+            greeter.announcement = self._announce_abandoned
         self.listener = Listener(
-            build_greeter(options, resources.secrets, authorizer, certificates),
+            greeter,
             timed(server.handle, metrics.call_observer),
             resources.transport.on_one_way_rpc,
             self._grpc_server.address,
@@ -104,6 +108,12 @@ class Frontend:
             page_context,
             self._controls_nodes,
         )
+
+    def _announce_abandoned(self) -> bytes:
+        """A client that has seen only one recovered group must avoid the old replicas of the others too."""
+        options = self._resources.options
+        own = [(options.gid, number) for number in self._server.replica.membership.abandoned]
+        return announcement_of([*own, *options.abandoned])
 
     def _is_usable(self) -> bool:
         return self.health.is_serving() and self._authorizer.admits_clients

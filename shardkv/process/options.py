@@ -56,6 +56,8 @@ class ProcessOptions:
     raft: ReplicaOptions = field(default_factory=ReplicaOptions)
     cache_bytes: int = 64 << 20  # The size of RocksDB's block cache.
     founding: int = 0  # The cluster's founding id, if a node runs this replica.
+    # The group and the number of each replica that this replica's node knows as abandoned.
+    abandoned: tuple[tuple[int, int], ...] = ()
     handoff: int | None = None  # The descriptor over which that node passes gRPC connections.
 
     @property

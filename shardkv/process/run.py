@@ -147,7 +147,6 @@ def _open_resources(
     is_secured = bool(secrets) or options.tls is not None
     members = disks.addresses(disks.bootstrap)
     peers = {node: address for node, address in members.items() if node != options.replica}
-    founding = FoundingId(options.founding)
     transport = TcpTransport(
         options.cluster,
         options.gid,
@@ -157,9 +156,9 @@ def _open_resources(
         login if is_secured else None,
         identity.incarnation,
         _raft_message_sealing(secrets, options),
-        founding,
+        FoundingId(options.founding),  # It is not shared, because Raft must notify abandoned replicas.
     )
-    dialer = TcpDialer(options.cluster, certificates, login, founding)
+    dialer = TcpDialer(options.cluster, certificates, login, FoundingId(options.founding))
     secrets.on_first_change += [transport.log_in_again, dialer.log_in_again]
     rocks = RocksOptions(block_cache_bytes=options.cache_bytes, open_files=options.descriptors.tables)
     interfaces = Interfaces(

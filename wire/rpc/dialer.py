@@ -32,6 +32,7 @@ from shardkv.wire.calls import (
     Unreachable,
     reject,
 )
+from shardkv.wire.rpc import abandoned_replicas
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
@@ -51,7 +52,7 @@ from shardkv.wire.rpc.stream import (
     Stream,
     tcp_min_rtt,
 )
-from shardkv.wire.security.auth import LOGIN, Credentials, Login
+from shardkv.wire.security.auth import LOGIN, Credentials, Login, Member, NodeLogin
 from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
 from shardkv.wire.util import backoff
@@ -210,7 +211,7 @@ class _ClientStream(Stream):
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
-        self._connection.on_welcomed(self.ip, self._handshake.server_founding)
+        self._connection.on_welcomed(self.ip, self._handshake.server_founding, self._handshake.server)
         return True
 
     def _win_race(self, outcome: asyncio.Future[Failure | None]) -> bool:
@@ -306,6 +307,7 @@ class Connection:
         # ---- What the last stream has shown about the server
         self.ip = ""  # The IP address of the last stream that was welcomed.
         self.server_founding = 0  # The founding id that the server of that stream has reported, or 0.
+        self._server = Member("", 0, 0)  # The identity that it has reported.
         self.rtt_seconds = 0.0  # The RTT when the last stream was opened, or 0 if there was none yet.
         self.pong_seconds = 0.0  # How long pings took on the last stream, if they timed out.
 
@@ -672,15 +674,18 @@ class Connection:
             self._open()
 
     def drop_foreign_stream(self) -> None:
-        """Close a stream to another cluster, which was opened while our founding id was unknown."""
+        """Close a stream to another cluster or to an abandoned replica, which was opened before we knew."""
+        is_abandoned = self._founding.abandoned.contains(self.server_founding, self._server)
+        is_foreign = is_abandoned or self._founding.excludes(self.server_founding)
         stream = self._stream
-        if stream is not None and stream.is_welcomed and self._founding.excludes(self.server_founding):
+        if stream is not None and stream.is_welcomed and is_foreign:
             stream.abort()
 
-    def on_welcomed(self, ip: str, founding: int) -> None:
+    def on_welcomed(self, ip: str, founding: int, server: Member) -> None:
         """Reset the backoff after a successful handshake."""
         self.ip = ip
         self.server_founding = founding
+        self._server = server
         if self._has_stale_ips and self._stream is not None:
             cancel(self._confirming)
             self._confirming = self._loop.create_task(self._confirm_ip(self._stream))
@@ -870,6 +875,16 @@ class TcpDialer:
     def _on_message(self, address: str, payload: bytes) -> None:
         if payload == HAS_CONNECTION_QUOTA:
             self._with_quota.add(address)
+        # The cluster's own processes must still reach a replica that an operator has reinstated.
+        elif payload.startswith(abandoned_replicas.PREFIX) and not isinstance(self._credentials, NodeLogin):
+            self._learn_abandoned(address, payload)
+
+    def _learn_abandoned(self, address: str, announcement: bytes) -> None:
+        sender = self._connections.get(address)
+        if sender is not None:
+            self.founding.abandoned.learn(sender.server_founding, announcement)
+            for connection in list(self._connections.values()):
+                connection.drop_foreign_stream()
 
     def _connection(self, address: str) -> Connection:
         connection = self._connections.get(address)

@@ -37,6 +37,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from shardkv.wire.calls import ASSERTION_REJECTED, WRONG_LOGIN
+from shardkv.wire.rpc.abandoned_replicas import AbandonedReplicas
 from shardkv.wire.rpc.stream import DENIED, PROTOCOL_VERSION, REJECTED, WELCOME, MalformedStream, pack_hello
 from shardkv.wire.security.auth import (
     UNAUTHENTICATED_CALLER,
@@ -79,6 +80,8 @@ class FoundingId:
     """
 
     value: int = 0
+    # These replicas have the same id, but are no longer part of the cluster.
+    abandoned: AbandonedReplicas = field(default_factory=AbandonedReplicas, compare=False)
 
     def excludes(self, other: int) -> bool:
         """Whether `other` is the id of another cluster. An unknown id matches every other."""
@@ -90,6 +93,13 @@ def _other_cluster(name: str, server: int, client: int) -> str:
     return (
         f"this server belongs to cluster {name!r} with the founding id {server:016x}, not {client:016x}: "
         "the cluster was founded anew, or the address is wrong"
+    )
+
+
+def _abandoned(server: Member) -> str:
+    return (
+        f"`shardkv recover` has abandoned {server}, and this client has seen the recovered cluster: turn that "
+        "machine off. If you have gone back to the old replicas on purpose, restart this client"
     )
 
 
@@ -306,6 +316,7 @@ class ClientHandshake:
         self._secret = ""  # The token or the secret that we will prove, if any. `_make_hello` sets it.
         self._founding = founding or FoundingId()
         self.server_founding = 0  # The founding id in the server's welcome.
+        self.server = Member("", 0, 0)  # The server's identity, once its welcome has arrived.
         self._hello = self._make_hello(credentials, cluster, address)
         # A process's own streams serve all callers, so they have no origin.
         self._origin = ORIGIN.get() if isinstance(credentials, Login) else None
@@ -353,12 +364,14 @@ class ClientHandshake:
         if status != WELCOME:
             raise HandshakeRejected(body.decode(errors="replace")[:512], denied=status == DENIED)
         welcome = Welcome.decode(body)
-        server = welcome.member
+        server = self.server = welcome.member
         if self._hello.cluster and server.cluster != self._hello.cluster:
             raise HandshakeRejected(f"{server} replied, which belongs to another cluster: check the address")
         self.server_founding = _founding_in(welcome.nonce)
         if self._founding.excludes(self.server_founding):  # We have learned our id since the hello.
             raise HandshakeRejected(_other_cluster(server.cluster, self.server_founding, self._founding.value))
+        if self._founding.abandoned.contains(self.server_founding, server):
+            raise HandshakeRejected(_abandoned(server))
         if self._expected is not None and (server.group, server.replica) != self._expected:
             group, replica = self._expected
             raise HandshakeRejected(
@@ -449,6 +462,8 @@ class Authenticator:
         self._certificate_hashes = certificate_hashes
         self._decoy_secret = random_bytes.token_hex()  # Unknown users get a made-up token, derived from this.
         self.on_dialled: Callable[[str], None] = lambda address: None  # It gets the address in each hello.
+        # It returns the message that each client gets after its login, if any (`abandoned_replicas.py`).
+        self.announcement: Callable[[], bytes] = bytes
 
     def needs_refresh(self, version: int, body: bytes) -> bool:
         """Whether to call `refresh` before replying to this hello. Raises MalformedStream.

@@ -346,6 +346,9 @@ class ServerStream(Stream):
         self._inbound.recheck = self._update_auth_state
         self.keepalive.ping_interval = MAX_PING_SECONDS
         self._update_auth_state()
+        announcement = self._authenticator.announcement()
+        if announcement:
+            self.send_message("", announcement)
 
     def _log_in(self, method: str, payload: bytes) -> None:
         """Verify the proof, which must be the first record of a client that logs in. Raises MalformedStream."""

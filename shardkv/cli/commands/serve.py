@@ -35,7 +35,7 @@ from shardkv.cli.server_options import (
     web_host_option,
     web_open_option,
 )
-from shardkv.process.child import founding_from_node, handoff_from_node
+from shardkv.process.child import abandoned_from_node, founding_from_node, handoff_from_node
 from shardkv.process.options import ProcessOptions
 from shardkv.process.run import CannotServe, run
 from shardkv.process.secret_file import local_cluster_secret_file
@@ -178,6 +178,7 @@ def _process_options(given: dict[str, Any], **more: Any) -> ProcessOptions:
         raft = keeping_slow_leaders(raft)
     given["secret_file"] = given["secret_file"] or local_cluster_secret_file(given["data"])
     given["founding"] = founding_from_node()
+    given["abandoned"] = abandoned_from_node()
     given["handoff"] = handoff_from_node()
     return ProcessOptions(**given, **more, reserve_bytes=reserve_mb << 20, raft=raft)
 
