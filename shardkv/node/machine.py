@@ -34,6 +34,7 @@ from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
+from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import die_with_parent
 
 log = logging.getLogger(__name__)
