@@ -89,9 +89,13 @@ groups:
           summary: "the disk of {{ $labels.instance }} is nearly full, or will be within a day"
           do: "Free space or enlarge the disk. Below --reserve-mb of free space, the group accepts only deletes."
       - alert: ShardkvCertificateExpires
+        # A process computes its warning time from the lifetimes of its files. The fixed periods are for older
+        # versions, which lack that metric.
         expr: >-
-          (shardkv_certificate_expiry_time_seconds - time() < 14 * 86400
-          or shardkv_revocation_list_expiry_time_seconds - time() < 86400
+          (shardkv_certificate_warning_time_seconds <= time()
+          or ((shardkv_certificate_expiry_time_seconds - time() < 14 * 86400
+          or shardkv_revocation_list_expiry_time_seconds - time() < 86400)
+          unless shardkv_certificate_warning_time_seconds)
           or shardkv_certificate_files_broken == 1)
           unless on (job, instance) shardkv:former_replica
         labels: {severity: warning}

@@ -262,6 +262,15 @@ class Throttling(Document):
     age_seconds: int = 0  # The time since the last rejection.
 
 
+class Expiry(Document):
+    """When a certificate, one of its CAs or a revocation list expires."""
+
+    expires_at: TimeSeconds = 0
+    warn_at: TimeSeconds = 0  # The warnings begin at this time (`renewal_advice.py`).
+    ca: str = ""  # The subject, if it is a CA.
+    is_revocation_list: bool = False
+
+
 class Certificates(Document):
     """The TLS files in use."""
 
@@ -273,6 +282,7 @@ class Certificates(Document):
     problem: str = ""  # Why the changed files cannot be used.
     defect: str = ""  # Why peers or clients reject the files in use.
     expiring_ca: str = ""  # The subject of the CA that expires at `expires_at`, unless the certificate does.
+    expiries: list[Expiry] = []  # It has the certificate, each CA of its chain, and each revocation list.
     # The subjects of the trusted CAs and of the certificate's intermediate ones, by `fingerprint` in
     # `certificate_chains.py`. Empty if there are too many.
     authorities: dict[str, str] = {}

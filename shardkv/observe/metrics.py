@@ -313,6 +313,11 @@ def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
             "Expiry time of the revocation list, after which no certificate is accepted",
             status.revocations_until,
         )
+    yield _gauge(
+        "certificate_warning_time_seconds",
+        "Time from which the TLS certificate, one of its CAs or a revocation list is overdue for renewal",
+        min(expiry.warn_at for expiry in status.expiries),
+    )
     yield _counter("certificate_reloads", "Reloads of changed TLS files", certificates.reloads)
     yield _gauge(
         "certificate_files_broken",

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
 
-from shardkv.wire.security.renewal_advice import LIST_ADVICE, WARNING_DAYS, certificate_advice
+from shardkv.wire.security.renewal_advice import describe_expiry, expiry_warnings
 from shardkv.wire.status import Certificates
-from shardkv.wire.util.text import plural
-
-REVOCATION_LIST_DAYS = 1  # A revocation list that expires within this time is a problem.
 
 
 def tls_problems(files: Certificates, now: float) -> Iterator[str]:
@@ -24,18 +20,5 @@ def tls_problems(files: Certificates, now: float) -> Iterator[str]:
         )
     if files.defect:
         yield f"uses TLS files that its peers or clients reject: {files.defect}"
-    for name, expires_at, min_days, advice in (
-        (
-            "TLS certificate or its CA",
-            files.expires_at,
-            WARNING_DAYS,
-            certificate_advice(files.expiring_ca),
-        ),
-        ("revocation list", files.revocations_until, REVOCATION_LIST_DAYS, LIST_ADVICE),
-    ):
-        if not expires_at:
-            continue
-        days = (expires_at - now) / 86_400
-        if days < min_days:
-            expiry = "has EXPIRED" if days <= 0 else f"expires in {plural(round(days), 'day')},"
-            yield f"has a {name} that {expiry} on {datetime.fromtimestamp(expires_at, UTC):%Y-%m-%d}: {advice}"
+    for warning in expiry_warnings(files, now):
+        yield f"has a {warning.what} that {describe_expiry(warning.expires_at, now)}: {warning.advice}"

@@ -86,6 +86,20 @@ CASES = {
         HEALTHY | running("d", **AILING),
         "NoQuorum DiskFills CertificateExpires StateDamaged",
     ),
+    "a short-lived certificate is not due yet": (
+        HEALTHY
+        | replica("c", 1, certificate_expiry_time_seconds=200 * 60, certificate_warning_time_seconds=151 * 60),
+        "",
+    ),
+    "its renewal is overdue": (
+        HEALTHY
+        | replica("c", 1, certificate_expiry_time_seconds=200 * 60, certificate_warning_time_seconds=149 * 60),
+        "CertificateExpires",
+    ),
+    "an older server's certificate expires soon": (
+        HEALTHY | replica("c", 1, certificate_expiry_time_seconds=13 * 86_400),
+        "CertificateExpires",
+    ),
     "a departed group is deleted": (HEALTHY | replica("b", 2, "0x200"), ""),
     "a replica is also listed with an old metrics port": (HEALTHY | dead("d"), ""),
     "a majority is dead": (

@@ -65,9 +65,9 @@ def new_user(issuer, name, usages=(CLIENT,), **options):
     return new_leaf(issuer, name, hosts=(), uri=None, usages=usages, **options)
 
 
-def revocation_list(issuer, *revoked, days=7):
+def revocation_list(issuer, *revoked, begins=-9, days=7):
     now = datetime.datetime.now(datetime.UTC)
-    dates = [now + datetime.timedelta(days=each) for each in (-9, days)]
+    dates = [now + datetime.timedelta(days=each) for each in (begins, days)]
     entries = [x509.RevokedCertificateBuilder(each.certificate.serial_number, now).build() for each in revoked]
     builder = x509.CertificateRevocationListBuilder(issuer.certificate.subject, *dates, [], entries)
     return builder.sign(issuer.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

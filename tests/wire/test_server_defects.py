@@ -163,7 +163,7 @@ def test_a_ca_is_replaced_only_in_the_order_of_the_manual(tmp_path):
 
 
 def test_a_renewed_ca_with_the_same_key_needs_no_steps_and_ends_the_warning(tmp_path):
-    expiring = new_ca("root", days=5, key=ROOT.key)
+    expiring = new_ca("root", begins=-300, days=5, key=ROOT.key)
     process = Process(tmp_path, trusted=[expiring])
     assert process.problems()
     assert not process.renew([new_leaf(ROOT)], [expiring, ROOT]) and not process.problems()
@@ -241,9 +241,9 @@ def test_a_process_starts_with_a_defect_reports_it_and_still_loads_new_cas(tmp_p
 @pytest.mark.parametrize("is_in_ca_file", [False, True])
 def test_the_whole_chain_is_judged(days, is_reported, expiring, is_in_ca_file, tmp_path, caplog):
     lifetimes = {"own": 90, "issuing": 90, "root": 90} | {expiring: days}
-    root = new_ca("root", days=lifetimes["root"])
-    issuing = new_ca("issuing", root, days=lifetimes["issuing"])
-    own = new_leaf(issuing, days=lifetimes["own"])
+    root = new_ca("root", days=lifetimes["root"], begins=-300)
+    issuing = new_ca("issuing", root, days=lifetimes["issuing"], begins=-300)
+    own = new_leaf(issuing, days=lifetimes["own"], begins=-300)
     chain, trusted = ([own], [root, issuing]) if is_in_ca_file else ([own, issuing], [root])
     process = Process(tmp_path, chain, [*trusted, new_ca("old", days=1)])
     assert process.metric("certificate_expiry_time_seconds") == pytest.approx(

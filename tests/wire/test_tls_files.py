@@ -43,7 +43,7 @@ def signed_again(tls: Tls, days: float) -> bytes:
         .issuer_name(ca.subject)
         .public_key(old.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=1))
+        .not_valid_before(now - datetime.timedelta(days=300))
         .not_valid_after(now + datetime.timedelta(days=days))
     )
     for extension in old.extensions:
@@ -252,8 +252,9 @@ def test_a_warning_about_the_certificate_hides_none_about_the_revocation_list(tm
         watching = asyncio.create_task(TlsFiles(Tls(ours.cert, ours.key, ours.ca, listed)).watch())
         while "the TLS certificate or its CA expires on" not in caplog.text:
             await asyncio.sleep(0)
-        # Act as if a day had passed.
-        monkeypatch.setattr("shardkv.wire.security.tls.CRL_WARNING_SECONDS", 2 * 86_400.0)
+        assert "revocation list" not in caplog.text
+        almost_a_day_later = time.time() + 23 * 3600
+        monkeypatch.setattr(time, "time", lambda: almost_a_day_later)
         async with asyncio.timeout(10):
             while f"the revocation list {listed} expires on" not in caplog.text:
                 await asyncio.sleep(0)

@@ -19,6 +19,7 @@ from math import inf
 from typing import Any
 
 from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect, loaded_client_defect
+from shardkv.wire.security.client_expiry import ExpiryWarner
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, with_absolute_paths
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -88,6 +89,11 @@ class ClientContexts(RefreshingContexts):
 
         reloader = Reloader(tls, load, self._reload, _log_reload, _log_problem, OPTIONS.truncation_seconds)
         super().__init__(lambda: reloader.loaded.context, reloader)
+        self._expiry = ExpiryWarner(self._tls.cert, self.refresh)
+
+    async def refresh(self) -> None:
+        await super().refresh()
+        self._expiry.check(self._reloader.certificate_in_use)
 
     def _reload(self, in_use: Snapshot, found: Snapshot) -> _Loaded:
         """Load changed files. Raises BadCertificate if they are worse than those in use."""

@@ -138,6 +138,12 @@ class Reloader(Generic[T]):
         failure = self._state.failure
         return "" if failure is None else failure.problem
 
+    @property
+    def certificate_in_use(self) -> bytes:
+        """The content of the certificate file that was loaded. It is empty if one of the files is a pipe."""
+        snapshot = self._state.snapshot
+        return b"" if snapshot is None else snapshot.contents.get("cert", b"")
+
     def force_next_check(self) -> None:
         """Make the next check load the files even if they are unchanged, and report their problem again."""
         self._is_forced = True

@@ -1,19 +1,83 @@
-"""What an operator does about TLS files that expire. The log and `status` give the same advice.
+"""When to warn of TLS files that expire, and what to advise. Logs, `status` and the alerts all follow this.
 
-It does not depend on who has issued the certificate, because a CA's name does not prove that.
+Automatic renewers such as cert-manager replace a certificate when a third of its lifetime is left. Warnings
+begin later than that, so they appear only if the renewal has failed.
+
+The advice does not depend on who has issued the certificate, because a CA's name does not prove that.
 """
 
 from __future__ import annotations
 
-WARNING_DAYS = 30  # The warnings begin this long before a certificate or one of its CAs expires.
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, NamedTuple
+
+from shardkv.wire.util.text import format_duration
+
+if TYPE_CHECKING:
+    from shardkv.wire.status import Certificates, Expiry
+
+DAY_SECONDS = 86_400.0
+WARNING_SHARE = 1 / 4  # The warnings begin when this share of a lifetime is left.
+WARNING_DAYS = 30  # For a certificate or a CA, they begin at most this long before its expiry.
+LIST_WARNING_DAYS = 1  # The same for a revocation list.
+WARNING_INTERVAL_SECONDS = DAY_SECONDS  # A log repeats a warning after this time.
 AUTHORITY_DAYS = 3653  # The default lifetime of a CA from `shardkv certs` is ten years.
 
+REVOCATION_LIST = "revocation list"
 LIST_ADVICE = "get a current one from your CA, as with `openssl ca -gencrl`, and replace the file"
+CLIENT_ADVICE = "renew it by repeating its `shardkv certs` command, or at your own CA, and replace the file"
 _REPLACE = "Then replace the TLS files (under systemd, with `shardkv node --install`; in pods, in their Secret)"
 
 
+class ExpiryWarning(NamedTuple):
+    """A server's file that has expired or soon will."""
+
+    what: str
+    expires_at: float
+    advice: str
+
+
+def warning_time(begins_at: float, expires_at: float, max_days: float = WARNING_DAYS) -> float:
+    """Return when the warnings begin for something with this lifetime. All are Unix times in seconds."""
+    lifetime_seconds = max(0.0, expires_at - begins_at)
+    return expires_at - min(WARNING_SHARE * lifetime_seconds, max_days * DAY_SECONDS)
+
+
+def expiry_warnings(files: Certificates, now: float) -> Iterator[ExpiryWarning]:
+    """Yield the warnings that are due for a server: at most one for its chain, and one for its lists."""
+    expiries = files.expiries or _expiries_of_older_server(files)
+    due = sorted((each for each in expiries if each.warn_at <= now), key=lambda each: each.expires_at)
+    certificate = next((each for each in due if not each.is_revocation_list), None)
+    if certificate is not None:
+        advice = certificate_advice(certificate.ca)
+        yield ExpiryWarning("TLS certificate or its CA", certificate.expires_at, advice)
+    revocation_list = next((each for each in due if each.is_revocation_list), None)
+    if revocation_list is not None:
+        yield ExpiryWarning(REVOCATION_LIST, revocation_list.expires_at, LIST_ADVICE)
+
+
+def _expiries_of_older_server(files: Certificates) -> Iterator[Expiry]:
+    """A server before 0.10 does not report when its files began, so they count as long-lived."""
+    from shardkv.wire.status import Expiry  # Clerks do not load that module.
+
+    if end := files.expires_at:
+        yield Expiry(expires_at=end, warn_at=warning_time(0, end), ca=files.expiring_ca)
+    if list_end := files.revocations_until:
+        warn_at = warning_time(0, list_end, LIST_WARNING_DAYS)
+        yield Expiry(expires_at=list_end, warn_at=warn_at, is_revocation_list=True)
+
+
+def describe_expiry(expires_at: float, now: float) -> str:
+    """Return a phrase such as "expires in 5 hours, on 2030-12-31"."""
+    day = f"{datetime.fromtimestamp(expires_at, UTC):%Y-%m-%d}"
+    if expires_at <= now:
+        return f"has EXPIRED on {day}"
+    return f"expires in {format_duration(expires_at - now)}, on {day}"
+
+
 def certificate_advice(expiring_ca: str) -> str:
-    """`expiring_ca` is the subject of the CA that expires first, or "" if the certificate itself does."""
+    """`expiring_ca` is the subject of the CA that expires, or "" if the certificate itself does."""
     if not expiring_ca:
         return f"renew it by repeating its `shardkv certs` command, or at your own CA. {_REPLACE}"
     return (

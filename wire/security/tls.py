@@ -26,7 +26,14 @@ from shardkv.wire.security.certificate_checks import DefectKind, Holder, Present
 from shardkv.wire.security.client_contexts import ClientContexts, RefreshingContexts
 from shardkv.wire.security.rejected_certificates import ObservedConnection, PresentedCertificate
 from shardkv.wire.security.reloading import Reloader, Snapshot
-from shardkv.wire.security.renewal_advice import LIST_ADVICE, WARNING_DAYS, certificate_advice
+from shardkv.wire.security.renewal_advice import (
+    LIST_ADVICE,
+    LIST_WARNING_DAYS,
+    REVOCATION_LIST,
+    WARNING_INTERVAL_SECONDS,
+    expiry_warnings,
+    warning_time,
+)
 from shardkv.wire.security.tls_contexts import BadCertificate as BadCertificate
 from shardkv.wire.security.tls_contexts import Tls as Tls
 from shardkv.wire.security.tls_contexts import certificate_hash as certificate_hash
@@ -38,19 +45,13 @@ from shardkv.wire.util.loggers import logger_with_aliases
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate, CertificateRevocationList
 
-    from shardkv.wire.status import Certificates
+    from shardkv.wire.status import Certificates, Expiry
 
 log = logger_with_aliases(__name__, "shardkv.wire.tls", "shardkv.wire.tls_files")
 
 REVOKED = "its certificate is revoked"
 # The interval between two checks for changed files.
 POLL_SECONDS = 5.0
-# How long before a certificate expires the warnings begin.
-CERTIFICATE_WARNING_SECONDS = WARNING_DAYS * 86_400.0
-# The same for a revocation list. It is short, because many lists are valid for only a day.
-CRL_WARNING_SECONDS = 3600.0
-# The interval between repeated warnings about the same file.
-WARNING_INTERVAL_SECONDS = 86_400.0
 # A process remembers at most this many of the hosts that its clients have dialled.
 MAX_DIALLED_HOSTS = 32
 # A status names the trusted CAs only if there are at most this many.
@@ -70,6 +71,7 @@ class _Loaded:
     expires_at: float  # The earliest expiry in our certificate's chain, as a Unix time in seconds.
     expiring_ca: str  # The subject of the CA that expires then, or "" if our own certificate does.
     crl_expires_at: float | None  # When the revocation list must be replaced, if known.
+    expiries: list[Expiry]
     crl: bytes  # The content of the revocation list, by which a reload notices that it has changed.
     authorities: dict[str, str]  # See `Certificates.authorities`.
 
@@ -215,6 +217,7 @@ class TlsFiles:
             problem=self.problem,
             defect=self.defect,
             expiring_ca=loaded.expiring_ca,
+            expiries=loaded.expiries,
             authorities=loaded.authorities,
         )
 
@@ -286,19 +289,13 @@ class TlsFiles:
 
     def _warn_of_expiry(self) -> None:
         """Log a warning, at most daily, for each file that has expired or is about to."""
-        loaded = self._loaded
-        advice = certificate_advice(loaded.expiring_ca)
-        self._warn_if_due("TLS certificate or its CA", loaded.expires_at, CERTIFICATE_WARNING_SECONDS, advice)
-        if loaded.crl_expires_at is not None:
-            # Lists are short-lived, and renewed late. With an expired one, no handshake succeeds.
-            what = f"revocation list {self.tls.crl}"
-            self._warn_if_due(what, loaded.crl_expires_at, CRL_WARNING_SECONDS, LIST_ADVICE)
-
-    def _warn_if_due(self, what: str, expires_at: float, lead_seconds: float, advice: str) -> None:
-        seconds_left = expires_at - time.time()
-        if seconds_left < lead_seconds and self._expiry_warnings.allows(time.monotonic(), what):
-            expiry = "has EXPIRED" if seconds_left <= 0 else "expires"
-            log.warning("the %s %s on %s: %s", what, expiry, _day(expires_at), advice)
+        now = time.time()
+        for what, expires_at, advice in expiry_warnings(self.status(), now):
+            has_expired = expires_at <= now
+            if self._expiry_warnings.allows(time.monotonic(), (what, has_expired)):
+                subject = f"{what} {self.tls.crl}" if what == REVOCATION_LIST else what
+                expiry = "has EXPIRED" if has_expired else "expires"
+                log.warning("the %s %s on %s: %s", subject, expiry, _day(expires_at), advice)
 
 
 def client_context_factory(
@@ -340,6 +337,7 @@ def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
     own = chain[0]
     first_to_expire = min(chain, key=expiry_of)
     authorities = names_by_fingerprint([*authorities_of(client), *chain[1:]])
+    list_expiries = _list_expiries(tls, chain)
     return _Loaded(
         presented=Presented(tls, server, client, own),
         browsers=tls.browsers(),
@@ -347,10 +345,24 @@ def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
         certificate_id=certificate_id(summarize(own)),
         expires_at=expiry_of(first_to_expire).timestamp(),
         expiring_ca="" if first_to_expire is own else first_to_expire.subject.rfc4514_string(),
-        crl_expires_at=_crl_expiry(tls, chain),
+        crl_expires_at=min((each.expires_at for each in list_expiries), default=None),
+        expiries=_chain_expiries(chain) + list_expiries,
         crl=_read_crl(tls.crl),
         authorities=authorities if len(authorities) <= MAX_REPORTED_AUTHORITIES else {},
     )
+
+
+def _chain_expiries(chain: Sequence[Certificate]) -> list[Expiry]:
+    """Return the expiries of our own certificate, which comes first, and of its CAs."""
+    from shardkv.wire.status import Expiry
+
+    expiries = []
+    for certificate in chain:
+        expires_at = certificate.not_valid_after_utc.timestamp()
+        warn_at = warning_time(certificate.not_valid_before_utc.timestamp(), expires_at)
+        ca = "" if certificate is chain[0] else certificate.subject.rfc4514_string()
+        expiries.append(Expiry(expires_at=expires_at, warn_at=warn_at, ca=ca))
+    return expiries
 
 
 def _check_revocation_lists(tls: Tls, loaded: _Loaded) -> None:
@@ -402,17 +414,17 @@ def _check_lists_differ(tls: Tls) -> None:
             )
 
 
-def _crl_expiry(tls: Tls, chain: Sequence[Certificate]) -> float | None:
-    """Return when the first revocation list expires. Raises BadCertificate if none is from our CA.
+def _list_expiries(tls: Tls, chain: Sequence[Certificate]) -> list[Expiry]:
+    """Return the expiries of the revocation lists. Raises BadCertificate if none is from our CA.
 
     OpenSSL accepts any list that it can parse, and then rejects every certificate.
     """
+    from cryptography import x509
+
+    from shardkv.wire.status import Expiry
+
     if tls.crl is None:
-        return None
-    try:
-        from cryptography import x509
-    except ImportError:  # Client installations lack `cryptography`, and the standard library cannot read CRLs.
-        return None
+        return []
     try:
         lists = _revocation_lists(tls.crl)
         trusted = x509.load_pem_x509_certificates(tls.ca.read_bytes())
@@ -423,8 +435,13 @@ def _crl_expiry(tls: Tls, chain: Sequence[Certificate]) -> float | None:
     signed = [crl for crl in lists if _is_signed_by_any(crl, authorities)]
     if all(crl.issuer != own.issuer for crl in signed):
         raise BadCertificate(f"revocation list {tls.crl}: the CA that signed {tls.cert} has not signed it")
-    ends = [crl.next_update_utc.timestamp() for crl in signed if crl.next_update_utc is not None]
-    return min(ends, default=None)
+    expiries = []
+    for crl in signed:
+        if crl.next_update_utc is not None:
+            expires_at = crl.next_update_utc.timestamp()
+            warn_at = warning_time(crl.last_update_utc.timestamp(), expires_at, LIST_WARNING_DAYS)
+            expiries.append(Expiry(expires_at=expires_at, warn_at=warn_at, is_revocation_list=True))
+    return expiries
 
 
 def _is_signed_by_any(crl: CertificateRevocationList, authorities: Iterable[Certificate]) -> bool:
