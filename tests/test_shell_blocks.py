@@ -28,6 +28,7 @@ NOT_RUN = [
     ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),
     ("docs/failures.md", "^A disk is lost|^A majority is lost", "tests/node/test_failures.py runs it."),
     ("docs/security.md", "^Renew", GUIDE),
+    ("docs/security.md", "^Automate the renewal", "tests/node/test_renewal_timer.py runs it."),
     (
         "docs/security.md",
         "^Your own CA",

@@ -8,6 +8,8 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [nodes.yaml, archiver.yaml]
+# Uncomment the next line to get the certificates from cert-manager.
+# components: [cert-manager]
 images:
   - {name: shardkv, newName: registry.example/shardkv, newTag: 0.10.0}
 configMapGenerator:

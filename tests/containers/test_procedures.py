@@ -44,12 +44,6 @@ def found_cluster(reader):
     reader.wait_until_healthy()
 
 
-def containers_of_nodes(reader):
-    """This changes whenever a node's pod is replaced, or its container is restarted."""
-    pods = reader.get("pods -l app=shardkv").values()
-    return {(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods}
-
-
 def give_empty_volume(reader, pod):
     replace, _ = blocks("A volume is lost")
     reader.type(replace.replace("shardkv-2", pod))
@@ -106,30 +100,30 @@ def test_the_drill_restores_the_archived_keys_and_leaves_nothing(reader, applica
 
 def test_the_update_loop_replaces_each_pod_under_load(reader, application):
     (update,) = blocks("Update")
-    before = containers_of_nodes(reader)
+    before = reader.containers_of_nodes()
     with application.checked_load("update"):
         reader.type(update)
         reader.wait_until_healthy()
-    assert not before & containers_of_nodes(reader)
+    assert not before & reader.containers_of_nodes()
     endings = [log.read_text().splitlines()[-1] for log in reader.cluster.state.glob("pods/*-shardkv-?/*.log")]
     assert endings.count("kubelet: the container exited with 0") >= 3, "the nodes obey SIGTERM"
 
 
 def test_volumes_are_enlarged_while_the_pods_keep_running(reader):
     (enlarge,) = blocks("Enlarge the volumes")
-    before = containers_of_nodes(reader)
+    before = reader.containers_of_nodes()
     reader.type(enlarge)
     reader.type(f"kubectl apply -k {MANIFESTS}")
     spec = reader.get("statefulsets")["shardkv"]["spec"]
     assert spec["replicas"] == 3
     assert spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"] == {"storage": "50Gi"}
     reader.wait_for(lambda: all(node["spare_bytes"] > 40e9 for node in reader.status()["nodes"]))
-    assert containers_of_nodes(reader) == before
+    assert reader.containers_of_nodes() == before
 
 
 def test_renewed_certificates_are_used_without_a_restart_and_the_old_ones_are_revoked(reader, application):
     (revoke,) = blocks("Renew and revoke certificates")
-    before = containers_of_nodes(reader)
+    before = reader.containers_of_nodes()
     reader.type("cp -r pki old")
     assert reader.attempt("cd deploy && issue").returncode, "a new CA would replace the cluster's"
     assert not (reader.cluster.home / "deploy/pki").exists()
@@ -138,7 +132,7 @@ def test_renewed_certificates_are_used_without_a_restart_and_the_old_ones_are_re
         # The command refuses while a process still uses an old certificate.
         reader.wait_for(lambda: reader.attempt(revoke).returncode == 0)
         reader.wait_until_healthy()
-    assert containers_of_nodes(reader) == before
+    assert reader.containers_of_nodes() == before
 
     reader.type("tar -cf - --exclude ca.key old | kubectl exec -i shardkv-archiver-0 -- tar -xC /tmp")
     for name in ("root", f"{DOMAIN}/node"):
@@ -149,11 +143,62 @@ def test_renewed_certificates_are_used_without_a_restart_and_the_old_ones_are_re
     reader.type(revoke.replace("--node $domain --for-user root --keep-newest", "--for-user app"))
     assert "revoked" in application.attempt("shardkv count").stderr
     application.renew_certificate()
-    reader.wait_for(lambda: application.attempt("shardkv count").returncode == 0)
+    assert application.attempt("shardkv count").returncode == 0
     reader.wait_until_archived()
 
     assert not [name for name, secret in reader.get("secrets").items() if "ca.key" in secret["data"]]
     assert not list(reader.cluster.state.glob("pods/**/ca.key"))
+
+
+def test_a_bad_secret_fails_no_probe_and_is_reported(reader, application):
+    def run_probes():
+        for name, pod in reader.get("pods -l app=shardkv").items():
+            for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+                command = pod["spec"]["containers"][0][kind]["exec"]["command"]
+                reader.type(f"kubectl exec {name} -- {' '.join(command)}")
+
+    before = reader.containers_of_nodes()
+    with application.checked_load("secret"):
+        reader.type("secret shardkv-node --from-literal node.pem=garbage")  # The other files disappear.
+        for number in range(3):
+            has_key = f"kubectl exec shardkv-{number} -- test -e /run/shardkv/node.key"
+            reader.wait_for(lambda has_key=has_key: reader.attempt(has_key).returncode == 1)
+        reader.wait_for(lambda: "/run/shardkv/node.key" in reader.attempt("kv status").stdout)
+        run_probes()
+        reader.type("secret shardkv-node --from-file pki/$domain")
+        reader.wait_until_healthy()
+    assert reader.containers_of_nodes() == before
+
+
+def test_the_ca_is_replaced_under_load_without_a_restart(reader, application):
+    function, trust_both, use_new, drop_old = blocks("Replace the CA")
+    before = reader.containers_of_nodes()
+    reader.type("rm -rf old")
+    with application.checked_load("authority"):
+        for step, directory, ca in (
+            (trust_both, "pki", "both.pem"),
+            (use_new, "new", "both.pem"),
+            (drop_old, "pki", "pki/ca.pem"),
+        ):
+            reader.type(function + step)
+            status = reader.status()
+            assert not status["problems"]
+            for replica in status["controllers"].values():
+                assert len(replica["certificates"]["authorities"]) == (2 if ca == "both.pem" else 1)
+            application.renew_certificate(directory, ca)
+    assert reader.containers_of_nodes() == before
+
+    reader.type("tar -cf - old/root.* | kubectl exec -i shardkv-archiver-0 -- tar -xC /tmp")
+    old_admin = "--tls-cert /tmp/old/root.pem --tls-key /tmp/old/root.key"
+    assert_refused(reader.attempt(f"kv count {old_admin} --timeout 2"), 3, "trusted CA")
+    reader.type("rm -r old")
+
+    # The nodes' connections to each other are older than the new CA, so one of them makes new ones.
+    reader.type("kubectl delete pod shardkv-0")
+    reader.wait_until_healthy()
+    application.write("new-ca")
+    reader.wait_until_archived()
+    assert application.incomplete_batches() == []
 
 
 def test_no_pod_is_evicted_until_a_lost_volume_is_rebuilt(reader, application):

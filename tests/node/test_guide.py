@@ -55,6 +55,7 @@ PROGRAMS = {
     "systemctl": """
         cd; is_active() { [ -f node.pid ] && [ -e "/proc/$(<node.pid)" ]; }
         case $1 in
+            is-active) is_active; exit ;;
             start) ! is_active || exit 0 ;;
             restart) ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done ;;
             *) exit 0 ;;

@@ -81,6 +81,11 @@ class Reader:
         items = json.loads(self.type(f"kubectl get {arguments} -o json"))["items"]
         return {each["metadata"]["name"]: each for each in items}
 
+    def containers_of_nodes(self):
+        """This changes whenever a node's pod is replaced, or its container is restarted."""
+        pods = self.get("pods -l app=shardkv").values()
+        return {(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods}
+
     def status(self):
         return json.loads(self.attempt("kv status -o json").stdout or "{}")
 
@@ -159,13 +164,20 @@ clerk = ShardClerk(["{DOMAIN}:7400"], timeout=60, tls=tls)
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app"}, "spec": spec}
         self._reader.type("kubectl create namespace application")
         self._reader.type("kv admin user add app --role read-write --certificate-only")
-        self.renew_certificate()
+        self._create_secret("pki", "pki/ca.pem")
         self._reader.type(f"echo '{json.dumps(pod)}' | kubectl create -n application -f -")
         self._reader.type("kubectl wait -n application --for condition=Ready pod/app")
 
-    def renew_certificate(self):
-        self._reader.type("shardkv certs pki --client --name app")
-        self._reader.type("secret app -n application --from-file pki/app.pem,pki/app.key,pki/ca.pem")
+    def renew_certificate(self, directory="pki", ca="pki/ca.pem"):
+        """Give the pod a new certificate from `directory`, and wait until it has that and the CA file."""
+        self._create_secret(directory, ca)
+        expected = self._reader.type(f"cat {directory}/app.pem {ca}")
+        self._reader.wait_for(lambda: self.attempt("cat /run/app/app.pem /run/app/ca.pem").stdout == expected)
+
+    def _create_secret(self, directory, ca):
+        self._reader.type(f"shardkv certs {directory} --client --name app")
+        files = f"{directory}/app.pem,{directory}/app.key,ca.pem={ca}"
+        self._reader.type(f"secret app -n application --from-file {files}")
 
     def attempt(self, command):
         return self._reader.attempt(f"{self.EXEC} {command}")
