@@ -23,6 +23,47 @@ def ends_well():
 """
 
 SCENARIOS = {
+    "another thread holds a lock of the TLS library when the fork begins": """
+        import ssl, time
+        from shardkv import Tls
+        from shardkv.wire.util import fork_guard
+        library_lock, is_held, has_forked = threading.Lock(), threading.Event(), threading.Event()
+        def load(tls):
+            with library_lock:
+                is_held.set()
+                while not (fork_guard._forks or has_forked.is_set()):
+                    time.sleep(0.001)
+            return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        def make_clerk():
+            ShardClerk(["127.0.0.1:1"], tls=Tls("cert", "key", "ca")).close()
+        Tls.client = load
+        thread = threading.Thread(target=make_clerk)
+        thread.start()
+        is_held.wait()
+        child = os.fork()
+        has_forked.set()
+        if child == 0:
+            signal.alarm(10)
+            make_clerk()
+            os._exit(0)
+        assert ends_well() and not fork_guard._forks
+        thread.join()
+    """,
+    "a signal handler forks within a guarded section under gevent": """
+        from gevent import monkey
+        monkey.patch_all()
+        from shardkv.wire.util import fork_guard
+        fork_guard.MAX_SECONDS = 600.0
+        def fork(*_):
+            if os.fork() == 0:
+                with fork_guard.no_fork():
+                    os._exit(0)
+        signal.signal(signal.SIGUSR1, fork)
+        signal.alarm(10)
+        with fork_guard.no_fork(600.0):
+            signal.raise_signal(signal.SIGUSR1)
+        assert ends_well()
+    """,
     "another thread makes the first clerk at the moment of the fork": """
         begun, make = threading.Event(), background.new_event_loop
         def slowly():

@@ -25,6 +25,7 @@ from typing import Generic, TypeVar
 
 from shardkv.wire.util import tasks
 from shardkv.wire.util.daemon_calls import start_daemon, unpatched
+from shardkv.wire.util.fork_guard import no_fork
 
 T = TypeVar("T")
 
@@ -41,6 +42,8 @@ class ResolverOptions:
     prefetch_seconds: float = 300.0
     # A name that does not exist keeps its addresses this long, because some systems report an outage that way.
     missing_seconds: float = 60.0
+    # A fork waits for a lookup until that is this old. One that waits for the name server holds no lock.
+    fork_wait_seconds: float = 0.25
     max_threads: int = 128  # Further lookups wait for a thread.
     max_names: int = 10_000  # This limits the results, the failures and the lookups in progress, each alone.
 
@@ -272,7 +275,8 @@ def _look_up(host: str) -> LookupResult:
     """Blocks until the name server replies."""
     getaddrinfo = unpatched("socket", "getaddrinfo", socket.getaddrinfo)
     try:
-        found = getaddrinfo(host, None, 0, socket.SOCK_STREAM)
+        with no_fork(OPTIONS.fork_wait_seconds):
+            found = getaddrinfo(host, None, 0, socket.SOCK_STREAM)
     except Exception as error:  # A name that IDNA cannot encode raises UnicodeError.
         return error
     ips: list[str] = []

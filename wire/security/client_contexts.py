@@ -20,6 +20,7 @@ from typing import Any
 
 from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect, loaded_client_defect
 from shardkv.wire.security.client_expiry import ExpiryWarner
+from shardkv.wire.security.fork_safety import guard_handshakes
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, with_absolute_paths
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -85,7 +86,7 @@ class ClientContexts(RefreshingContexts):
         self._tls = with_absolute_paths(tls)
 
         def load() -> _Loaded:
-            return _Loaded(tls.client(), assurance=None)
+            return _Loaded(guard_handshakes(tls.client()), assurance=None)
 
         reloader = Reloader(tls, load, self._reload, _log_reload, _log_problem, OPTIONS.truncation_seconds)
         super().__init__(lambda: reloader.loaded.context, reloader)
@@ -97,7 +98,7 @@ class ClientContexts(RefreshingContexts):
 
     def _reload(self, in_use: Snapshot, found: Snapshot) -> _Loaded:
         """Load changed files. Raises BadCertificate if they are worse than those in use."""
-        context = self._tls.client()
+        context = guard_handshakes(self._tls.client())
         defect = client_defect(self._tls)
         is_same_certificate = found.contents["cert"] == in_use.contents.get("cert")
         if defect is not None and defect.kind is DefectKind.REVOKED and is_same_certificate:

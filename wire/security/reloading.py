@@ -28,6 +28,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, paths_of, with_absolute_paths
 from shardkv.wire.util.daemon_calls import DaemonCalls
+from shardkv.wire.util.fork_guard import no_fork
 
 T = TypeVar("T")
 
@@ -126,7 +127,8 @@ class Reloader(Generic[T]):
             has_pipe = any(stamp.is_special for stamp in self._stamps().values())
             # An empty snapshot differs from any files, so the next check loads them again.
             snapshot = None if has_pipe else Snapshot(stamps={}, contents={}, age_seconds=0.0)
-        self._state = _State(load(), snapshot)
+        with no_fork():
+            self._state = _State(load(), snapshot)
 
     @property
     def loaded(self) -> T:
@@ -186,7 +188,8 @@ class Reloader(Generic[T]):
             if not is_forced and found.contents == in_use.contents:
                 return _State(state.loaded, found)  # Only the stamps are new, and any failure is over.
             self._check_complete(in_use, found)
-            loaded = self._reload(in_use, found)
+            with no_fork():
+                loaded = self._reload(in_use, found)
             if self._read().contents != found.contents:
                 # OpenSSL has read the files itself, so it may have loaded other contents than were checked.
                 return state

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from shardkv.wire.security.secret_strength import TEXT_BITS, estimated_bits, is_guessable
+from shardkv.wire.util.fork_guard import no_fork
 
 PROOF_BYTES = KEY_BYTES = 32
 KEY_ID_BYTES = 8
@@ -37,7 +38,8 @@ VERIFIER_BYTES = 2 * KEY_BYTES
 
 
 def _hmac(key: bytes, data: bytes) -> bytes:
-    return hmac.digest(key, data, "sha256")
+    with no_fork():
+        return hmac.digest(key, data, "sha256")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
