@@ -121,7 +121,9 @@ async def scenario(
     Raises AssertionError (including NotLinearizable), or TimeoutError if something got stuck.
     """
     rng = Random(seed * 7919 + 1)
-    settings = replace(settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4)
+    settings = replace(
+        settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4, certificates=seed % 4 == 2
+    )
     is_distant = seed % 3 == 1
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
     # is kept for it, and a migration takes minutes.
