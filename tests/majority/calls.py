@@ -11,7 +11,7 @@ from tests.majority.cluster import HIGH, KEYS, LOW, Cluster
 
 NO_MAP = Refusal(Unavailable, "no controller replied")
 
-ALWAYS = Cells(dead=WORKS, frozen=WORKS, no_controllers=WORKS, narrow=WORKS)
+ALWAYS = Cells(dead=WORKS, frozen=WORKS, no_controllers=WORKS, narrow=WORKS, expired=WORKS, slow_dns=WORKS)
 # A running clerk has the shard map. A new one needs the controllers for it, and `history` for the latest one.
 WITH_CONTROLLERS = ALWAYS._replace(no_controllers=NO_MAP)
 
@@ -177,7 +177,7 @@ ROWS = [
     call(
         "from_url",
         WITH_CONTROLLERS,
-        lambda *_: read_with(ShardClerk.from_url(f"shardkv://{os.environ['SHARDKV_CONTROLLERS']}?timeout=5")),
+        lambda *_: read_with(ShardClerk.from_url(f"shardkv://{os.environ['SHARDKV_CONTROLLERS']}?timeout=8")),
     ),
     call("close", ALWAYS, close),
 ]

@@ -8,6 +8,7 @@ from enum import Enum
 from typing import NamedTuple
 
 LINK_BYTES_PER_SECOND = 1_000_000  # The narrow link has 8 Mbit/s in each direction.
+LOOKUP_SECONDS = 5.0  # glibc waits this long for a dead name server.
 
 
 class Condition(Enum):
@@ -18,6 +19,8 @@ class Condition(Enum):
     FROZEN = "frozen"
     NO_CONTROLLERS = "no_controllers"
     NARROW = "narrow"
+    EXPIRED = "expired"  # Its certificate expires while it leads every group, and its connections stay open.
+    SLOW_DNS = "slow_dns"  # The clients' first name server is dead. No machine is faulty.
 
 
 class Kind(Enum):
@@ -59,6 +62,8 @@ class Cells(NamedTuple):
     frozen: Refusal | None
     no_controllers: Refusal | None
     narrow: Refusal | None
+    expired: Refusal | None
+    slow_dns: Refusal | None
 
 
 @dataclass(frozen=True)

@@ -17,14 +17,14 @@ REJECTED, UNREACHABLE = 1, 3
 NO_CONTROLLER = Refusal(UNREACHABLE, "no controller replied", "Start the controllers|`shardkv status`")
 OUTAGE_REPORT = Refusal(UNREACHABLE, "! .*controller", "[Ss]tart|log")
 
-ALWAYS = Cells(dead=WORKS, frozen=WORKS, no_controllers=WORKS, narrow=WORKS)
+ALWAYS = Cells(dead=WORKS, frozen=WORKS, no_controllers=WORKS, narrow=WORKS, expired=WORKS, slow_dns=WORKS)
 WITH_CONTROLLERS = ALWAYS._replace(no_controllers=NO_CONTROLLER)
 REPORTS_OUTAGE = ALWAYS._replace(no_controllers=OUTAGE_REPORT)
 
 
 def with_every_machine(refusal: Refusal, otherwise: Cells = WITH_CONTROLLERS) -> Cells:
     """The cells of an exception to the rule. docs/failures.md lists each."""
-    return otherwise._replace(dead=refusal, frozen=refusal)
+    return otherwise._replace(dead=refusal, frozen=refusal, expired=refusal)
 
 
 NODES, BY_HAND, TLS, LOCAL = (Kind.NODES,), (Kind.BY_HAND,), (Kind.TLS,), (Kind.LOCAL,)
@@ -268,7 +268,8 @@ MACHINES = [
     command("admin node resume", WITH_CONTROLLERS),
     command("admin node groups 2", WITH_CONTROLLERS),
     command("admin node can-stop {faulty_host}", WITH_CONTROLLERS, ALL_NODES),
-    command("admin node can-stop {other_host}", with_every_machine(LAST_MAJORITY)),
+    # The replicas of an expired node still vote.
+    command("admin node can-stop {other_host}", with_every_machine(LAST_MAJORITY)._replace(expired=WORKS)),
     command("backup forget-archiver", WITH_CONTROLLERS, shows="expects no archiver"),
     command(
         "admin node decommission {faulty_host} --wait",

@@ -16,12 +16,16 @@ import psutil
 
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv.wire.security.tls import POLL_SECONDS, Tls
 from tests.check.sources import ROOT
 from tests.majority.cells import Condition
 from tests.majority.cluster import Cluster, CommandFailed
 from tests.majority.narrow_link import narrow_link
+from tests.wire.test_tls_files import signed_again
 
 PORTS = 30  # A cluster uses at most this many ports on each host.
+# A process loads only a valid certificate, so the one that expires must last for a few of its polls.
+CERTIFICATE_SECONDS = 3 * POLL_SECONDS
 
 
 def tls_files(name: str) -> str:
@@ -58,7 +62,9 @@ class RealCluster(Cluster):
                 self._stop_controllers()
             case Condition.NARROW:
                 self.stack.enter_context(narrow_link(self.hosts, range(self.port, self.port + PORTS)))
-        if self.condition in (Condition.DEAD, Condition.FROZEN):
+            case Condition.EXPIRED:
+                self._expire_first_machine()
+        if self.condition in (Condition.DEAD, Condition.FROZEN, Condition.EXPIRED):
             self.until(lambda: self._has_leaders_and(2))
 
     def _freeze(self, processes: Sequence[psutil.Process]) -> None:
@@ -155,7 +161,27 @@ class RealNodes(RealCluster):
         assert len(controllers) == 3
         self._freeze(controllers)
 
+    def _expire_first_machine(self) -> None:
+        """Its connections date from the long-lived certificate, so its peers do not close them."""
+        self.run("admin node pause")  # The planner would spread the leaderships again.
+        for gid, group in enumerate(self._statuses()):
+            (replica,) = (status for address, status in group.items() if address in self.faulty_addresses)
+            self.run(f"admin transfer-leader {gid} {replica['replica']}")
+        self._sign_first_certificate(CERTIFICATE_SECONDS)
+        self.until(lambda: not any(self._statuses_of_first()))
+        self.run("admin node resume")
+
+    def _statuses_of_first(self) -> list[dict | None]:
+        return [group.get(address) for group in self._statuses() for address in self.faulty_addresses]
+
+    def _sign_first_certificate(self, seconds: float) -> None:
+        file = Path(f"pki/{self.hosts[0]}/node.pem")
+        Path("staged").write_bytes(signed_again(Tls(file, "unused", "pki/ca.pem"), days=seconds / 86_400))
+        Path("staged").replace(file)
+
     def _restart(self) -> None:
+        if self.condition is Condition.EXPIRED:
+            self._sign_first_certificate(86_400)
         if self.condition is Condition.DEAD:
             self._nodes[0].wait()
             self._nodes[0] = self._start_node(self.hosts[0])

@@ -14,17 +14,20 @@ from math import inf
 from unittest import mock
 
 from shardkv.client.waiting import Wakeup
+from shardkv.raft.reconfigure import transfer_leadership
 from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
-from tests.majority.cells import LINK_BYTES_PER_SECOND, Condition, Kind
+from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
 from tests.shardctrler.test_absent_controllers import UNMARKED, founded_by_an_earlier_release
 from tests.sim import loop
+from tests.sim.name_server import NameServer
 from tests.sim.network import SimDialer
 from tests.sim.node_machine import host_of
 from tests.sim.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.world import CLUSTER, START_MS, World
+from tests.waiting import eventually
 
 CLIENT = "client:1"
 MAX_WAIT_SECONDS = 90.0  # A client that waits longer than this hangs.
@@ -44,6 +47,7 @@ class _ClientLinks(dict):
 
 class SimulatedCluster(Cluster):
     world: World
+    _dialers_of_command: list[SimDialer] | None = None  # This is None unless a command is running.
 
     def start(self) -> None:
         self.stack.enter_context(loop.logging_disabled())
@@ -58,6 +62,10 @@ class SimulatedCluster(Cluster):
         """Run the world until a coroutine has ended."""
         return self._loop.run_until_complete(asyncio.wait_for(work, MAX_WAIT_SECONDS))
 
+    def run(self, line: str) -> str:
+        with mock.patch.object(self, "_dialers_of_command", []):
+            return super().run(line)
+
     def _connect_clients(self) -> None:
         """Give the clients the world's loop, network, clocks and randomness."""
         rng, seed = random.Random(SEED), random.Random.__init__
@@ -68,7 +76,12 @@ class SimulatedCluster(Cluster):
             return wakeup.is_woken
 
         def dialer(**_) -> SimDialer:
-            return SimDialer(self.world.network, CLIENT)
+            new = SimDialer(self.world.network, CLIENT)
+            if self._dialers_of_command:
+                new.resolver = self._dialers_of_command[0].resolver  # A process has only one.
+            if self._dialers_of_command is not None:
+                self._dialers_of_command.append(new)
+            return new
 
         async def without_thread(function, *arguments, **options):
             return function(*arguments, **options)
@@ -123,11 +136,29 @@ class SimulatedCluster(Cluster):
                 self._kill_controllers()
             case Condition.NARROW:
                 self.world.network.bytes_per_second = _ClientLinks()
+            case Condition.EXPIRED:
+                await self._expire_first_machine()
+            case Condition.SLOW_DNS:
+                self.world.network.name_servers[CLIENT] = NameServer(LOOKUP_SECONDS)
+
+    async def _expire_first_machine(self) -> None:
+        world = self.world
+        for process in world.processes.values():
+            if process.address in self.faulty_addresses:
+                transfer_leadership((await world.leader(process.gid)).raft, process.replica)
+                await eventually(lambda process=process: process.raft.is_leader)
+        for address in self.faulty_addresses:
+            world.network.expire(address)
+        await asyncio.sleep(0.01)
+        world.network.hang_up(CLIENT)  # All commands have this address, but each makes new connections.
 
     def repair(self) -> None:
         async def repair() -> None:
             for host in self._frozen:
                 host.resume()
+            if self.condition is Condition.EXPIRED:
+                for address in self.faulty_addresses:
+                    self.world.network.renew(address)
             await self._start_all()
 
         self.wait(repair())
@@ -208,7 +239,7 @@ class SimulatedNodes(SimulatedCluster):
     world: NodeWorld
 
     async def _start_world(self) -> None:
-        self.world = NodeWorld(SEED, Settings(auto="off"))
+        self.world = NodeWorld(SEED, Settings(auto="off", certificates=self.condition is Condition.EXPIRED))
         older = {"level": Feature.VERSIONS.level - 1} if self.kind is Kind.UPGRADED else {}
         for _ in range(3):
             self.world.add_node(slots=2, **older)

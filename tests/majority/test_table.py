@@ -17,7 +17,7 @@ from shardkv.client import AsyncShardClerk, ShardClerk
 from tests.check.sources import ROOT
 from tests.cli.commands import COMMANDS
 from tests.majority import calls, commands, processes
-from tests.majority.cells import WORKS, Condition, Kind, Row
+from tests.majority.cells import LOOKUP_SECONDS, WORKS, Condition, Kind, Row
 from tests.majority.judge import Judge
 from tests.majority.real import LocalProcesses, RealNodes
 from tests.majority.simulated import SimulatedByHand, SimulatedNodes
@@ -35,11 +35,18 @@ EXTRA_SECONDS = {
     # A new client needs 1.5 s to find that a replica is silent, and meets one in each group at most.
     Condition.FROZEN: 5.0,
     Condition.NO_CONTROLLERS: 1.0,
+    Condition.EXPIRED: 3.0,
+    Condition.SLOW_DNS: LOOKUP_SECONDS + 1.0,  # A client looks up all nodes together, and only once.
     Condition.NARROW: 15.0,  # The data set needs 4 s on the link, and some rows send it more than once.
 }
 MAX_REFUSAL_SECONDS = 11.0  # Even a command without --timeout waits only 10 s for the controllers.
 MAX_REAL_SECONDS = 60.0  # Real time only shows that nothing hangs.
 
+# These conditions run only on the kinds of cluster that have the everyday commands and calls.
+ONLY_ON = {
+    Condition.EXPIRED: (Kind.NODES, Kind.FOR_CLERKS, Kind.TLS),
+    Condition.SLOW_DNS: (Kind.NODES, Kind.FOR_CLERKS),
+}
 QUICK = {(Kind.NODES, Condition.FROZEN)}  # `make mutate` runs only this column.
 
 
@@ -70,6 +77,7 @@ def usual_seconds(kind: Kind) -> dict[Row, float]:
         pytest.param(kind, condition, id=f"{kind.value}-{condition.value}", marks=marks_of(kind, condition))
         for kind in Kind
         for condition in COLUMNS
+        if kind in ONLY_ON.get(condition, Kind)
     ],
 )
 def test_each_cell_holds(kind: Kind, condition: Condition) -> None:
