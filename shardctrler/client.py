@@ -66,6 +66,10 @@ CALL_SECONDS = 2.0
 DISCOVERY_REPLICAS = 3
 DISCOVERY_INTERVAL_SECONDS = 5.0
 NO_CHANGES = (1 << 63) - 1  # A configuration number after which there are no changes.
+# These admin operations change the accounts. Their replies wait until the cluster enforces the change.
+ACCOUNT_OPERATIONS = frozenset(
+    ["set_user", "remove_user", "access_control", "set_quota", "remove_quota", "import_state", "revoke"]
+)
 # The failures of a single controller for which callers have a remedy of their own.
 REPORTED_REASONS = (Reason.NEW_LEADER, Reason.CERTIFICATE_REJECTED)
 
@@ -127,6 +131,11 @@ class AdminRefused(Exception):
 def no_result_text(has_replied: bool) -> str:
     """The beginning of the message of a `ControllerUnavailable`."""
     return "no controller replied with a result" if has_replied else "no controller replied"
+
+
+def _as_wait_ms(timeout: float) -> int:
+    """The field has 32 bits, and a timeout may be infinite."""
+    return int(min(timeout * 1000, (1 << 32) - 1))
 
 
 class _Failures:
@@ -252,6 +261,8 @@ class ControllerClient:
         self._clock = EstimatedClock(lambda: asyncio.get_running_loop().time())
         self.cluster = ""
         self.max_move_rate = 0  # The limit for migrations as of the last `changes`, in bytes per second.
+        # The addresses of the processes that have not confirmed the last change of the accounts.
+        self.unconfirmed: Sequence[str] = ()
         self.current_failure: ControllerUnavailable | None = None  # Why the current call has no reply yet.
         self.member: Callable[[], pb.Claim | None] = lambda: None
         """A group sets this callback, which returns its last join. The join is sent with its polls, so that
@@ -276,11 +287,16 @@ class ControllerClient:
         """The controllers' time, estimated from their last reply. It is 0 before the first reply."""
         return self._clock.now_ms()
 
-    async def admin(self, request: pb.AdminRequest, timeout: float) -> int:
+    async def admin(self, request: pb.AdminRequest, timeout: float, *, awaits_replicas: bool = True) -> int:
         """Carry out an admin request exactly once. Returns the number of the resulting configuration.
+
+        With `awaits_replicas`, a change of the accounts returns once the reachable processes enforce it, and
+        `unconfirmed` lists the others.
 
         Raises AdminRefused, or ControllerUnavailable, after which the request may or may not have been done.
         """
+        if awaits_replicas and request.WhichOneof("op") in ACCOUNT_OPERATIONS:
+            request.wait_ms = _as_wait_ms(timeout)
         return (await self._admin(request, timeout)).num
 
     async def change(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
@@ -289,7 +305,7 @@ class ControllerClient:
         One attempt gets the whole timeout, because the controllers may first have to query every process, or
         renew the secret.
         """
-        request.wait_ms = int(timeout * 1000)
+        request.wait_ms = _as_wait_ms(timeout)
         reply = await self._admin(request, timeout, attempt=timeout)
         return reply.num, reply.message
 
@@ -307,6 +323,8 @@ class ControllerClient:
             self._unfinished.remove(seq)
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
+        if request.WhichOneof("op") in ACCOUNT_OPERATIONS:
+            self.unconfirmed = tuple(reply.unconfirmed)
         return reply
 
     async def _issue(self, request: pb.AdminRequest, timeout: float, attempt: float) -> pb.AdminReply:

@@ -153,16 +153,18 @@ class AdminRequest(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ...) -> None: ...
 
 class AdminReply(_message.Message):
-    __slots__ = ("refusal", "message", "num", "clock_ms")
+    __slots__ = ("refusal", "message", "num", "clock_ms", "unconfirmed")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     refusal: str
     message: str
     num: int
     clock_ms: int
-    def __init__(self, refusal: _Optional[str] = ..., message: _Optional[str] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
+    unconfirmed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, refusal: _Optional[str] = ..., message: _Optional[str] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Move(_message.Message):
     __slots__ = ("shard", "to", "start", "end", "source", "target")

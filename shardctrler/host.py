@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from shardkv.shardctrler import nodes_pb2
@@ -24,6 +25,14 @@ class ControllerHost(Protocol):
 
     async def preflight(self, request: pb.AdminRequest) -> str:
         """Raise AdminRejection if the request could do harm. Otherwise return a warning, which may be empty."""
+
+    async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
+        """Wait until the cluster enforces a committed change of the accounts. Returns the addresses of the
+        processes that have not confirmed that in time.
+        """
+
+    def keeping_connected(self, request: pb.AdminRequest) -> AbstractContextManager[None]:
+        """Within this context, the caller stays connected even if the request revokes its certificate."""
 
     async def record_backup(self, payload: bytes) -> None:
         """Record that a backup was made. Raises ValueError if the payload is malformed."""

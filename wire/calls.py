@@ -321,6 +321,7 @@ TABLE = (
     Call("raft.members", ServerKind.BOTH, Permission.OPERATOR, nodes_too=True),
     Call("raft.report", ServerKind.GROUP, Permission.NODE, is_background=True),
     Call("node.secret", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it.
+    Call("node.users", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it. Supervisors serve it.
     # Supervisors serve it too. A probe gets its reply without a login (`wire/util/ready_probe.py`).
     Call("node.ready", ServerKind.BOTH, Permission.USER, nodes_too=True),
     Call("ctl.renew_secret", ServerKind.CONTROLLER, Permission.ADMIN),

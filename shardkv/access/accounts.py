@@ -129,6 +129,10 @@ class AccountsFollower:
                 # The caller only needs to log in. `follow` stores them again, and raises if that fails.
                 log.warning("cannot store the users yet: %s", error)
 
+    def version(self) -> int | None:
+        """The version of the copy, or None if there is none."""
+        return self.accounts.version if self.accounts is not None else None
+
     @property
     def revoked(self) -> Collection[bytes]:
         """The ids of the revoked certificates. There are none without a copy."""

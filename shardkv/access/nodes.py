@@ -12,6 +12,7 @@ from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.wire.calls import CALLS, Permission
+from shardkv.wire.rpc.users_poll import USERS_POLL
 from shardkv.wire.security.auth import Member
 
 CONTROLLER_GID = 0  # The group id of the controllers.
@@ -34,6 +35,8 @@ def node_denial(
         return f"{member} may only report blocked reads to its own group"
     if method == "node.secret" and member.group != CONTROLLER_GID:
         return f"{member} is not a controller, and only controllers renew the secret"
+    if method == USERS_POLL and member.group != CONTROLLER_GID:
+        return f"{member} is not a controller, and only controllers wait for changes of the users"
     if method in ("kv.holdings", "ctl.rebuild") and member.group != CONTROLLER_GID:
         return f"{member} is not a controller, and only controllers rebuild the shard map"
     if method in ("raft.members", "raft.report", "kv.transfer") and member.group != CONTROLLER_GID:

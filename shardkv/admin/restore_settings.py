@@ -15,6 +15,7 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.retention import set_rule
 from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
+from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
 from shardkv.backup.merge_users import merge_users
 from shardkv.backup.restored_accounts import RestoredAccounts
@@ -129,7 +130,8 @@ async def restore_users(
 
     is_archived = accounts is not None and accounts.is_archived
     unknown_changes = _describe_unknown_changes(is_merging, is_archived, has_tls=tls is not None)
-    return _join(users_done, revocations_done), _join(users_warning, revocations_warning, unknown_changes)
+    warnings = users_warning, revocations_warning, unconfirmed_warning(session.controller), unknown_changes
+    return _join(users_done, revocations_done), _join(*warnings)
 
 
 async def import_user(session: Session, user: ctl.User, encryption_login: FindLogin) -> str:

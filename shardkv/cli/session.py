@@ -9,7 +9,9 @@ from typing import TypeVar
 import click
 
 from shardkv.admin.session import Session
+from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
+from shardkv.cli.output import print_line
 from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
@@ -39,6 +41,12 @@ def _timeout_of_command() -> float:
     context = click.get_current_context(silent=True)
     timeout: float | None = context.params.get("timeout") if context else None
     return timeout or DEFAULT_TIMEOUT
+
+
+def warn_of_unconfirmed(session: Session) -> None:
+    """Name the processes that may not enforce the session's change of the accounts. The command succeeds."""
+    if warning := unconfirmed_warning(session.controller):
+        print_line(f"shardkv: {warning}", err=True)
 
 
 async def in_session(

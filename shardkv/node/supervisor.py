@@ -57,13 +57,14 @@ from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.lookups import resolver_of
 from shardkv.wire.rpc.resolver import is_loopback
+from shardkv.wire.rpc.users_poll import reply_to_users_poll
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
 from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.status import NodeReport, ReplicaStatus
+from shardkv.wire.status import Members, NodeReport, ReplicaStatus
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
@@ -337,6 +338,9 @@ class Supervisor:
             return await self._agent.handle_notice_call(method, payload)
         if method == "node.ready":
             return await self._readiness.handle()
+        if method == "node.users":
+            refresh = partial(self._users.refresh, self._controller)
+            return await reply_to_users_poll(payload, self._users.version, refresh, Members())
         if method == "node.secret":
             return await self._secret_step(payload)
         if method == "node.found":

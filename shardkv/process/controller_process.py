@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from shardkv.access.accounts import ACCOUNTS
+from shardkv.access.payloads import parse
 from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
@@ -21,6 +23,7 @@ from shardkv.process.resources import Resources
 from shardkv.process.secret_renewal import renew
 from shardkv.process.server_process import ServerProcess
 from shardkv.process.users import ControllerUsers
+from shardkv.process.users_wait import UsersWait
 from shardkv.process.wiring import build_controller_server
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2
@@ -31,6 +34,9 @@ from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
+
+# A controller closes the connections of a revoked certificate after this time, so that replies still leave.
+GRACE_SECONDS = REVOCATION_GRACE_SECONDS[0]
 
 
 class ControllerProcess(ServerProcess):
@@ -55,8 +61,7 @@ class ControllerProcess(ServerProcess):
             resources.secrets,
             self._audit,
             on_change=self._recheck_logins,
-            # The grace lets an admin who has revoked its own certificate still get the reply.
-            revoke=partial(self._revoke, grace_seconds=REVOCATION_GRACE_SECONDS[0]),
+            revoke=partial(self._revoke, grace_seconds=GRACE_SECONDS),
         )
         self._authorizer = users.authorizer
         self._tasks += users.tasks
@@ -105,6 +110,30 @@ class ControllerProcess(ServerProcess):
 
     async def preflight(self, request: pb.AdminRequest) -> str:
         return await self._preflight.check(request)
+
+    async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
+        unconfirmed = await UsersWait(self.server, self._resources.dialer, timeout).unconfirmed()
+        if request.HasField("revoke"):
+            await asyncio.sleep(min(GRACE_SECONDS, timeout))  # The controllers close the connections only now.
+        return unconfirmed
+
+    @contextmanager
+    def keeping_connected(self, request: pb.AdminRequest) -> Iterator[None]:
+        revoke = parse(pb.Revoke, request.revoke) or pb.Revoke()
+        # Otherwise a thief could stay connected for ever, by revoking the stolen certificate again and again.
+        is_valid = revoke.caller not in self.server.machine.accounts.revoked
+        if not (is_valid and any(each.id == revoke.caller for each in revoke.certificates)):
+            yield
+            return
+        self._spared.append(revoke.caller)
+        try:
+            yield
+        finally:
+            asyncio.get_running_loop().call_later(GRACE_SECONDS, self._stop_sparing, revoke.caller)
+
+    def _stop_sparing(self, certificate_id: bytes) -> None:
+        self._spared.remove(certificate_id)
+        self._evict_revoked()
 
     async def record_backup(self, payload: bytes) -> None:
         await self._backups.record(payload)

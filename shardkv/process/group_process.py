@@ -107,6 +107,9 @@ class GroupProcess(ServerProcess):
     def users_version(self) -> int | None:
         return self._users.version()
 
+    async def refresh_users(self) -> None:
+        await self._authorizer.refresh()
+
     def users_copy(self) -> bytes:
         return self._users.sealed_copy()
 

@@ -6,14 +6,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from dataclasses import dataclass
 from functools import partial
 
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
-from shardkv.raft.replica import all_addresses
+from shardkv.process.process_list import Processes, list_processes
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
-from shardkv.shardctrler.nodes.state import RUNNING
-from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shardctrler_pb2 import Revoke
@@ -61,7 +58,7 @@ async def check_revocation(
     if a replica uses one of the `revoked` certificates, or if a process does not reply. `allows_silent` waives
     only the last of these.
     """
-    processes = _list_processes(server)
+    processes = list_processes(server)
     needs_replies = not (force or allows_silent)
     # A process that is merely late must not cause a rejection.
     timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
@@ -90,35 +87,7 @@ async def check_revocation(
         raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
 
 
-@dataclass(frozen=True, slots=True)
-class _Processes:
-    """The addresses of the processes that the controllers know of."""
-
-    controllers: set[str]
-    supervisors: set[str]  # Only a cluster of nodes has any.
-    needed: set[str]  # These must reply.
-    # Departed groups, new replicas and dead nodes may be gone for good, so they count only if they reply.
-    others: set[str]
-
-
-def _list_processes(server: ControllerServer) -> _Processes:
-    machine = server.machine
-    controllers = set(all_addresses(server.replica))
-    nodes = [each for each in server.nodes.node_list().nodes if each.node.state != Node.REMOVED]
-    supervisors = {each.node.address for each in nodes}
-    live_supervisors = {each.node.address for each in nodes if each.node.state != Node.DEAD}
-    in_map = {address for group in machine.config.groups.values() for address in group.addresses}
-    ever_joined = {address for group in machine.known_groups.values() for address in group.addresses}
-    assigned = {replica.address for each in nodes for replica in each.replicas if replica.state in RUNNING}
-    return _Processes(
-        controllers,
-        supervisors,
-        needed=controllers | in_map | live_supervisors,
-        others=ever_joined | supervisors | assigned,
-    )
-
-
-async def _poll(processes: _Processes, dialer: Dialer, timeout: float) -> dict[str, ReplicaStatus]:
+async def _poll(processes: Processes, dialer: Dialer, timeout: float) -> dict[str, ReplicaStatus]:
     """The statuses of the processes that reply, in the order of their addresses."""
     statuses: dict[str, ReplicaStatus | None] = {}
     rejections: dict[str, Rejection] = {}

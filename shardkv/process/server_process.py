@@ -50,6 +50,7 @@ class ServerProcess:
         self._version = version("shardkv")
         self._audit = AuditLog(None if options.audit == STDERR else options.data / AUDIT_FILE)
         self._tasks: list[asyncio.Task[None]] = []  # These run in the background until the shutdown.
+        self._spared: list[bytes] = []  # Connections with these certificates stay open after a revocation.
         self._rotation: SecretRotation | None = None  # Without a file, a new secret could not be kept.
         if options.secret_file is not None:
             secret_file = SecretFile(options.secret_file, secrets)
@@ -116,10 +117,12 @@ class ServerProcess:
         if certificates is None or not certificates.revoke(certificate_ids):
             return
 
-        def evict() -> None:
-            self._frontend.listener.acceptor.evict_revoked(certificates.revoked)
+        asyncio.get_running_loop().call_later(grace_seconds, self._evict_revoked)
 
-        asyncio.get_running_loop().call_later(grace_seconds, evict)
+    def _evict_revoked(self) -> None:
+        certificates = self._resources.certificates
+        if certificates is not None:
+            self._frontend.listener.acceptor.evict_revoked(set(certificates.revoked) - set(self._spared))
 
     # ---- The methods that `GroupHost` and `ControllerHost` have in common
 

@@ -160,8 +160,7 @@ class GroupUsers:
 
     def version(self) -> int | None:
         """The version of the copy, or None if there is none."""
-        accounts = self._copy.accounts
-        return accounts.version if accounts is not None else None
+        return self._copy.version()
 
     def sealed_copy(self) -> bytes:
         """The encoded copy, which is encrypted unless TLS protects it on its way. Empty if there is none."""

@@ -22,6 +22,9 @@ class GroupHost(Protocol):
     def users_version(self) -> int | None:
         """The version of the local copy of the users, or None if there is no copy."""
 
+    async def refresh_users(self) -> None:
+        """Fetch the latest users, if a controller replies soon."""
+
     def users_copy(self) -> bytes:
         """That copy, sealed for a controller. It is empty if there is none."""
 

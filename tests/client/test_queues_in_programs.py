@@ -20,7 +20,6 @@ from shardkv import ClaimLost, ClerkClosed, Login, PermissionDenied, ShardClerk,
 from shardkv.client._sync import driver
 from shardkv.state import commands
 from shardkv.wire.kv.features import Feature
-from tests.access import until_enforced
 from tests.cli.commands import forget, run
 from tests.client.one_group import OneGroup
 
@@ -199,7 +198,6 @@ def test_a_user_works_with_the_queues_within_its_prefix() -> None:
             for role in ("read-write", "read-only")
         }
         cluster.run("admin", "access", "enable")
-        until_enforced(cluster, logins["read-only"])
         writer, reader = (ShardClerk(cluster.controllers, login=login) for login in logins.values())
         with writer, reader, ThreadPoolExecutor(1) as pool:
             queue = writer.namespace("app/").queue("q", ttl=600, max_attempts=1)

@@ -32,6 +32,7 @@ OWN_GROUP_ONLY = {
     "ctl.report",
     "ctl.admin",
     "node.secret",
+    "node.users",
     "ctl.rebuild",
     "kv.holdings",
     "shard.waiters",

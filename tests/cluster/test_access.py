@@ -146,11 +146,8 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
         assert mine.stderr.count("\n") == 1, mine.stderr
         assert shardkv(live, *backup, login=root).returncode == 0
 
-        # A revoked role takes effect shortly, also on open connections.
+        # A revoked role takes effect at once, also on open connections.
         assert shardkv(live, "admin", "user", "set", "app", "--role", "read-only", login=root).returncode == 0
-        until(
-            lambda: denied(lambda: clerk.put("app/1", "three")), seconds=20
-        )  # Until then, this write succeeds.
         assert denied(lambda: clerk.put("app/1", "four"))
         assert clerk.get("app/1") == b"three"
 
@@ -161,11 +158,11 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
             changed = shardkv(live, "admin", "user", "set", "app", "--prefix", prefix, login=root)
             assert changed.returncode == 0, changed.stderr
             if prefix == "else/":
-                until(lambda: denied(lambda: clerk.get("app/1")), seconds=20)
+                assert denied(lambda: clerk.get("app/1"))
                 assert shardkv(live, "put", "app/1", "three", login=root).returncode == 0
                 with pytest.raises(PermissionDenied, match="may not read the whole range"):
                     next(changes)
-        until(lambda: not denied(lambda: clerk.get("app/1")), seconds=20)
+        assert not denied(lambda: clerk.get("app/1"))
 
         # A group that starts while no controller replies uses its stored copy of the users.
         restart_groups_alone(live, lambda address: get_stale(address) is grpc.StatusCode.PERMISSION_DENIED)
@@ -179,7 +176,7 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
     assert_refused(shardkv(live, "admin", "user", "list", login=root), 1, "PermissionDenied")
     assert shardkv(live, "admin", "access", "disable", login=Login("root", fresh)).returncode == 0
     with live.clerk() as clerk:
-        until(lambda: not denied(lambda: clerk.get("other")), seconds=20)
+        assert not denied(lambda: clerk.get("other"))
 
     secret = (live.directory / "secret").read_text().strip()
     check_audit(live)

@@ -125,18 +125,14 @@ async def without_access_control(
 
 
 async def matrix(cluster: str, kinds: dict[str, Credentials], controller: str, group: str) -> None:
-    async with asyncio.timeout(60):
-        while True:  # Wait until the group has received the users and their removal.
-            found = await allowed_calls(cluster, kinds, controller, group)
-            wrong = {
-                (call.method, kind): found[call.method, kind]
-                for call in TABLE
-                for kind in kinds
-                if not call.is_one_way and found[call.method, kind] != expected(call, kind)
-            }
-            if not wrong:
-                break
-            await asyncio.sleep(0.2)
+    found = await allowed_calls(cluster, kinds, controller, group)
+    wrong = {
+        (call.method, kind): found[call.method, kind]
+        for call in TABLE
+        for kind in kinds
+        if not call.is_one_way and found[call.method, kind] != expected(call, kind)
+    }
+    assert not wrong
 
 
 def by_grpc(group: str, controller: str, users: dict[str, Login | None]) -> None:

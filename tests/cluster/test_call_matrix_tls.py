@@ -116,11 +116,6 @@ def test_every_call_at_every_other_listener(live: LiveCluster, ca: Path, tmp_pat
             await dialer.close()
         return wrong
 
-    async def settled() -> None:
-        async with asyncio.timeout(60):
-            while await by_streams():  # Wait until the group has received the users.
-                await asyncio.sleep(0.2)
-
     async def by_another_ca() -> None:
         for address in (controller, group):
             dialer = TcpDialer(cluster, outsider)
@@ -129,7 +124,7 @@ def test_every_call_at_every_other_listener(live: LiveCluster, ca: Path, tmp_pat
                     await dialer.call(address, call.method, b"", 0.5)
             await dialer.close()
 
-    asyncio.run(settled())
+    assert not asyncio.run(by_streams())
     asyncio.run(by_another_ca())
     asyncio.run(check_raft_messages_are_dropped(cluster, group, callers.values()))
     by_grpc(group, controller, people, outsider)

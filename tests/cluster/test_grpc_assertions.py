@@ -64,7 +64,10 @@ class Site:
         self.replicas = [each for each in live.cluster().processes if each.role == "group"]
         for process in self.replicas:
             get = partial(self.stub("ann", process.address).Get, pb.GetRequest(key=b"other"), timeout=SECONDS)
-            until(lambda get=get: trailers_of(get).get("shardkv-error") == "denied", seconds=SECONDS)
+            # The controllers of an older release reply before the groups enforce the change.
+            if "PYTHONPATH" in os.environ:
+                until(lambda get=get: trailers_of(get).get("shardkv-error") == "denied", seconds=SECONDS)
+            assert trailers_of(get).get("shardkv-error") == "denied"
 
     def stub(self, user, address, kind=KVStub):
         path = self.authority.directory / user
@@ -217,7 +220,7 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
         with pytest.raises(grpc.RpcError) as ended:
             list(watch)
         assert ended.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
-        until(lambda: b"is revoked" in status()[1], seconds=SECONDS)
+        assert b"is revoked" in status()[1]
 
 
 def test_an_older_replica_runs_no_asserted_call_and_callers_are_redirected(

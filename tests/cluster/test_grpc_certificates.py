@@ -5,7 +5,6 @@ token, which learns the right address from a trailer.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -79,8 +78,7 @@ def test_calls_are_forwarded_or_name_the_leader(tmp_path: Path, monkeypatch: pyt
         leader, own = live.leader(gid).address, live.cluster().addresses("group", gid)
         for address, stub in stubs.items():
             wrong = [("authorization", "Bearer ann:wrong")]
-            while not trailers_of(partial(stub.Get, pb.GetRequest(key=b"n"), timeout=SECONDS, metadata=wrong)):
-                time.sleep(0.05)  # Access control reaches the groups shortly.
+            assert trailers_of(partial(stub.Get, pb.GetRequest(key=b"n"), timeout=SECONDS, metadata=wrong))
             reason = "not-leader" if address in own else "wrong-group"
             redirect = {} if address == leader else {"shardkv-error": reason, "shardkv-address": leader}
             assert trailers_of(partial(stub.Incr, incr, timeout=SECONDS)) == redirect

@@ -99,8 +99,7 @@ def test_forwarded_calls_have_the_callers_permissions_sessions_and_quota(site: S
     stubs, identity = [KVStub(channel) for channel in site.groups], pb.Identity(session=b"s" * 16, seq=1)
     incr = pb.IncrRequest(key=b"app/n", by=1, identity=identity)
     for stub in stubs:
-        while failure(stub.Get, pb.GetRequest(key=b"app/n")) is None:  # The change reaches the groups shortly.
-            time.sleep(0.05)
+        assert failure(stub.Get, pb.GetRequest(key=b"app/n")) is not None
     # Each user's write is applied once, although both have the same identity.
     for user, expected in ((ann, 1), (bob, 2)):
         assert {stub.Incr(incr, timeout=SECONDS, metadata=user).value for stub in stubs} == {expected}
@@ -155,9 +154,7 @@ def test_forwarded_calls_have_the_callers_permissions_sessions_and_quota(site: S
 
     # A batch counts as all of its operations.
     site.live.run("admin", "quota", "set", "--for-user", "reader", "--operations", "100")
-    # The first key is the replica's own, which shows that it has the quota before it forwards anything. If the
-    # other group had it first, that group would slow the calls down so much that this replica never rejects
-    # one.
+    # The first key is the replica's own, and it forwards the second. One batch may overdraw the quota.
     for key in (b"!", b"app/n"):
         many = pb.BatchRequest(operations=[{"get": {"key": key}}] * 500)
         while (reason := failure(stubs[0].Batch, many, reader)) is None:
@@ -167,6 +164,5 @@ def test_forwarded_calls_have_the_callers_permissions_sessions_and_quota(site: S
     # A user's sessions stay the same while access control is off.
     site.live.run("admin", "access", "disable")
     for stub in stubs:
-        while failure(stub.Get, pb.GetRequest(key=b"app/n")) is not None:
-            time.sleep(0.05)
+        assert failure(stub.Get, pb.GetRequest(key=b"app/n")) is None
     assert {stub.Incr(incr, timeout=SECONDS, metadata=ann).value for stub in stubs} == {1}

@@ -227,7 +227,6 @@ def test_the_smaller_listeners_of_a_cluster_with_tls(
     # gRPC authenticates users by their certificates, and ann's sequence numbers are separate from root's.
     identity = pb.Identity(session=SESSION, seq=1)
     with ShardClerk(live.controllers, timeout=10, tls=ann) as clerk:
-        clerk.put("k", "v")  # The group has received the users.
         put(live, ann, b"by-ann", b"1", identity)
         put(live, root, b"by-root", b"2", identity)
         put(live, ann, b"by-ann", b"again", identity)

@@ -52,7 +52,7 @@ def quota(live: LiveCluster, *arguments: str) -> None:
 
 
 def until_refused(clerk: ShardClerk, key: str) -> Busy:
-    """Write until this server has the quota, and it is used up."""
+    """Write until the quota is used up."""
     clerk.get(key, timeout=PATIENT)  # The first call also fetches the map, which takes longer than a put.
     deadline = time.monotonic() + 20
     while time.monotonic() < deadline:
@@ -216,7 +216,7 @@ def test_a_greedy_user_gets_what_the_quota_allows_and_others_do_not_wait(live: L
         async with one, other:
             await one.get("lone")  # The first call also fetches the map, for which `SHORT` may be too short.
             callers = [asyncio.create_task(greedy(one, number, done, ends)) for number in range(50)]
-            # The server does not have the quota yet, or it is not used up.
+            # The quota is not used up yet.
             while refusals("greedy") == refused:
                 await other.put("lone", b"v")
             done.clear()

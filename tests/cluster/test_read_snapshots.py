@@ -146,8 +146,7 @@ def test_a_user_needs_only_the_right_to_read_and_needs_it_for_each_read(cluster)
                 cluster.run("admin", "user", "set", "reader", "--role", "read-only", *prefixes[2:])
                 assert snapshot.count(prefix="account/2") == 1000
                 with pytest.raises(PermissionDenied):
-                    while True:  # The group learns of the change a moment after the controllers.
-                        snapshot.get(ACCOUNTS[1])
+                    snapshot.get(ACCOUNTS[1])
     finally:
         cluster.run("admin", "access", "disable")
 

@@ -82,12 +82,5 @@ def test_every_part_finds_the_new_controller(tmp_path: Path) -> None:
         with ShardClerk([new], timeout=60, login=Login("eve", token)) as eve:
             eve.put("k", "v")
             admin("user", "remove", "eve")
-
-            def all_have_the_users() -> bool:
-                status = json.loads(admin("status", "-o", "json"))
-                versions = {each["users_version"] for each in status["groups"]["1"].values()}
-                return versions == {status["controllers"][new]["users_version"]}
-
-            until(all_have_the_users, describe=lambda: "a replica keeps old users")
             with pytest.raises(PermissionDenied):
                 eve.put("k", "w")

@@ -24,8 +24,8 @@ REPLICA = pb.Assignment(gid=0, replica=4, incarnation=0xAB)
 
 def line(second=0, day=1, port=1, **fields):
     time = f"2026-01-{day:02}T00:00:{second % 60:02}.000+00:00"
-    usual = {"time": time, "kind": "login", "who": "app", "address": f"10.0.0.1:{port}", "serial": "AA"}
-    return (json.dumps(usual | fields) + "\n").encode()
+    defaults = {"time": time, "kind": "login", "who": "app", "address": f"10.0.0.1:{port}", "serial": "AA"}
+    return (json.dumps(defaults | fields) + "\n").encode()
 
 
 EVIDENCE = line(kind="admin", who="intruder", serial="0BAD")

@@ -156,7 +156,7 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
             with suppress(ssl.SSLError, ConnectionError):
                 while connection.recv(4096):
                     pass
-        until(lambda: not any(connects(address, "old/app", token) for address in ports))
+        assert not any(connects(address, "old/app", token) for address in ports)
         assert all(connects(address, "pki/app", token) for address in ports)
 
         # Without a majority of the controllers, each process has only its stored copy.

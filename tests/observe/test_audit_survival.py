@@ -93,8 +93,8 @@ def one_routine_line(monkeypatch):
 
 
 def login(port=0, **fields):
-    usual = {"kind": "login", "who": "app", "address": f"10.0.0.1:{port}", "allowed": True, "serial": "AA"}
-    return Line(float(port), ("login", "app"), usual | fields)
+    defaults = {"kind": "login", "who": "app", "address": f"10.0.0.1:{port}", "allowed": True, "serial": "AA"}
+    return Line(float(port), ("login", "app"), defaults | fields)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ import shutil
 import socket
 import subprocess
 import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -426,10 +425,6 @@ def test_the_page_is_read_only_and_needs_a_login_under_access_control(live: Live
 
     token = live.run("admin", "user", "add", "root", "--role", "admin").strip()
     live.run("admin", "access", "enable")
-    deadline = time.monotonic() + 30
-    # The controller that serves this page receives the change from the leader.
-    while status_of(f"{url}/api/cluster", None) == 200:
-        assert time.monotonic() < deadline
     try:
         for login, status in ((None, 401), (f"root:{token}x", 401), (f"root:{token}", 200)):
             assert status_of(f"{url}/api/cluster", login) == status

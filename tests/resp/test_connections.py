@@ -161,10 +161,7 @@ def test_correct_logins_are_not_audited_as_denied():
                 assert client.pipeline(commands)[-2:] == ["+OK", None]
         with RawClient(port) as client:
             assert client("AUTH", "app", token) == "+OK"
-            deadline = time.monotonic() + 60
-            while client("SET", "a", 1) == "+OK":  # This ends once the group enforces access control.
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
+            assert client("SET", "a", 1).startswith("-NOPERM")
 
         def denials():
             logs = contents(cluster.directory, "*audit*").values()

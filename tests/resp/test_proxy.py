@@ -11,11 +11,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from shardkv import Login
 from shardkv.process.local_cluster import REDIS_PROXY, free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
-from tests.access import until_enforced
 
 pytestmark = pytest.mark.processes
 
@@ -310,7 +308,6 @@ def test_a_users_permissions_hold_at_the_proxy(cluster, port):
     token = cluster.run("admin", "user", "add", "app", "--role", "read-write", "--prefix", "redis/1/").strip()
     cluster.run("admin", "access", "enable")
     try:
-        until_enforced(cluster, Login("app", token))
         for login in ({"username": "app", "password": token}, {"password": f"app:{token}"}):
             with using(db=1, **login) as app:
                 assert app.set("mine", 1)
@@ -326,7 +323,5 @@ def test_a_users_permissions_hold_at_the_proxy(cluster, port):
             nobody.get("mine")
     finally:
         cluster.run("admin", "access", "disable")
-        while True:  # Wait until the change has reached the groups.
-            with using() as nobody, suppress(redis.exceptions.AuthenticationError):
-                nobody.get("mine")
-                break
+    with using() as nobody:
+        nobody.get("mine")

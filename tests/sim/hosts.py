@@ -1,9 +1,10 @@
 """The hosts of simulated servers. A simulated process has no secret file, quotas, listeners or CPU."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
+from shardkv.process.users_wait import UsersWait
 from shardkv.server.group import GroupServer
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
@@ -28,6 +29,10 @@ class SimGroupHost(SimHost):
     def users_version(self):
         return self.users.version() if self.users is not None else None
 
+    async def refresh_users(self):
+        if self.users is not None:
+            await self.users.authorizer.refresh()
+
     def users_copy(self):
         return self.users.sealed_copy() if self.users is not None else b""
 
@@ -38,8 +43,16 @@ class SimGroupHost(SimHost):
 class SimControllerHost(SimHost):
     """Implements `ControllerHost`. It allows every admin request."""
 
+    server = dialer = None  # These are set in a world whose groups fetch the users.
+
     async def preflight(self, request):
         return ""
+
+    async def wait_for_users(self, request, timeout):
+        return await UsersWait(self.server, self.dialer, timeout).unconfirmed() if self.server else []
+
+    def keeping_connected(self, request):
+        return nullcontext()
 
     async def record_backup(self, payload):
         pass

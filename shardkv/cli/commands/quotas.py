@@ -9,7 +9,7 @@ from shardkv.cli.common import PrintableText, handle_errors, output_option_with,
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import print_fields, print_json, print_line, print_result, print_table
-from shardkv.cli.session import with_session
+from shardkv.cli.session import warn_of_unconfirmed, with_session
 from shardkv.observe.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import MAX_CONNECTIONS, MAX_RATE
@@ -42,7 +42,11 @@ def _quota_for(name: str | None, prefix: str | None) -> pb.Quota:
 def _send_request(
     request: pb.AdminRequest, controllers: str | None, timeout: float, output: str, text: str
 ) -> None:
-    with_session(controllers, lambda session: session.controller.admin(request, timeout))
+    async def send(session: Session) -> None:
+        await session.controller.admin(request, timeout)
+        warn_of_unconfirmed(session)
+
+    with_session(controllers, send)
     print_result(output, {"ok": True}, text)
 
 

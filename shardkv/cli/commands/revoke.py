@@ -18,7 +18,7 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.options import controllers_option, find_tls
 from shardkv.cli.output import print_fields, print_json, print_line
-from shardkv.cli.session import with_session
+from shardkv.cli.session import warn_of_unconfirmed, with_session
 from shardkv.shardctrler.access.accounts import describe_revocation
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.extras import install_advice
@@ -127,6 +127,7 @@ def revoke(
         warning = await send_revocations(session.controller, request, tls, timeout)
         if warning:
             print_line(f"shardkv: {warning}", err=True)
+        warn_of_unconfirmed(session)
         return [describe_revocation(each) for each in request.certificates], earlier
 
     revoked, earlier = with_session(controllers, run)

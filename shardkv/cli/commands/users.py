@@ -5,12 +5,13 @@ from __future__ import annotations
 import click
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.cli.common import PrintableText, handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option, encryption_login
 from shardkv.cli.output import print_fields, print_json, print_result, print_table
-from shardkv.cli.session import with_session
+from shardkv.cli.session import warn_of_unconfirmed, with_session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Role
 
@@ -36,7 +37,12 @@ def user() -> None:
 def _send_request(request: pb.AdminRequest, controllers: str | None, timeout: float, done: str = "") -> None:
     """Send an admin request. If the reply has a warning, raise Failed with `done` followed by that warning."""
 
-    if warning := with_session(controllers, lambda session: session.controller.change(request, timeout))[1]:
+    async def send(session: Session) -> str:
+        _, warning = await session.controller.change(request, timeout)
+        warn_of_unconfirmed(session)
+        return warning
+
+    if warning := with_session(controllers, send):
         raise Failed(f"{done}, but {warning}")
 
 
