@@ -191,7 +191,7 @@ class NodeInfo(_message.Message):
     def __init__(self, heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., join: _Optional[_Iterable[str]] = ..., is_started: bool = ..., has_controllers: bool = ..., is_exposed: bool = ...) -> None: ...
 
 class NodeFile(_message.Message):
-    __slots__ = ("id", "address", "founding", "is_started", "settings", "replicas", "controllers", "state", "nodes")
+    __slots__ = ("id", "address", "founding", "is_started", "settings", "replicas", "controllers", "state", "nodes", "retired_nodes")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +201,7 @@ class NodeFile(_message.Message):
     CONTROLLERS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_NODES_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     founding: Founding
@@ -210,7 +211,8 @@ class NodeFile(_message.Message):
     controllers: _containers.RepeatedScalarFieldContainer[str]
     state: Node.State
     nodes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
+    retired_nodes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., is_started: bool = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., controllers: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[Node.State, str]] = ..., nodes: _Optional[_Iterable[str]] = ..., retired_nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("founding", "generation", "node", "settings", "replicas", "spare_bytes", "failure", "nodes_checksum", "tls_problems", "timers", "old_machines")

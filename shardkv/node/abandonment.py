@@ -19,7 +19,8 @@ A notice must never stop a replica that is in use. These rules ensure that:
    (`process/recovered_members.py`), and never passes on a notice. So no node can be used to launder one.
 2. **The witness is authenticated.** Under TLS, it needs a node's certificate that the asking node does not know
    to be revoked. With a secret, the notice must be sealed with one that the asking node accepts. With neither,
-   any process can pose as a node anyway. An invitation proves nothing, and only causes a question.
+   any process can pose as a node anyway. An invitation proves nothing, and only causes a question. A node
+   never asks one that it knows to be decommissioned, so a recovery of a retired disk stops nothing.
 3. **A notice names the founding, the group, the replica and its incarnation.** That this directory was
    abandoned stays true for ever, so a replay is harmless, and cannot match any other directory.
 4. **A recovery overrides the notices from before it.** If the first survivor is lost too, the operator may
@@ -99,6 +100,10 @@ class LocalNode(Protocol):
     @property
     def other_nodes(self) -> Sequence[str]:
         """The addresses of all other nodes that this one knows."""
+
+    @property
+    def retired_nodes(self) -> Sequence[str]:
+        """The addresses of the nodes that this one knows to be decommissioned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +222,8 @@ class NoticeReceiver:
         except (DecodeError, ValueError) as error:
             return reject(Code.BAD_REQUEST, f"malformed request: {error}")
         own = {fingerprint(replica.incarnation) for replica in self._local.due_replicas}
-        is_concerned = not own.isdisjoint(invitation.fingerprints)
+        is_retired = invitation.address in self._local.retired_nodes
+        is_concerned = not is_retired and not own.isdisjoint(invitation.fingerprints)
         self._invitations = {address: task for address, task in self._invitations.items() if not task.done()}
         has_room = len(self._invitations) < MAX_CONCURRENT_CALLS
         if is_concerned and has_room and invitation.address not in self._invitations:

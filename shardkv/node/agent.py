@@ -58,6 +58,7 @@ log = logging.getLogger(__name__)
 
 MAGIC, VERSION = b"SKVNODE\0", 1
 MAX_FAILURE_LENGTH = 200  # The reason for a failure is truncated to this many characters.
+MAX_RETIRED_NODES = 1000  # A node remembers this many decommissioned ones.
 IS_EMPTY = f"{NOT_FOUNDED}: a new cluster needs `shardkv init`; otherwise see `shardkv status`"
 IS_REMOVED = f"the node {REMOVED_ADVICE}"
 
@@ -205,8 +206,13 @@ class NodeAgent:
 
     @property
     def other_nodes(self) -> Sequence[str]:
-        """The addresses of the other nodes, including those in --join."""
-        return sorted({*self.nodes, *self._join} - {self.node.address})
+        """The addresses of the other nodes, including those in --join that are not decommissioned."""
+        return sorted({*self.nodes, *self._join} - {self.node.address, *self.retired_nodes})
+
+    @property
+    def retired_nodes(self) -> Sequence[str]:
+        """The addresses of the nodes that were decommissioned while this one belonged to the cluster."""
+        return self._stored.retired_nodes
 
     async def _list_nodes(self) -> pb.NodeList:
         return await list_nodes(self._client, self._options.call_seconds)
@@ -460,6 +466,9 @@ class NodeAgent:
         self._stored.controllers[:] = orders.controllers
         self.controllers.update(orders.controllers, have_moved=True)
         if orders.nodes:
+            present = set(orders.nodes)
+            retired = [address for address in (*self.retired_nodes, *self.nodes) if address not in present]
+            self._stored.retired_nodes[:] = retired[-MAX_RETIRED_NODES:]
             self._stored.nodes[:] = orders.nodes
             self._nodes_checksum = checksum_of(orders.nodes)
 

@@ -15,7 +15,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.kv.features import LEVEL
-from tests.sim import slow_parts
+from tests.sim import old_machines, slow_parts
 from tests.sim.loop import world_time
 from tests.sim.lost_groups import give_up, record_losses
 from tests.sim.node_goals import defect_of, expected_to_work, reach_goals
@@ -49,6 +49,7 @@ OPERATIONS = {
     "break_process": 0.5,
     "lose_group": 0.7,
     "lose_controllers": 0.4,
+    "lose_majority": 1,
 }
 
 
@@ -400,3 +401,23 @@ class History:
         await self.world.recover_controllers()
         await asyncio.sleep(1.0)
         await self.world.resume()
+
+    async def lose_majority(self):
+        """Two machines lose power, and the operator recovers their groups. Then they return, revoked or not."""
+        world, rng = self.world, self.rng
+        await self._until_calm()
+        lost = old_machines.choose_majority(world, rng)
+        # A recovery rebuilds the assignments, which the goals compare with the lasting faults of machines.
+        if lost and all(node.is_usable for node in world.nodes if not node.is_gone):
+            await old_machines.lose_and_recover(world, lost)
+            is_revoked = rng.random() < 0.5
+            self.counts[f"old machines return: {'revoked' if is_revoked else 'not revoked'}"] += 1
+            for node in lost:
+                node.is_revoked = is_revoked
+            if is_revoked:
+                await self._until_registered(*(self._new_node(node.zone) for node in lost))
+            await self._pause()
+            self.counts["writes beside old machines"] += await old_machines.bring_back(world, lost, rng)
+            for node in lost if is_revoked else ():
+                world.lose_node(node)
+        self.has_faults = True

@@ -72,6 +72,7 @@ class SimNode:
     children: dict[int, Process] = field(default_factory=dict)
     launched: set[int] = field(default_factory=set)  # These replicas were started in this run of the node.
     started_at: float = 0.0
+    is_revoked: bool = False  # The nodes that are not revoked reject it, and it does not know that.
     is_gone: bool = False  # Nobody will start it again.
     host: Host | None = None
     agent: NodeAgent | None = None

@@ -2,6 +2,7 @@
 
 Operators add, decommission and lose machines, disks and directories. Disks fill up, and mounts come late or are
 lost. Nodes share hosts, have closed ports, run an older release or start slowly (`node_history.py`).
+A majority is lost and recovered, and its machines return, revoked or not (`old_machines.py`).
 Meanwhile nodes and processes crash, the network is partitioned, and the controllers' leader dies right after it
 has committed a step. At the end these faults stop, and the cluster must reach the goals of `node_goals.py`.
 """

@@ -12,7 +12,7 @@ from dataclasses import replace
 from random import Random
 from unittest import mock
 
-from shardkv.node.abandonment import NOTICE_CALLS
+from shardkv.node.abandonment import NOTICE_CALLS, QUESTION, Channel
 from shardkv.node.agent import NodeAgent
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
 from shardkv.node.readiness import NodeReadiness
@@ -26,8 +26,9 @@ from shardkv.shardctrler.client import AdminRefused, ControllerClient, Controlle
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable
-from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
 from tests.sim import loop
 from tests.sim.disk import SimDisk
@@ -70,6 +71,20 @@ class HostLinks(set):
 
     def __contains__(self, link):
         return bool(self) and super().__contains__((host_of(link[0]), host_of(link[1])))
+
+
+class NoticeDialer(SimDialer):
+    """Calls without a login, from a port that belongs to no node. It still rejects a revoked witness."""
+
+    def __init__(self, world, node, host):
+        super().__init__(world.network, f"{host_of(node.address)}:1", host)
+        self._world, self._node = world, node
+
+    async def call(self, address, method, payload, timeout):
+        callee = self._world.node_by_address.get(address)
+        if method == QUESTION and callee is not None and callee.is_revoked and not self._node.is_revoked:
+            raise HandshakeFailed("its certificate is revoked", was_sent=False)
+        return await super().call(address, method, payload, timeout)
 
 
 class NodeWorld(World):
@@ -197,7 +212,10 @@ class NodeWorld(World):
         try:
             rng = Random(self.rng.random())
             directory = DataDirectory(self, node)
-            agent = await NodeAgent.open(description, node.join, directory, machine, dialer, rng, OPTIONS)
+            channel = Channel(NoticeDialer(self, node, host), Secrets())
+            agent = await NodeAgent.open(
+                description, node.join, directory, machine, dialer, rng, OPTIONS, channel
+            )
             readiness = NodeReadiness(agent, ControllerClient(agent.controllers, dialer, Random(0)), dialer)
 
             async def handle(method, payload):
@@ -309,7 +327,9 @@ class NodeWorld(World):
         node.closed_ports = range(0)
 
     def _may_connect(self, source, target):
-        node = self.node_by_address.get(target)
+        node, caller = self.node_by_address.get(target), self.node_by_address.get(source)
+        if node is not None and caller is not None and node.is_revoked != caller.is_revoked:
+            return False
         if node is None or not node.closed_ports:
             return True
         return port_of(target) not in node.closed_ports or host_of(source) == host_of(target)

@@ -1,0 +1,72 @@
+"""A client that has seen a recovered cluster rejects the replicas that it has abandoned."""
+
+from random import Random
+
+import pytest
+
+from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv.wire.rpc.abandoned_replicas import PREFIX, AbandonedReplicas, announcement_of
+from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.security.auth import Member
+from tests.wire.streams import A, node, run_scenario
+from tests.wire.test_founding_id import call, dialer_and_servers
+
+
+def recover(survivor):
+    survivor.greeter.member = Member(A.cluster, A.group, A.replica + 1)
+    survivor.greeter.announcement = lambda: announcement_of([(A.group, A.replica)])
+
+
+def test_a_client_and_its_clones_leave_an_abandoned_replica_and_do_not_return():
+    async def scenario():
+        async with dialer_and_servers(1, 1, 2, 0) as (dialer, survivor, old, other_cluster, by_hand):
+            recover(survivor)
+            for server in (old, survivor, other_cluster, by_hand):
+                await call(dialer, server)
+            with pytest.raises(Unreachable):  # Its earlier stream is closed.
+                await call(dialer, old)
+            clone = dialer.clone()
+            with pytest.raises(HandshakeFailed, match="has abandoned"):
+                await call(clone, old)
+            with pytest.raises(Unreachable, match="has abandoned"):
+                await clone.open_blocking(old.address)
+            (await clone.open_blocking(survivor.address)).close()
+            await clone.close()
+
+    run_scenario(scenario)
+
+
+def test_a_process_of_the_cluster_ignores_announcements():
+    async def scenario():
+        async with dialer_and_servers(1, 1) as (_, survivor, old):
+            recover(survivor)
+            dialer = TcpDialer(login=node())
+            for server in (survivor, old):
+                assert (await call(dialer, server))[0] == 0
+            await dialer.close()
+
+    run_scenario(scenario)
+
+
+def rejected(known, founding=1):
+    candidates = [(group, replica) for group in range(3) for replica in range(1, 7)]
+    return [each for each in candidates if known.contains(founding, Member("c", *each))]
+
+
+def test_a_later_recovery_extends_the_list_and_a_rival_or_outdated_one_changes_nothing():
+    known = AbandonedReplicas()
+    for replicas in ([(0, 2), (0, 3)], [(0, 1), (0, 3)], [(0, 2)]):
+        known.learn(1, announcement_of(replicas))
+        assert rejected(known) == [(0, 2), (0, 3)]
+    known.learn(1, announcement_of([(0, 1), (0, 2), (0, 3), (1, 5)]))
+    assert rejected(known) == [(0, 1), (0, 2), (0, 3), (1, 5)]
+
+
+def test_empty_and_malformed_announcements_and_those_without_a_founding_change_nothing():
+    known, rng = AbandonedReplicas(), Random(1)
+    assert announcement_of([]) == b""
+    known.learn(0, announcement_of([(0, 2)]))
+    known.learn(1, announcement_of([(0, 2)]) + b"\0")
+    for size in range(100):
+        known.learn(1, PREFIX + rng.randbytes(size))
+    assert not rejected(known) and not rejected(known, founding=0)
