@@ -60,6 +60,7 @@ from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.backoff import delay_after
+from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait, run_each
 
 log = logging.getLogger(__name__)
@@ -223,13 +224,16 @@ class NoticeReceiver:
             return reject(Code.BAD_REQUEST, f"malformed request: {error}")
         own = {fingerprint(replica.incarnation) for replica in self._local.due_replicas}
         is_retired = invitation.address in self._local.retired_nodes
-        is_concerned = not is_retired and not own.isdisjoint(invitation.fingerprints)
+        if is_retired or own.isdisjoint(invitation.fingerprints):
+            return ok_reply(b"")
         self._invitations = {address: task for address, task in self._invitations.items() if not task.done()}
-        has_room = len(self._invitations) < MAX_CONCURRENT_CALLS
-        if is_concerned and has_room and invitation.address not in self._invitations:
-            question = asyncio.get_running_loop().create_task(self._ask(invitation.address))
-            self._invitations[invitation.address] = question
-        return ok_reply(b"")
+        if invitation.address in self._invitations or len(self._invitations) >= MAX_CONCURRENT_CALLS:
+            return reject(Code.RETRY, "this node is still waiting for earlier replies")
+        # The question goes on if the witness stops waiting.
+        question = asyncio.get_running_loop().create_task(self._ask(invitation.address))
+        self._invitations[invitation.address] = question
+        has_replied = await shielded(question)
+        return ok_reply(b"") if has_replied else reject(Code.RETRY, "the question has got no reply")
 
     async def close(self) -> None:
         await cancel_and_wait(*self._invitations.values())

@@ -155,8 +155,12 @@ class Witness:
 
     async def invite_missing_nodes(self) -> None:
         """Invite the missing nodes, and seal new notices, until cancelled."""
+        previous: list[pb.ReplicaDirectory] = []
         while True:
             abandoned = [each.directory for each in self._abandoned()]
+            if abandoned != previous:
+                previous = abandoned
+                self._invited_at.clear()
             await self._seal_new(abandoned)
             addresses = self._due_addresses() if abandoned else []
             await self._invite(addresses, sorted({fingerprint(each.incarnation) for each in abandoned}))
@@ -178,6 +182,8 @@ class Witness:
                     reply = await self._channel.dialer.call(
                         address, INVITATION, payload, self._options.call_seconds
                     )
+                    if reply[:1] == bytes([Code.RETRY]):
+                        return
                     if reply[:1] != bytes([Code.OK]):
                         self._record(address, pb.OldMachine.OLD_RELEASE)
             except HandshakeFailed:

@@ -230,6 +230,25 @@ async def test_machines_that_were_only_cut_off_stop_when_the_network_heals(scene
 
 
 @in_scene
+async def test_a_witness_invites_again_at_once_after_a_further_recovery_or_a_failed_question(
+    scene, survivor, *_
+):
+    await scene.start(1, 2, 3)
+    survivor.set_log([1, 2, 3], [8, 9])
+    await asyncio.sleep(2)
+    survivor.set_log([1, 3], [2, 8, 9])
+    await asyncio.sleep(2)
+    assert scene.running() == {1, 3}
+
+    scene.network.may_connect = lambda source, target: source != address_of(3)
+    survivor.set_log([1], [2, 3, 8, 9])
+    await asyncio.sleep(2)
+    scene.network.may_connect = lambda source, target: True
+    await asyncio.sleep(OPTIONS.call_seconds + OPTIONS.heartbeat_seconds)
+    assert scene.running() == {1}
+
+
+@in_scene
 async def test_after_two_recoveries_machines_stop_that_know_none_of_the_present_nodes(scene, *nodes):
     first_survivor, _, _, fourth, second_survivor = nodes
     for node in (first_survivor, fourth):

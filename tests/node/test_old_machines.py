@@ -39,7 +39,9 @@ class Nodes:
 
     def kill(self, host):
         if host in self.processes:
-            kill_with_children(self.processes.pop(host))
+            process = self.processes.pop(host)
+            kill_with_children(process.pid)
+            process.wait()
 
     def replicas(self, host):
         return psutil.Process(self.processes[host].pid).children()
