@@ -6,7 +6,8 @@ down is lost, and a call to it fails after the delay, like a refused connection.
 waits.
 
 A narrow link (`bytes_per_second`) delivers in order, like a TCP stream, and a large Raft message arrives
-little by little. It keeps arriving if its sender dies, as it does from a socket buffer.
+little by little. It keeps arriving if its sender dies, as it does from a socket buffer. An address in
+`uplinks` shares its bandwidth among all of its links instead (`uplinks.py`).
 
 A call fails as one through `wire/rpc/dialer.py` does when its connection breaks: soon after the serving process
 dies, or after some seconds of silence if the request or the reply was lost.
@@ -38,6 +39,7 @@ from shardkv.wire.rpc.stream import (
 from shardkv.wire.util.address import host_of
 from tests.sim.loop import Host, world_time
 from tests.sim.name_server import NameServer
+from tests.sim.uplinks import Uplink
 
 # A call fails after this long without any sign of life.
 SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
@@ -86,6 +88,7 @@ class SimNetwork:
         # Messages on these (source, target) links take this many extra seconds.
         self.slow: dict[tuple[str, str], float] = {}
         self.bytes_per_second: dict[tuple[str, str], float] = {}  # These links have limited bandwidth.
+        self.uplinks: dict[str, Uplink] = {}  # All that these addresses send shares a limited bandwidth.
         # This gives the time that a process spends on a call (method, payload) before handling it. Calls queue
         # behind each other.
         self.work_seconds: dict[str, Callable[[str, bytes], float]] = {}
@@ -182,8 +185,8 @@ class SimNetwork:
     ) -> None:
         """Deliver one message, subject to the network's faults. It may arrive twice, unless `once` is set.
 
-        `lost` is called some seconds later if the message did not arrive. A message without a `size` does not
-        queue on a narrow link. `arriving` is called repeatedly while the message crosses one.
+        `lost` is called some seconds later if the message did not arrive. A message without a `size` waits
+        for no other on its link. `arriving` is called repeatedly while the message crosses a narrow one.
         """
         rng, faults, link = self._rng, self.faults, (source, target)
         copies = 1 + (not once and rng.random() < faults.repeat)
@@ -193,9 +196,10 @@ class SimNetwork:
             delay += self.distance(source, target)
             if rng.random() < faults.long_delay:
                 delay *= rng.uniform(1, 20)
-            crossing = size / self.bytes_per_second[link] if link in self.bytes_per_second else 0.0
+            crossing, leaves_in = self._cross(link, size)
+            delay += leaves_in
             if crossing:
-                delay = self._in_order(link, delay + self._queue(link, crossing))
+                delay = self._in_order(link, delay)
             if not vanishes and link not in self.blocked_links:
                 if crossing and size > PACKET_BYTES:
                     self._transfer_ends_at[link] = world_time() + delay
@@ -206,6 +210,20 @@ class SimNetwork:
                 )
             elif lost is not None:
                 asyncio.get_running_loop().call_later(SILENT_SECONDS, lost, context=self.context)
+
+    def is_narrow(self, source: str, target: str) -> bool:
+        return source in self.uplinks or (source, target) in self.bytes_per_second
+
+    def _cross(self, link: tuple[str, str], size: int) -> tuple[float, float]:
+        """Queue a message on its link. Returns for how long it crosses, and the seconds until it has."""
+        uplink = self.uplinks.get(link[0])
+        if uplink is not None:
+            if not size:
+                return 0.0, uplink.queueing_seconds()
+            begins_in, ends_in = uplink.send(link, size)
+            return ends_in - begins_in, ends_in
+        crossing = size / self.bytes_per_second[link] if link in self.bytes_per_second else 0.0
+        return crossing, self._queue(link, crossing) if crossing else 0.0
 
     def _in_order(self, link: tuple[str, str], delay: float) -> float:
         """Return `delay`, or more if the message would overtake the previous one."""
@@ -227,6 +245,8 @@ class SimNetwork:
         self._closed_streams[source, target] += 1
         self._free_at.pop((source, target), None)
         self._last_arrival.pop((source, target), None)
+        if source in self.uplinks:
+            self.uplinks[source].close((source, target))
         if (process := self._processes.get(source)) is not None:
             self._notify_of_break(process, target)
 
@@ -476,7 +496,7 @@ class SimTransport:
             if target in ("", source):
                 continue  # The peer was removed or never seen, or had our own address before us.
             batch = self._pack(envelope)
-            is_large = len(batch) > SMALL_PAYLOAD_BYTES and (source, target) in self._network.bytes_per_second
+            is_large = len(batch) > SMALL_PAYLOAD_BYTES and self._network.is_narrow(source, target)
             if is_large and (heartbeat := self._bypasses.announcement(envelope)):
                 self._network.send_one_way(source, target, "raft", self._pack(heartbeat))
             self._network.sent["messages"] += 1
