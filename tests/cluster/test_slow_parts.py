@@ -1,12 +1,12 @@
-"""One slow part does not slow a group, and three do not stop it: a sweep over causes, places and severities."""
+"""One slow part does not slow a group, and three do not stop it: a sweep over causes, places and severities.
+
+Of the pairs of faults and the bulk transfers, only a few run here. `tests/sim/slow_sweep.py` prints them all.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from dataclasses import replace
 from functools import partial
-from itertools import count
 
 import pytest
 
@@ -21,136 +21,11 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.security.auth import AllowAll
 from tests.cases import cases
-from tests.sim import loop
 from tests.sim import slow_parts as parts
-from tests.sim.loop import world_time
-from tests.sim.network import three_sites
-from tests.sim.processes import Settings
-from tests.sim.world import World
+from tests.sim.slow_group import FAULTS, saturated_cpu, simulate
+from tests.sim.slow_sweep import TRANSFERS, prepare_transfer, run_pair, run_transfer, simulate_transfer
 
 pytestmark = pytest.mark.costly
-
-
-SETTINGS = Settings(controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)
-COLD_KEYS = 100
-RECOVERY_SECONDS = 15
-
-
-async def stuttering_syncs(world, process):
-    while True:
-        await parts.for_seconds(0.7, parts.hung_syncs, world, process)
-        await asyncio.sleep(1.3)
-
-
-async def saturated_cpu(world, process):
-    """The process computes all the time, in turns of 0.2 s."""
-    while True:
-        process.host.work(0.2)
-        await asyncio.sleep(0.201)
-
-
-# This maps each fault's name to the fault, and to the reason that a leader must give for its handover.
-FAULTS = {
-    "syncs of 0.5 s": (partial(parts.slow_syncs, 0.5), "sync"),
-    "a hung read": (parts.hung_read, "apply"),
-    "an uplink with 0.2 s more": (partial(parts.delayed_uplink, 0.2), "link"),
-    "pauses of 0.2 s": (partial(parts.starved_cpu, 0.2), "cpu"),
-    "hung syncs": (parts.hung_syncs, "sync"),
-    "syncs of 0.1 s": (partial(parts.slow_syncs, 0.1), "sync"),
-    "syncs of 0.8 s": (partial(parts.slow_syncs, 0.8), "sync"),
-    "syncs of 3 s": (partial(parts.slow_syncs, 3), "sync"),
-    "stuttering syncs": (stuttering_syncs, "sync"),
-    "a narrow uplink of 0.3 Mbit/s": (partial(parts.narrow_uplink, 0.3), "link"),
-    "a narrow uplink of 0.1 Mbit/s": (partial(parts.narrow_uplink, 0.1), "link"),
-    "a narrow uplink of 0.03 Mbit/s": (partial(parts.narrow_uplink, 0.03), "link"),
-    "pauses of 0.5 s": (partial(parts.starved_cpu, 0.5), "cpu"),
-    # With these, the rule may act late or not at all, or an election timeout comes first.
-    "reads of 0.2 s": (partial(parts.slow_reads, 0.2), None),
-    "an uplink with 1 s more": (partial(parts.delayed_uplink, 1.0), None),
-}
-
-
-class Group:
-    """One simulated group, whose clients' latencies are recorded."""
-
-    def __init__(self, world):
-        self.world = world
-        self.calls = []  # Each has its start and, once it has succeeded, its end.
-        self.tasks = []
-
-    async def start(self, gid=1):
-        world = self.world
-        world.network.on_messages = lambda *_: None  # The soaks check durability, which is costly here.
-        await world.start_all()
-        await world.join(1)
-        await world.settle()
-        self.clerk = world.clerk(60.0)
-        await asyncio.gather(*(self.clerk.put(f"cold{number}", "x") for number in range(COLD_KEYS)))
-        await asyncio.sleep(1)
-        self.first = await world.leader(gid)
-        self.first_term = self.first.raft.term
-        self.replicas = world.of(gid)
-        self.followers = [process for process in self.replicas if process is not self.first]
-
-    def spawn(self, work):
-        self.tasks.append(asyncio.ensure_future(work))
-        return self.tasks[-1]
-
-    def repeat(self, call, pause_seconds=0.2):
-        async def run():
-            for number in count():
-                times = [world_time()]
-                self.calls.append(times)
-                await call(f"cold{number % COLD_KEYS}")
-                times.append(world_time())
-                await asyncio.sleep(pause_seconds * self.world.rng.uniform(0.5, 1.5))
-
-        self.spawn(run())
-
-    def load(self, pause_seconds=0.2):
-        self.repeat(lambda key: self.clerk.append(key, "x"), pause_seconds)
-        self.repeat(self.world.clerk(60.0).get, pause_seconds)
-
-    def inject(self, name, *processes):
-        if "narrow" in name:
-            writer = self.world.clerk(60.0)
-            self.repeat(lambda key: writer.put("large", bytes(30_000)), 1.0)
-        return [self.spawn(FAULTS[name][0](self.world, process)) for process in processes]
-
-    async def longest_call(self, seconds):
-        """Wait, and return the longest latency among the calls that were in progress meanwhile."""
-        began = world_time()
-        await asyncio.sleep(seconds)
-        spans = [(times[0], times[1] if len(times) > 1 else world_time()) for times in self.calls]
-        return max(end - start for start, end in spans if end >= began)
-
-    async def check_recovery(self, normal_seconds=0.05):
-        await asyncio.sleep(RECOVERY_SECONDS)
-        assert await self.longest_call(5) < normal_seconds
-
-    @property
-    def elections(self):
-        return max(process.raft.term for process in self.replicas if process.server) - self.first_term
-
-    @property
-    def handovers(self):
-        statuses = [process.raft.pace_status() for process in self.replicas if process.server]
-        return sum((Counter(status.handovers) for status in statuses), Counter())
-
-
-def simulate(scenario, gid=1, one_way_seconds=0.0, **settings):
-    async def main():
-        group = Group(World(1, replace(SETTINGS, **settings)))
-        if one_way_seconds:
-            group.world.network.distance = three_sites(one_way_seconds)
-        await group.start(gid)
-        await scenario(group)
-        group.world.check_failures()
-        for task in group.tasks:
-            if task.done() and not task.cancelled():
-                task.result()
-
-    loop.run(main())
 
 
 # ---- The sweep
@@ -188,7 +63,8 @@ def test_a_group_of_slow_replicas_keeps_serving(name):
         group.load()
         group.inject(name, *group.replicas)
         assert await group.longest_call(40) < 30
-        assert group.elections <= (0 if "syncs" in name else 2)
+        # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
+        assert group.elections <= (0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2)
 
     simulate(scenario)
 
@@ -291,10 +167,10 @@ def test_a_healthy_group_keeps_its_leader(fault, one_way_seconds):
 def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_remembered(first, second, heals):
     async def scenario(group):
         group.load()
-        [fault] = group.inject(first, group.first)
+        fault = group.inject(first, group.first)
         await group.check_recovery()
         if heals:
-            fault.cancel()
+            await group.heal(fault)
         successor = await group.world.leader(1)
         group.inject(second, successor)
         await group.check_recovery()
@@ -304,6 +180,88 @@ def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_rem
         assert group.elections == 2
 
     simulate(scenario)
+
+
+# ---- Pairs of faults
+
+
+@pytest.mark.parametrize("second", ["hung syncs", "a hung read"])
+@pytest.mark.parametrize(
+    ("first", "place"),
+    cases(
+        [
+            ("hung syncs", "all"),
+            ("hung syncs", "two leaders"),
+            ("a hung read", "all"),
+            ("syncs of 3 s", "all"),
+            ("a narrow uplink of 0.1 Mbit/s", "two leaders"),
+        ],
+        fast=1,
+    ),
+)
+def test_calls_resume_within_3_s_of_a_hang_whatever_happened_earlier(first, place, second):
+    assert run_pair(first, place, second).slow_seconds < 3
+
+
+@pytest.mark.parametrize("second", cases(["syncs of 0.5 s", "pauses of 0.2 s"], fast=1))
+def test_a_slow_leader_gives_way_although_all_others_have_given_way_before(second):
+    outcome = run_pair("hung syncs", "two leaders", second)
+    assert outcome.slow_seconds < 15 and outcome.elections == 3
+
+
+@pytest.mark.parametrize("name", ["hung syncs", "a hung read"])
+def test_a_single_write_resumes_within_3_s_if_only_the_leader_still_hangs_after_a_shared_stall(name):
+    async def scenario(group):
+        stall = group.inject("hung syncs", *group.followers)
+        group.inject(name, group.first)
+        write = group.spawn(group.clerk.put("key", "x"))
+        await asyncio.sleep(20)
+        assert not write.done()
+        await group.heal(stall)
+        await asyncio.wait_for(write, 3)
+        assert group.elections == 1
+
+    simulate(scenario)
+
+
+def test_probes_do_not_keep_equally_slow_disks_busy():
+    async def scenario(group):
+        group.inject("syncs of 3 s", *group.replicas)
+        log = group.first.raft.core.log
+        before = log.last_index
+        for _ in range(5):
+            await group.clerk.put("key", "x")
+        await asyncio.sleep(10)
+        assert log.last_index == before + 5 and group.elections == 0
+
+    simulate(scenario)
+
+
+# ---- Bulk transfers over uplinks that all connections of a machine share
+
+
+@pytest.mark.parametrize(
+    ("name", "megabits"), cases([("snapshot", 1), *((name, 3) for name in TRANSFERS)], fast=1)
+)
+def test_a_bulk_transfer_does_not_depose_its_healthy_sender(name, megabits):
+    seconds, elections = run_transfer(name, megabits)
+    assert seconds > 15, "the uplink is the bottleneck"
+    assert elections == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    cases([("snapshot", "syncs of 0.5 s"), ("backup", "hung syncs"), ("move", "syncs of 0.5 s")], fast=1),
+)
+def test_a_slow_disk_is_noticed_during_a_bulk_transfer(name, fault):
+    async def scenario(group):
+        transfer = group.spawn(await prepare_transfer(group, name, 3))
+        await asyncio.sleep(4)
+        group.inject(fault, group.first)
+        await asyncio.sleep(5)
+        assert group.handovers == {"sync": 1} and not transfer.done()
+
+    simulate_transfer(scenario)
 
 
 # ---- Hung disks

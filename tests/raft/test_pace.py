@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from shardkv.cli.commands import serve
 from shardkv.raft import transport
 from shardkv.raft.protocol import elections
+from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.pace import Pace, PaceOptions
@@ -89,44 +90,55 @@ def test_only_a_wait_that_neither_the_followers_nor_the_load_explain_ends_a_lead
     assert Judged(only_if_hung=True).run(**waits) == inf
 
 
-@pytest.mark.parametrize(("pause", "seconds"), [(0.5, 2.5), (60, 10.5)])
-def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(pause, seconds):
+@pytest.mark.parametrize(("earlier_seconds", "seconds"), [(0.05, 10.5), (2, 2.5)])
+def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(earlier_seconds, seconds):
     leader = Judged()
-    assert leader.run(2, is_unreplicated=True) == leader.run(pause) == inf
+    assert leader.run(earlier_seconds, is_unreplicated=True) == leader.run(0.5) == inf
     assert leader.run(is_unreplicated=True) == pytest.approx(seconds, abs=0.3)
 
 
 @pytest.mark.parametrize("fault", [{"is_unreplicated": True}, {"late": 0.1}])
-@pytest.mark.parametrize(
-    ("fast_periods", "is_remembered", "gives_way"),
-    [([5.1], True, True), ([4.8], True, False), ([3, 3], True, False), ([5.1], False, False)],
-)
-def test_a_remembered_wait_keeps_only_a_leader_that_has_never_been_fast(
-    fault, fast_periods, is_remembered, gives_way
-):
+@pytest.mark.parametrize("is_remembered", [True, False])
+def test_only_a_measured_delay_slows_the_quorum_without_the_leader(fault, is_remembered):
     leader = Judged().followers(2, delay=60.0, delay_is_remembered=is_remembered)
-    for seconds in fast_periods:
-        leader.run(0.2, late=0.06)
-        leader.run(seconds)
-    leader.run(0.2, late=0.06)
-    assert (leader.run(20, **fault) < 15) == gives_way
-    assert not gives_way or leader.pace.last_handover.successor == 3
+    assert (leader.run(15, **fault) < inf) == is_remembered
+    assert not is_remembered or leader.pace.last_handover.successor == 3
 
 
-def test_leadership_does_not_return_to_a_replica_whose_wait_is_remembered():
-    leader = Judged().followers(delay=0.5, delay_is_remembered=True)
-    assert leader.run(10) == leader.run(late=0.2) == inf
+@pytest.mark.parametrize("fault", [{"sync": 0.5}, {"late": 0.1}])
+def test_a_leader_tries_followers_that_are_all_remembered_as_slow_only_once(fault):
+    leader = Judged().followers(delay=5.0, delay_is_remembered=True)
+    assert leader.run(15, **fault) < inf
+    leader.lead()
+    assert leader.followers(delay=5.0, delay_is_remembered=True).run(15, **fault) == inf
 
 
-@pytest.mark.parametrize(("sync", "is_remembered"), [(0.0, True), (0.14, True), (0.16, False)])
-def test_a_replica_that_gave_way_reports_whether_it_is_still_slow(sync, is_remembered):
+def test_a_leader_with_a_bad_link_does_not_try_followers_that_are_all_remembered_as_slow():
+    assert Judged().followers(delay=5.0, delay_is_remembered=True).run(15, is_unreplicated=True) == inf
+
+
+def test_a_remembered_wait_does_not_make_an_equally_slow_group_look_fast():
+    leader = Judged().followers(2, delay=1.2, delay_is_remembered=True).followers(3, delay=0.3)
+    assert leader.run(10, sync=0.3) == inf
+
+
+@pytest.mark.parametrize(
+    ("as_leader", "as_follower", "delay"),
+    [(0.5, 0.0, 0.5), (0.5, 0.14, 0.5), (0.5, 0.16, 0.16), (60, 0.38, 60), (60, 0.39, 0.39)],
+)
+def test_a_replica_that_gave_way_reports_its_remembered_wait_only_while_it_is_fast(
+    as_leader, as_follower, delay
+):
     replica = Judged()
-    replica.run(sync=0.5)
+    replica.run(sync=as_leader)
     replica.core.work()
-    replica.run(1, sync=sync)
+    replica.run(1, sync=as_follower)
     replica.core.deliver(2, AppendEntries(0, 0, (), 0, 1), replica.core.term + 1)
     [reply] = replica.core.work()
-    assert (reply.message.delay, reply.message.delay_is_remembered) == (pytest.approx(0.5), is_remembered)
+    assert (reply.message.delay, reply.message.delay_is_remembered) == (
+        pytest.approx(delay),
+        delay == as_leader,
+    )
 
 
 def test_one_long_pause_of_the_process_is_forgiven():
@@ -170,6 +182,43 @@ def test_a_disk_hangs_only_in_comparison_with_a_follower(delay, seconds):
     assert Judged().followers(delay=delay).run(hangs=True, cpu=1.0) == pytest.approx(seconds)
 
 
+def test_a_hung_leader_ignores_remembered_waits():
+    assert Judged().followers(delay=60.0, delay_is_remembered=True).run(hangs=True) == pytest.approx(1.2)
+
+
+def count_probes(leader, seconds, storing):
+    """Let the leader hang. The followers in `storing` store each entry at once."""
+    log = leader.core.log
+    before = log.last_index
+    for tick in range(1, round(seconds / TICK) + 1):
+        for node in storing:
+            leader.peers[node].match_index = log.last_index
+        leader.now += TICK
+        leader.core.disk.stalled_ticks = tick
+        leader.pace.tick(1, leader.now, 0.0)
+    return log.last_index - before
+
+
+@pytest.mark.parametrize(
+    ("seconds", "storing", "delay", "probes"),
+    [(1.15, [2], 20, 0), (1.3, [2], 20, 3), (10, [2], 20, 48), (10, [], 20, 0), (10, [2], 0, 0)],
+)
+def test_a_hung_leader_probes_for_a_while_if_an_idle_follower_reports_a_long_delay(
+    seconds, storing, delay, probes
+):
+    leader = Judged().followers(delay=delay)
+    assert [count_probes(leader, seconds, storing) for _ in range(2)] == [probes, probes]
+
+
+def test_a_follower_that_has_only_just_finished_is_not_probed():
+    leader = Judged().followers(delay=3.0)
+    assert leader.run(2, hangs=True) == inf
+    leader.followers(match_index=leader.core.log.last_index)
+    leader.core.disk.stalled_ticks += 1
+    leader.pace.tick(1, leader.now + TICK, 0.0)
+    assert leader.core.log.last_index == 1
+
+
 @pytest.mark.parametrize("fault", [{"sync": 2.0}, {"hangs": True}])
 @pytest.mark.parametrize(
     ("state", "successor"), [({}, 3), ({"delay": 0.05}, 3), ({"delay": 0.06}, 2), ({"state_lost": True}, 2)]
@@ -199,13 +248,6 @@ def test_a_handover_is_remembered_for_longer_with_each_repetition():
         leader.run(1)
         assert leader.core.delay == 0
         leader.lead()
-
-
-@pytest.mark.parametrize(("waits", "delay"), [({"sync": 2.0}, 2.0), ({"is_unreplicated": True}, 60.0)])
-def test_only_a_narrow_link_is_remembered_as_slower_than_it_was_measured(waits, delay):
-    leader = Judged()
-    leader.run(**waits)
-    assert leader.core.delay == pytest.approx(delay)
 
 
 @pytest.mark.parametrize(("later", "min_rtt"), [(3000, 0.0), (4000, 0.3)])
@@ -318,6 +360,66 @@ def test_quiescent_heartbeats_without_a_reply_are_not_timed():
         follower.receive(leader.take(2))
         leader.receive(follower.take(1))
     assert leader.role.quiescent and leader.role.progress[2].rtt.standing.seconds == 0
+
+
+# ---- The leader's own traffic
+
+
+@pytest.mark.parametrize(
+    ("sizes", "now", "seconds"),
+    [
+        ([500_000, 500_000], 3.9, 4),
+        ([500_000, 500_000], 4, 0),
+        ([MIN_BULK_BYTES], 0, 0.0655),
+        ([MIN_BULK_BYTES - 1] * 100, 0, 0),
+        ([10**9], 14, 15),
+    ],
+)
+def test_large_messages_keep_the_narrowest_healthy_link_busy_for_a_bounded_time(sizes, now, seconds):
+    bulk = BulkTraffic()
+    for size in sizes:
+        bulk.on_sent(size)
+    bulk.advance(0, max_seconds=15)
+    bulk.advance(now, max_seconds=15)
+    assert bulk.busy_seconds(now) == pytest.approx(seconds, abs=0.001)
+
+
+@pytest.mark.parametrize(("later", "seconds"), [(1.9, 4), (2.1, 2)])
+def test_a_busy_period_goes_on_unless_the_link_has_been_idle(later, seconds):
+    bulk = BulkTraffic()
+    for now in 0, later:
+        bulk.on_sent(500_000)
+        bulk.advance(now, max_seconds=15)
+    assert bulk.busy_seconds(later) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("size", "gives_way"), [(3_000_000, False), (100_000, True)])
+def test_a_wait_for_the_link_counts_only_if_it_outlasts_the_leaders_own_messages(size, gives_way):
+    leader = Judged()
+    for _ in range(2):
+        leader.core.bulk.on_sent(size)
+    assert (leader.run(14, is_unreplicated=True) < inf) == gives_way
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "wait", "gives_way"), [(0, 0.5, True), (1, 1.1, False), (1, 1.3, True), (2, 2.3, False)]
+)
+def test_each_snapshot_explains_a_bounded_wait_for_the_link(snapshots, wait, gives_way):
+    leader = Judged()
+    for node in list(leader.peers)[:snapshots]:
+        leader.followers(node, snapshot_in_flight=True)
+    for _ in range(12):
+        for _ in range(2):
+            record(leader.waits.reads, wait, leader.now)
+        leader.run(1)
+    assert leader.core.is_leader != gives_way
+
+
+@pytest.mark.parametrize("fault", [{"sync": 0.5}, {"apply": 0.5}, {"late": 0.1}, {"hangs": True}])
+def test_its_own_traffic_does_not_excuse_a_leaders_other_parts(fault):
+    leader = Judged().followers(snapshot_in_flight=True)
+    leader.core.bulk.on_sent(10**9)
+    assert leader.run(**fault) == Judged().run(**fault) < inf
 
 
 # ---- Elections and transfers with slow disks or links
