@@ -174,3 +174,14 @@ def test_a_node_replies_itself_with_the_status_of_its_replicas(is_usable, is_spa
 
     with ExitStack() as stack:
         asyncio.run(main(stack))
+
+
+@pytest.mark.parametrize(("is_spare", "status"), [(False, b"NOT_SERVING"), (True, b"NO_REPLICAS")])
+def test_a_node_without_a_usable_replica_gives_grpc_the_same_status(is_spare, status):
+    port = GrpcPort()
+    port.is_spare = lambda: is_spare
+    client, accepted = socket.socketpair()
+    with client, accepted:
+        client.send(probe.PREFACE)
+        assert asyncio.run(port.divert(accepted))
+        assert client.recv(100, socket.MSG_DONTWAIT).endswith(status)
