@@ -1,14 +1,17 @@
 """A replica to which clients cannot connect gives way, and leads again only if no other can."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
+from shardkv.client import ShardKVError
 from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
 from tests.sim.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
+from tests.sim.slow_parts import slow_syncs
 from tests.sim.world import in_world
 from tests.waiting import eventually
 
@@ -26,6 +29,13 @@ async def expire(world, *processes):
     for process in processes:
         world.network.expire(process.address)
     await asyncio.sleep(REPORT_SECONDS)
+
+
+async def write_forever(clerk):
+    while True:
+        with suppress(ShardKVError):
+            await clerk.put(b"key", b"value")
+        await asyncio.sleep(0.2)
 
 
 async def assert_stays(leader, seconds=10.0):
@@ -160,6 +170,34 @@ async def test_a_leader_whose_disk_hangs_gives_way_to_the_valid_replica(world):
     await world.clerk(timeout=5).put(b"key", b"value")
     assert valid.raft.is_leader and valid.raft.term == term + 1
     leader.disk.faults.hang = False
+
+
+@with_certificates
+async def test_an_expired_replica_replaces_a_hung_leader_if_no_other_can(world):
+    leader, *others = await replicas_of(world)
+    await expire(world, *others)
+    leader.disk.faults.hang = True
+    leader.raft.node.spawn(write_forever(world.clerk()))
+    await eventually(lambda: any(each.raft.is_leader for each in others), 5)
+    await assert_stays(await world.leader(1))
+    leader.disk.faults.hang = False
+    await eventually(lambda: leader.raft.is_leader, 5)
+
+
+@pytest.mark.parametrize("expired_count", [1, 2])
+def test_a_slow_leader_gives_way_only_to_a_valid_replica(expired_count):
+    @with_certificates
+    async def scenario(world):
+        leader, *others = await replicas_of(world)
+        term = leader.raft.term
+        await expire(world, *others[:expired_count])
+        leader.raft.node.spawn(slow_syncs(0.3, world, leader))
+        leader.raft.node.spawn(write_forever(world.clerk()))
+        await asyncio.sleep(10)
+        expected = (others[1], term + 1) if expired_count == 1 else (leader, term)
+        assert (await world.leader(1), leader.raft.term) == expected
+
+    scenario()
 
 
 @pytest.mark.costly
