@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -152,13 +153,30 @@ async def test_a_requested_transfer_avoids_an_expired_replica(world):
     await eventually(lambda: valid.raft.is_leader, 0.2)
 
 
+@pytest.mark.parametrize("dies_silently", [False, True])
+def test_a_leader_that_stops_falls_back_on_an_expired_replica(dies_silently):
+    @with_certificates
+    async def scenario(world):
+        leader, expired, dead = await replicas_of(world)
+        await expire(world, expired)
+        if dies_silently:
+            world.network.isolate(dead.address, world.processes)
+        world.kill(dead)
+        await asyncio.sleep(4 if dies_silently else 0.01)
+        await transfer_before_stop(leader.raft, 0.5)
+        await eventually(lambda: expired.raft.is_leader, 0.2)
+
+    scenario()
+
+
 @with_certificates
-async def test_a_leader_that_stops_falls_back_on_an_expired_replica(world):
-    leader, expired, dead = await replicas_of(world)
-    world.kill(dead)
-    await expire(world, expired)
-    await transfer_before_stop(leader.raft, 2)
-    await eventually(lambda: expired.raft.is_leader, 0.2)
+async def test_a_replica_logs_its_expiry_and_its_renewal_once(world):
+    process = world.of(1)[0]
+    with mock.patch("shardkv.raft.certificate_monitor.log") as log:
+        await expire(world, process)
+        world.network.renew(process.address)
+        await asyncio.sleep(2)
+    assert [name for name, *_ in log.method_calls] == ["warning", "info"]
 
 
 @with_certificates

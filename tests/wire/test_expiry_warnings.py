@@ -140,8 +140,12 @@ async def test_the_timer_is_set_once_and_does_not_keep_a_client_alive(tmp_path, 
     assert seconds <= 40
     reference = weakref.ref(client)
     del client
-    gc.collect()
-    assert reference() is None
+
+    def is_collected():
+        gc.collect()
+        return reference() is None
+
+    await eventually(is_collected)  # The thread that has checked the files may not have ended yet.
     on_timer(*arguments)
     assert len(timers) == 1
 
