@@ -1,4 +1,4 @@
-"""The clerk's internal interface: all that the gRPC gateway and the Redis proxy may use beyond the public API.
+"""The clerk's internal interface: all that the gateway, the Redis proxy and commands use beyond the public API.
 
 No other file may use a clerk's private names from outside (`tests/check/layout.py`). Programs must not import
 this module, which may change in any release.
@@ -9,11 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from shardkv.client.blocking import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.core import ClerkCore
 from shardkv.client.requests import Request
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
+from shardkv.wire.calls import Dialer
+
+
+def dialer_of(clerk: ShardClerk) -> Dialer | None:
+    """The dialer of a blocking clerk. Use it only on the clerks' event loop."""
+    return clerk._dialer
 
 
 class ClerkInternals:

@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-import click
-
 from shardkv.admin.session import Session
 from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
 from shardkv.cli.output import print_line
+from shardkv.cli.timeouts import is_timeout_default, timeout_of_command, wait_for_first_lookup
 from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
@@ -33,14 +32,14 @@ def with_session(
     login: Callable[[], Credentials] = find_login,
 ) -> T:
     """Open a session, run `work` with it on the background event loop, close it, and return the result."""
-    timeout = _timeout_of_command()
-    return run_async(lambda: in_session(controllers, work, login, lookup_seconds=timeout))
+    timeout, is_default = timeout_of_command(), is_timeout_default()
 
+    async def run(session: Session) -> T:
+        if is_default:
+            await wait_for_first_lookup(session.dialer, session.addresses, timeout)
+        return await work(session)
 
-def _timeout_of_command() -> float:
-    context = click.get_current_context(silent=True)
-    timeout: float | None = context.params.get("timeout") if context else None
-    return timeout or DEFAULT_TIMEOUT
+    return run_async(lambda: in_session(controllers, run, login, lookup_seconds=timeout))
 
 
 def warn_of_unconfirmed(session: Session) -> None:

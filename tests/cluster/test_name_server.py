@@ -10,6 +10,9 @@ from shardkv.client import DeadlineExceeded
 from shardkv.wire.util.address import host_of
 from tests.cases import cases
 from tests.cluster.sharded_data import shards_of
+from tests.majority.cells import Condition, Kind
+from tests.majority.cluster import CommandFailed
+from tests.majority.simulated import SimulatedByHand
 from tests.sim.console import Console
 from tests.sim.loop import world_time
 from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
@@ -67,6 +70,24 @@ async def test_the_timeout_of_a_command_limits_its_wait_for_lookups(world):
     assert done.exit_code == UNREACHABLE and world_time() - began < 3.1
     assert_blames_only_the_lookup(done.output)
     assert "Check this machine's name servers" in " ".join(done.output.split())
+
+
+@in_world()
+async def test_a_default_timeout_ends_the_wait_for_a_name_server_that_hangs(world):
+    name_server_of(world, "console:1", seconds=inf)
+    began = world_time()
+    done = await Console(world).type("admin", "query")
+    assert done.exit_code == UNREACHABLE and world_time() - began == pytest.approx(10.0)
+    assert_blames_only_the_lookup(done.output)
+
+
+def test_only_a_default_timeout_allows_for_lookups_that_cannot_overlap(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with SimulatedByHand(Kind.BY_HAND, Condition.SLOW_DNS) as cluster:
+        cluster.impair()
+        cluster.run("put k v")
+        with pytest.raises(CommandFailed, match="no reply from the name server"):
+            cluster.run("put k v --timeout 10")
 
 
 @pytest.mark.parametrize("error", [OUTAGE, NO_SUCH_NAME])

@@ -31,7 +31,7 @@ class _GuardedConnection(ssl.SSLObject):
         with no_fork():
             super().do_handshake()
 
-    def read(self, len: int = 1024, buffer: bytearray | None = None) -> bytes:  # Hot path: runs per reply.
+    def read(self, len: int = 1024, buffer: Any = None) -> bytes:  # Hot path: runs per reply.
         if self._has_read:
             return _read(self, len, buffer)
         with no_fork():
