@@ -163,7 +163,7 @@ def test_a_clients_calls_that_take_global_locks_are_guarded(tmp_path, monkeypatc
         assert contexts() is not first
         shake_hands(first)
         shake_hands(contexts())
-        Verifier.of("secret")
+        Verifier.of("secret")  # This must not call `hmac.digest`, which releases the GIL.
         await resolver.resolve("localhost")
 
     ca = new_ca("root")
@@ -174,5 +174,5 @@ def test_a_clients_calls_that_take_global_locks_are_guarded(tmp_path, monkeypatc
     observe(socket, "getaddrinfo")
     observe(fork_safety, "_read")
     asyncio.run(connect())
-    names = ("client", "_create", "do_handshake", "_read", "digest", "getaddrinfo")
+    names = ("client", "_create", "do_handshake", "_read", "getaddrinfo")
     assert set(calls) == {(name, True) for name in names}

@@ -1,8 +1,8 @@
 """Keeps a `fork()` out of a client's TLS handshakes (`wire/util/fork_guard.py`).
 
 OpenSSL takes global locks when it looks up an algorithm or parses a certificate. That happens while files are
-loaded (`reloading.py`), in a handshake, and in an HMAC (`secrets.py`). The first read takes one too, to free
-a buffer of the handshake. Later reads and all writes take none, since our servers send no session tickets.
+loaded (`reloading.py`), and in a handshake. The first read takes one too, to free a buffer of the handshake.
+Later reads and all writes take none, since our servers send no session tickets.
 """
 
 from __future__ import annotations

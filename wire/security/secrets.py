@@ -30,7 +30,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from shardkv.wire.security.secret_strength import TEXT_BITS, estimated_bits, is_guessable
-from shardkv.wire.util.fork_guard import no_fork
 
 PROOF_BYTES = KEY_BYTES = 32
 KEY_ID_BYTES = 8
@@ -38,8 +37,8 @@ VERIFIER_BYTES = 2 * KEY_BYTES
 
 
 def _hmac(key: bytes, data: bytes) -> bytes:
-    with no_fork():
-        return hmac.digest(key, data, "sha256")
+    # Unlike `hmac.digest`, this keeps the GIL while it holds a lock of OpenSSL, so no fork can copy that lock.
+    return hmac.new(key, data, "sha256").digest()
 
 
 @dataclass(frozen=True, slots=True, repr=False)
