@@ -29,7 +29,7 @@ from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, Unreachable
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
-from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailed
+from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     MIN_PONG_TIMEOUT_SECONDS,
@@ -436,7 +436,7 @@ class SimDialer:
         began = loop.time()
         try:
             await asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout)
-        except (LookupFailed, TimeoutError) as error:
+        except OSError as error:  # This includes the timeout.
             raise Unreachable(f"{address}: cannot connect: {str(error) or NO_REPLY}", was_sent=False) from None
         return loop.time() - began
 

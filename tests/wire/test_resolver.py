@@ -18,7 +18,7 @@ import pytest
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc import resolver
 from shardkv.wire.rpc.dialer import LOOKUP_SECONDS, REDIAL_SECONDS, Connection
-from shardkv.wire.rpc.resolver import OPTIONS, LookupFailed
+from shardkv.wire.rpc.resolver import OPTIONS
 from shardkv.wire.util import daemon_calls
 from tests.sim.loop import run
 from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
@@ -82,7 +82,7 @@ def test_retries_share_one_lookup_and_other_names_do_not_wait_for_it(monkeypatch
     async def main() -> None:
         assert await resolver.resolve("fast.invalid") == ["127.0.0.1"]
         assert await resolver.resolve("::1") == ["::1"]
-        with pytest.raises(LookupFailed, match=r"not resolve unknown.invalid \(Name or service not known\)"):
+        with pytest.raises(OSError, match=r"not resolve unknown.invalid \(Name or service not known\)"):
             await resolver.resolve("unknown.invalid")
         asyncio.get_running_loop().call_soon(replies.set)
         assert await resolver.resolve("slow.invalid") == ["127.0.0.1"]
@@ -218,7 +218,7 @@ async def test_a_name_that_does_not_exist_loses_its_addresses_after_a_while(serv
     for _ in range(2):
         assert await names.resolve(HOST) == [OLD]
         await asyncio.sleep(0.6 * OPTIONS.missing_seconds)
-    with pytest.raises(LookupFailed):
+    with pytest.raises(OSError, match="did not resolve"):
         await names.resolve(HOST)
     assert names.failure(HOST).is_missing
 

@@ -66,10 +66,6 @@ class LookupFailure:
     is_missing: bool = False  # The name server has replied that the name does not exist.
 
 
-class LookupFailed(OSError):
-    """The lookup of a name has failed, and the name has no last known addresses."""
-
-
 @dataclass(frozen=True, slots=True)
 class _Known:
     ips: list[str]
@@ -102,7 +98,7 @@ class Resolver:
         self._lookups = _PerProcess[dict[str, _Lookup]](dict)  # The lookups in progress.
 
     async def resolve(self, host: str) -> list[str]:
-        """The current IP addresses of `host`, or else its last known ones. Raises LookupFailed.
+        """The current IP addresses of `host`, or else its last known ones. Raises OSError.
 
         Cancelling the call returns at once.
         """
@@ -113,7 +109,7 @@ class Resolver:
         known = self._known.get(host)
         if known is None:
             failure = self.failure(host)
-            raise LookupFailed(failure.text if failure else f"{NO_REPLY} for {host}")
+            raise OSError(failure.text if failure else f"{NO_REPLY} for {host}")
         return list(known.ips)
 
     def prefetch(self, hosts: Iterable[str]) -> None:
