@@ -37,7 +37,7 @@ from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
 from shardkv.wire.rpc.lookups import lookup_failure, timeout_text
-from shardkv.wire.rpc.resolver import resolve, shared_resolver
+from shardkv.wire.rpc.resolver import Resolver, resolve, shared_resolver
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
     CALL,
@@ -795,10 +795,14 @@ class TcpDialer:
         self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
-        self.resolver = shared_resolver()
         self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
         self._connections: dict[str, Connection] = {}
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
+
+    @property
+    def resolver(self) -> Resolver:
+        """The resolver belongs to the process, so it is no part of a pickled clerk."""
+        return shared_resolver()
 
     def clone(self) -> TcpDialer:
         """Return a dialer with the same login, certificates and founding id, and no connections. It shares
