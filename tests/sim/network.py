@@ -315,7 +315,7 @@ class SimNetwork:
     def _is_silent(self, source: str, target: str) -> bool:
         process = self._processes.get(target)
         return process is not None and (
-            process.host.paused
+            process.host.is_paused_for(MIN_PONG_TIMEOUT_SECONDS)
             or (source, target) in self.blocked_links
             or (target, source) in self.blocked_links
         )
