@@ -86,6 +86,8 @@ class FlowControl:
         self.min_rtt = update_min_rtt(self.min_rtt, rtt)
         self.expected_latency = rtt if rtt > 0.9 * self.expected_latency else 0.9 * self.expected_latency
         if self.base_latency >= options.slow_group_seconds:
+            # Replies are seconds apart, so a queue that has drained would otherwise shed calls for long.
+            self.expected_latency = max(rtt, min(self.expected_latency, self.base_latency))
             self._operation_fullness = self._fullness(operations, size) / operations
             if delay <= options.target_delay_seconds:
                 self._grow_for_slow_group(delay, operations, now)
@@ -146,6 +148,10 @@ class FlowControl:
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window
+        if self.frames_in_flight and self.base_latency >= options.slow_group_seconds:
+            # A few large frames would leave the group idle during each sync. The first may be large, because
+            # the writes to one key cannot be in flight in several frames.
+            window = max(window * options.slow_group_frame_share, 1 / options.max_frame_operations)
         if window >= 1.0:
             return limit, options.max_frame_bytes
         return min(limit, int(options.max_frame_operations * window)), int(options.max_frame_bytes * window)
@@ -211,9 +217,7 @@ class FlowControl:
     def needed_seconds(self) -> float:
         """The time that an operation must have left to be sent: the expected latency, with a margin."""
         options = self._options
-        # With a backlog, every operation is sent at the last moment. If the base latency then had its smaller
-        # margin, a slight rise of the latency would make all of them time out.
-        base = 0.0 if self.throughput else min(self.base_latency, self.expected_latency)
+        base = min(self.base_latency, self.expected_latency)
         return options.base_latency_margin * base + options.latency_margin * (self.expected_latency - base)
 
     def excessive_wait(self, queued: int, remaining: float, now: float) -> float:

@@ -54,6 +54,8 @@ class BatcherOptions:
     # For a slow group, the window may exceed one frame, because it limits the total of many frames.
     initial_slow_group_window: float = 1 / 2
     max_slow_group_window: float = 4.0
+    # While other frames to a slow group are in flight, a frame has at most this share of the window.
+    slow_group_frame_share: float = 1 / 4
 
     # ---- Load shedding
 

@@ -110,12 +110,23 @@ def test_busy_replies_halve_a_slow_groups_window_once_until_a_frame_succeeds() -
         reply(flow, sent_at, 1)
 
 
-def test_a_backlog_at_a_slow_group_gets_the_full_margin_of_time() -> None:
+def test_a_slow_groups_queue_is_forgotten_with_the_first_reply_that_did_not_wait() -> None:
     flow = with_slow_group()
-    flow.expected_latency = BASE_SECONDS
+    reply(flow, 10.0, 1, delay=4.0)
+    assert flow.needed_seconds() == OPTIONS.base_latency_margin * BASE_SECONDS + OPTIONS.latency_margin * 4.0
+    reply(flow, 20.0, 1, delay=-1.0)
     assert flow.needed_seconds() == OPTIONS.base_latency_margin * BASE_SECONDS
-    flow.throughput = 100.0
-    assert flow.needed_seconds() == OPTIONS.latency_margin * BASE_SECONDS
+
+
+def test_only_the_first_frame_to_a_slow_group_may_fill_the_window() -> None:
+    flow = with_slow_group()
+    assert allowed_operations(flow) == 512
+    flow.frames_in_flight = 1
+    assert allowed_operations(flow) == 128
+    for _ in range(20):
+        flow.on_busy()
+        reply(flow, 10.0, 1, delay=OPTIONS.target_delay_seconds)
+    assert allowed_operations(flow) == 1
 
 
 def test_a_slow_group_gets_a_limited_number_of_frames() -> None:
