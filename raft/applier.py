@@ -26,8 +26,9 @@ from shardkv.wire.util.time_slice import SLICE_MS
 Prepare = Callable[[Sequence[Entry]], tuple[int, asyncio.Future[None] | None]]
 """Given the next entries, returns how many to apply together (at least one), and what to await first."""
 
-# A run of several entries should compute for at most this long, which is a small part of an election timeout.
-MAX_RUN_SECONDS = 0.1
+# A run of several entries should compute for at most this long. A write needs about ten iterations of the event
+# loop, and under overload each of them waits for one run.
+MAX_RUN_SECONDS = 0.025
 NEGLIGIBLE_SECONDS = 0.001  # A single entry that probably takes less time is not measured.
 # With each run, the weight of the earlier ones in the estimate of the cost shrinks by this factor.
 COST_DECAY = 0.9

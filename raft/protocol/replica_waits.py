@@ -28,6 +28,7 @@ class ReplicaWaits:
         # finished the entries that it was given, usually because it waits for reads from its disk.
         self.apply = Wait()
         # The remaining waits are those of a leader, and begin afresh with each role.
+        self.commit = Wait()  # This lasts from when an entry is appended until it is committed.
         self.writes = Wait()  # This lasts from when an entry is appended until it is applied.
         self.reads = Wait()  # This lasts for one *read round*: the heartbeats that confirm a ReadIndex.
 
@@ -44,10 +45,13 @@ class ReplicaWaits:
         role = raft.role
         if role is not self._role:
             self._role = role
+            self.commit = Wait()
             self.writes = Wait()
             self.reads = Wait()
         if isinstance(role, Leader):
-            self.writes.follow(applied, raft.log.last_index, now)
+            last_index = raft.log.last_index
+            self.commit.follow(raft.commit_index, last_index, now)
+            self.writes.follow(applied, last_index, now)
             rounds = role.reads
             # Only one round is in flight at a time, so all earlier ones are confirmed.
             confirmed_seq = rounds.round_seq - 1 if rounds.in_flight else rounds.round_seq

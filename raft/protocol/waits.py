@@ -84,6 +84,10 @@ class Wait:
             self._goal = goal
             self._began_at = now
 
+    def age(self, now: float) -> float:
+        """How long the sample in progress has lasted, or 0 if there is none."""
+        return max(0.0, now - self._began_at)
+
     def low(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
         """The shorter of the last two samples. So a single long wait stops counting when it ends."""
         return self._estimate(min(self._last, self._before_last), now, hold_seconds)

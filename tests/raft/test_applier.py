@@ -161,7 +161,7 @@ def test_slow_entries_yield_to_the_event_loop_after_one_slice_of_time(cost_ms: i
 
 
 @pytest.mark.parametrize(
-    ("cost_ms", "lengths"), [(0, [6]), (16, [6]), (17, [5, 1]), (45, [2] * 3), (500, [1] * 6)]
+    ("cost_ms", "lengths"), [(0, [6]), (4, [6]), (4.5, [5, 1]), (12, [2] * 3), (500, [1] * 6)]
 )
 def test_a_run_is_limited_by_the_cpu_time_of_the_earlier_ones(cost_ms, lengths, monkeypatch) -> None:
     async def scenario() -> None:

@@ -21,6 +21,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.server.reports import load_reports, sizes
 from shardkv.server.reports.load_reports import OPTIONS as REPORT_OPTIONS
 from shardkv.server.reports.load_reports import STEADY_SECONDS, LoadReporter
+from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state import layout
@@ -90,7 +91,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
     controller: Any = None
     replica.space_status = ReplicaStatus()
     return (
-        LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock(), lambda: (0, 0, 0)),
+        LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock(), lambda: (0, 0, 0), WriteBacklog()),
         machine,
         replica,
     )
@@ -331,8 +332,8 @@ def test_a_load_report_covers_its_own_window_only() -> None:
     window = reporter._start_window(0.0, {})
     put(machine.loads[1], b"x", 5)
     for seconds in (0.002, 0.004):
-        reporter.latency.write_began(0.5)
-        reporter.latency.write_ended(0.5 + seconds, 100)
+        backlog = reporter.latency._backlog
+        backlog.leave(backlog.enter(0.5, 100), 0.5 + seconds)
     report = reporter._report(window, 1.0)
     assert (report.work, report.settled, report.low_on_space, report.write_us) == (15, True, False, 3000)
     machine.ownership.descriptors[2].state = State.LENDING

@@ -20,7 +20,7 @@ from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.server.reads.operations import FrameRead, ReadOperations
-from shardkv.server.writes.backpressure import LATE_SECONDS, WriteBacklog
+from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBacklog
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
@@ -300,12 +300,12 @@ def test_a_server_rejects_writes_when_the_queueing_delay_stays_too_long() -> Non
     backlog = WriteBacklog()
     first = backlog.enter(0.0)
     assert backlog.sustained_delay(2 * LATE_SECONDS) == 0.0, "this may be a single pause"
-    backlog.leave(first)
+    backlog.leave(first, 2 * LATE_SECONDS)
     second = backlog.enter(2 * LATE_SECONDS)
     assert backlog.sustained_delay(2.1 * LATE_SECONDS) == 0.0
     assert backlog.sustained_delay(4 * LATE_SECONDS) == 0.0
     assert backlog.sustained_delay(6 * LATE_SECONDS) == 4 * LATE_SECONDS
-    backlog.leave(second)
+    backlog.leave(second, 6 * LATE_SECONDS)
     assert backlog.sustained_delay(6 * LATE_SECONDS) == 0.0, "nothing waits"
 
 
@@ -319,8 +319,17 @@ def test_a_server_predicts_the_duration_of_a_write_from_the_last_one() -> None:
     assert 0.2 < backlog.predicted_latency(1.25, 100) < 0.6
     assert backlog.predicted_latency(1.25, 10_000) < 2.0, "writes that share a sync take hardly longer"
     assert backlog.predicted_latency(9.0, 100) == 0.0, "a single pause does not predict later latency"
-    backlog.leave(third)
+    backlog.leave(third, 1.25, Outcome.FAILED)
     assert backlog.predicted_latency(1.25, 100) == 0.0, "nothing waits"
+
+
+def test_a_long_stall_that_has_ended_rejects_no_write_with_the_default_timeout() -> None:
+    backlog = WriteBacklog()
+    backlog.leave(backlog.enter(0.0, 100), 0.01)
+    backlog.leave(backlog.enter(1.0, 100), 65.0)
+    backlog.enter(65.0, 100)
+    assert 1.0 < backlog.predicted_latency(65.0, 10_000) < 5.0
+    assert backlog.predicted_latency(66.1, 10_000) == 0.0
 
 
 @pytest.mark.costly

@@ -50,7 +50,7 @@ def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(seconds: floa
         set_syncs(world.of(1), 0.001)
         await asyncio.sleep(10)
         writes = leader.group._writes
-        assert not writes._backlog.base_latency and not writes._base_latency.is_running
+        assert not writes._backlog.base_latency
 
     scenario()
 
@@ -100,12 +100,12 @@ async def test_a_slow_group_gets_only_a_window_of_writes_and_less_after_it_was_s
 
 
 @in_one_group
-async def test_a_leader_that_is_deposed_with_a_hung_disk_stops_measuring(world: World) -> None:
+async def test_a_leader_that_is_deposed_with_a_hung_disk_reports_no_base_latency(world: World) -> None:
     leader = await world.leader(1)
     leader.disk.faults.hang = True
     await world.clerk().put("k", "v")
     await asyncio.sleep(10)
-    assert not leader.group._writes._base_latency.is_running
+    assert not leader.group._writes._backlog.base_latency
     leader.disk.faults.hang = False
 
 
@@ -157,14 +157,44 @@ def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize(
+    ("seconds", "times", "number_of_clerks", "timeout"),
+    cases([(0.5, 3, 10, 10), (0.5, 3, 10, 3), (1, 3, 10, 10), (0.2, 5, 10, 10), (0.5, 3, 1, 10)], fast=2),
+)
+def test_a_sudden_overload_of_a_slow_group_keeps_its_goodput_its_leader_and_its_locks(
+    seconds: float, times: int, number_of_clerks: int, timeout: float
+) -> None:
+    @in_one_group
+    async def scenario(world: World) -> None:
+        world.network.on_messages = lambda *_: None
+        clerks = [world.clerk(timeout=timeout) for _ in range(number_of_clerks)]
+        await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+        term, capacity = (await world.leader(1)).raft.term, 600
+
+        async def put(number: int) -> None:
+            await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+
+        async with clerks[0].lock("lock", ttl=20 * seconds) as lock:
+            set_syncs(world.of(1), seconds)
+            for process in world.of(1):
+                work_slowly(process, capacity)
+            await offer(put, capacity / 5, 3, Random(1))
+            answered, errors = await offer(put, times * capacity, 20, Random(1))
+            assert min(mean(answered[:10]), mean(answered[10:])) > capacity / 2, answered
+            assert errors["OutcomeUnknown"] < 0.02 * errors.total()
+            assert lock.held and max(process.raft.term for process in world.of(1)) == term
+            await asyncio.sleep(timeout + 1)
+
+    scenario()
+
+
+@pytest.mark.costly
 @in_one_group
-async def test_a_sudden_overload_of_a_slow_group_costs_no_election_and_keeps_its_goodput(world: World) -> None:
+async def test_a_slow_group_fails_no_call_at_two_thirds_of_its_capacity(world: World) -> None:
     world.network.on_messages = lambda *_: None
-    clerks = [world.clerk(timeout=3.0) for _ in range(10)]
+    clerks, capacity = [world.clerk(timeout=10.0) for _ in range(10)], 400
     await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
-    leader, capacity = await world.leader(1), 2000
-    term = leader.raft.term
-    set_syncs(world.of(1), 0.5)
+    set_syncs(world.of(1), 1.0)
     for process in world.of(1):
         work_slowly(process, capacity)
 
@@ -172,10 +202,52 @@ async def test_a_sudden_overload_of_a_slow_group_costs_no_election_and_keeps_its
         await clerks[number % len(clerks)].put(b"%d" % number, b"v")
 
     await offer(put, capacity / 5, 3, Random(1))
-    answered, _ = await offer(put, 3 * capacity, 14, Random(1))
-    assert mean(answered[10:]) > capacity / 3
-    assert max(process.raft.term for process in world.of(1)) == term
-    await asyncio.sleep(10)
+    _, errors = await offer(put, 2 / 3 * capacity, 15, Random(1))
+    await asyncio.sleep(15)  # The last calls end, and the followers apply them.
+    assert not errors
+
+
+@in_one_group
+async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: World) -> None:
+    """The leader syncs nothing meanwhile. Clerks would take the loss of the estimate for a long queue."""
+    leader, clerks = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(10)]
+    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+    set_syncs(world.of(1), 0.5)
+    work_slowly(leader, 10)
+    leader.raft.applier.prepare = lambda entries: (1, None)  # The leader does not learn what a write costs.
+    backlog, puts = leader.group._writes._backlog, []
+    for number in range(50):
+        puts.append(asyncio.create_task(clerks[number % len(clerks)].put(b"%d" % number, b"v")))
+        await asyncio.sleep(0.006)
+    await asyncio.sleep(4.0)
+    assert backlog.waiting_bytes and 0.7 < backlog.base_latency <= 1.1
+    await asyncio.gather(*puts)
+    await asyncio.sleep(3.0)
+    assert not backlog.base_latency
+
+
+@pytest.mark.parametrize(("size", "is_slow"), [(1000, True), (1_000_000, False)])
+def test_a_sync_counts_as_base_latency_unless_its_bytes_explain_it(size: int, is_slow: bool) -> None:
+    @in_one_group
+    async def scenario(world: World) -> None:
+        leader, clerk = await world.leader(1), world.clerk()
+        await clerk.put("k", "v")
+        set_syncs(world.of(1), 0.2)
+        await clerk.put("k", bytes(size))
+        assert bool(leader.group._writes._backlog.base_latency) == is_slow
+
+    scenario()
+
+
+@pytest.mark.parametrize(
+    ("base_latency", "size", "delay"),
+    [(1, 990, 0), (1, 1010, 1.01), (0.2, 490, 0), (0.2, 510, 0.51), (0, 9000, 0)],
+)
+def test_a_slow_group_admits_as_much_work_as_its_base_latency(base_latency, size, delay) -> None:
+    backlog = WriteBacklog()
+    backlog.base_latency, backlog.apply_seconds_per_byte = base_latency, 0.001
+    backlog.enter(10.0, size)
+    assert backlog.sustained_delay(10.0) == pytest.approx(delay)
 
 
 @pytest.mark.parametrize(("base_latency", "size", "latency"), [(1.0, 600, 1.6), (1.0, 400, 0), (0.0, 600, 0)])

@@ -9,11 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft.applier import ApplyCost
 from shardkv.raft.errors import Busy, NotLeader
-from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.writes import large_writes
 from shardkv.server.writes.admission import Admission
+from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.server.writes.large_writes import (
     GRACE_FACTOR,
     LARGE_FRAME_BYTES,
@@ -28,7 +27,6 @@ from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, 
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
-from tests.raft.bare import Core
 from tests.server.one_replica import OneReplica, sections_in
 from tests.server.test_versions import frame_of
 from tests.sim.loop import world_time
@@ -120,17 +118,13 @@ class Server(OneReplica):
 
     def __init__(self, level=6):
         super().__init__(level=level)
-        self.core = Core()  # The write path times the entries of this log.
-        self.applier = SimpleNamespace(cost=ApplyCost())
         self.upgrade_requests = 0
         full_quorum, queues = (
             SimpleNamespace(blocks_commits=False),
             SimpleNamespace(queues={}, on_proposal=lambda frame: False),
         )
         waiters = Waiters(lambda payload: None)
-        self.path = WritePath(
-            self, self.machine, Limits(), self, full_quorum, waiters, queues, LatencyMonitor()
-        )
+        self.path = WritePath(self, self.machine, Limits(), self, full_quorum, waiters, queues, WriteBacklog())
 
     def request(self):
         self.upgrade_requests += 1

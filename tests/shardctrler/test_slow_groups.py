@@ -14,6 +14,7 @@ from shardkv.client import AsyncShardClerk
 from shardkv.raft.errors import NotLeader
 from shardkv.server.reports.load_reports import OPTIONS as REPORT_OPTIONS
 from shardkv.server.reports.load_reports import LatencyMonitor
+from shardkv.server.writes.backpressure import Outcome, WriteBacklog
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
@@ -220,26 +221,25 @@ def test_a_shard_that_left_a_slow_group_does_not_leave_the_next_one_for_that() -
 
 
 def test_an_unfinished_write_counts_with_its_time_so_far() -> None:
-    delays = LatencyMonitor()
+    backlog = WriteBacklog()
+    delays = LatencyMonitor(backlog)
     delays.begin_window(100.0)
-    delays.write_began(100.5)
+    first = backlog.enter(100.5, 100)
     assert delays.write_seconds(101.0) == 0.5
     delays.begin_window(101.0)
     assert delays.write_seconds(102.0) == 1.0, "it takes longer than the window"
-    delays.write_ended(101.5, 100)
+    backlog.leave(first, 101.5)
     for _ in range(2):
-        delays.write_began(101.6)
-        delays.write_ended(101.6, 0)
+        backlog.leave(backlog.enter(101.6, 100), 101.6, Outcome.FAILED)
     assert delays.write_seconds(102.0) == 0.5, "rejections do not count as fast writes"
     delays.begin_window(102.0)
     assert delays.write_seconds(103.0) == 0.0
-    delays.write_began(103.0)
-    delays.write_ended(103.8, 8 << 20)
+    backlog.leave(backlog.enter(103.0, 8 << 20), 103.8)
     assert delays.write_seconds(104.0) < 0.01, "a large frame takes long on a fast disk, too"
 
 
 def test_a_stopped_process_is_as_late_as_its_calls_are() -> None:
-    delays = LatencyMonitor()
+    delays = LatencyMonitor(WriteBacklog())
     delays.begin_window(0.0)
     for _ in range(10):
         delays.record_lag(1.0 - REPORT_OPTIONS.probe_seconds)
@@ -356,7 +356,7 @@ async def test_only_the_leader_measures_how_late_calls_are_and_rarely_while_it_i
         await asyncio.sleep(10.0)
         assert set(beats) == {leader.address} and 4 <= beats.total() <= 6
         beats.clear()
-        leader.group.reporter.latency.write_began(0.0)
+        leader.group.reporter.latency._backlog.enter(0.0)
         while not beats:  # This takes up to two seconds, as in an idle cluster.
             await asyncio.sleep(0.01)
         await asyncio.sleep(10.0)

@@ -22,7 +22,7 @@ from shardkv.server.reports.disks import DiskSurvey
 from shardkv.server.reports.key_survival import KeySurvival
 from shardkv.server.reports.sizes import ShardSizes
 from shardkv.server.service import Service
-from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS
+from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
@@ -73,8 +73,6 @@ class ReportOptions:
     max_sampled_shards: int = 8
     # The interval of the probe timer while there are writes or lag.
     probe_seconds: float = 0.1
-    # A larger frame counts as several, because it takes longer on any disk.
-    typical_frame_bytes: int = 64 << 10
 
 
 OPTIONS = ReportOptions()
@@ -126,6 +124,7 @@ class LoadReporter(Service):
         dialer: Dialer,
         sizes: ShardSizes,
         sample_cpu: Callable[[], tuple[int, int, int]],
+        backlog: WriteBacklog,
     ) -> None:
         """`sample_cpu` is `GroupHost.sample_cpu`."""
         self._replica, self._machine, self._controller = replica, machine, controller
@@ -133,7 +132,7 @@ class LoadReporter(Service):
         self._sizes = sizes
         self._number = 0  # The sequence number of the last report.
         self._rotation = 0  # Where the next report continues the rotation through the shards.
-        self.latency = LatencyMonitor()
+        self.latency = LatencyMonitor(backlog)
         self._sample_cpu = sample_cpu
         self._reported_at = -math.inf  # When the last report reached the controllers.
         self._steady_since = 0.0  # When the first report after a gap reached the controllers.
@@ -402,40 +401,30 @@ def _size(stats: _ShardStats, load: ShardWork) -> int:
 
 
 class LatencyMonitor:
-    """Measures the mean write latency and the mean event loop lag in one reporting window."""
+    """Averages the backlog's write latency over one reporting window, and measures the event loop lag."""
 
-    def __init__(self) -> None:
+    def __init__(self, backlog: WriteBacklog) -> None:
+        self._backlog = backlog
         self._window_start = 0.0  # When the window started.
-        self._in_flight = 0  # The number of write frames in flight.
-        self._done = 0  # The number of write frames that ended in this window.
-        # The sum of the frames' end times minus their start times, relative to the window's start. Frames in
-        # flight lack their end.
-        self._seconds = 0.0
+        # These are the backlog's totals at that time.
+        self._earlier_frames = 0
+        self._earlier_seconds = 0.0
         self._lag_integral = 0.0  # The integral over time of how long an arriving call would wait.
 
     def begin_window(self, now: float) -> None:
         self._window_start = now
-        self._done = 0
-        self._seconds = 0.0
+        self._earlier_frames = self._backlog.ended_frames
+        self._earlier_seconds = self._backlog.total_seconds(now)
         self._lag_integral = 0.0
-
-    def write_began(self, now: float) -> None:  # Hot path: runs per frame.
-        self._in_flight += 1
-        self._seconds -= now - self._window_start
-
-    def write_ended(self, now: float, size: int) -> None:  # Hot path: runs per frame.
-        """`size` is the frame's bytes, or 0 if it was rejected: rejections are fast even on a slow disk."""
-        self._in_flight -= 1
-        self._done += -(-size // OPTIONS.typical_frame_bytes)  # The negations round the quotient up.
-        self._seconds += now - self._window_start
 
     def write_seconds(self, now: float) -> float:
         """The mean latency of a write frame in this window, or 0 if there was none."""
-        frames = max(self._done, self._in_flight)
-        if not frames:
-            return 0.0
-        # The frames in flight count as if they ended now.
-        return (self._seconds + self._in_flight * (now - self._window_start)) / frames
+        frames = self._frames()
+        return (self._backlog.total_seconds(now) - self._earlier_seconds) / frames if frames else 0.0
+
+    def _frames(self) -> int:
+        """The write frames that have ended in this window, or those in flight if they are more."""
+        return max(self._backlog.ended_frames - self._earlier_frames, self._backlog.waiting_frames)
 
     def record_lag(self, late: float, slept: float = OPTIONS.probe_seconds) -> None:
         """Record that the probe timer fired `late` seconds late. Calls that arrived during that time waited
@@ -453,7 +442,7 @@ class LatencyMonitor:
         late = 0.0
         while True:
             leads = is_leader()
-            is_active = self._in_flight or self._done or late > NEGLIGIBLE_DELAY_SECONDS
+            is_active = self._frames() or late > NEGLIGIBLE_DELAY_SECONDS
             interval = OPTIONS.probe_seconds if leads and is_active else OPTIONS.idle_poll_seconds
             before = clock()
             at = before + interval

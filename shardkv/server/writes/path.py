@@ -16,11 +16,10 @@ from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server.expiry.throttle import TtlThrottle, weight_of
 from shardkv.server.lock_queues import LockQueues
-from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
-from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, WriteBacklog
+from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, Outcome, WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.server.writes.compaction_throttle import CompactionThrottle
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
@@ -49,7 +48,7 @@ INEXACT_TTLS = 2  # The frame may have TTLs, which the group's feature level req
 NEW_VERSION = 4  # Some replicas may not know the frame's version.
 LOW_SPACE = 8  # The leader's disk has space only for operations that free some.
 FULL_QUORUM = 16  # So many disks are full that nothing can commit.
-BACKLOG = 32  # Writes have been late for a while.
+BACKLOG = 32  # Writes have been late for a while, or slow syncs have let too much work accumulate.
 TOO_LATE = 64  # The frame would miss its callers' deadline.
 GUARDED = 128  # The frame may have to wait for a transaction's turn, and so must not be merged with others.
 
@@ -66,14 +65,13 @@ class WritePath(Service):
         full_quorum: FullQuorumDetector,
         waiters: Waiters,
         lock_queues: LockQueues,
-        latency: LatencyMonitor,
+        backlog: WriteBacklog,
     ) -> None:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
-        self._latency = latency
-        self._backlog = WriteBacklog()
+        self._backlog = backlog
         self._now = asyncio.get_running_loop().time
-        self._base_latency = BaseLatencyMonitor(replica, self._backlog)
+        replica.after_tick = BaseLatencyMonitor(replica, backlog).on_tick
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
         self.ttl_throttle = TtlThrottle(machine)
@@ -217,26 +215,19 @@ class WritePath(Service):
         """Propose a write frame, subject to key reservations (`reservations.py`), and measure its latency."""
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
-        clock, latency = self._now, self._latency
-        now = clock()
-        number = self._backlog.enter(now, len(frame))
-        if not self._base_latency.is_running:
-            self._base_latency.start()
-        latency.write_began(now)
-        # Both stay 0 if the write fails, so that a quick rejection does not count as a quick write.
-        size, done_at = 0, 0.0
+        number = self._backlog.enter(self._now(), len(frame))
+        outcome = Outcome.FAILED
         try:
             logged, aborted = self._waiters.abort_conflicts(frame, header)
             if self._lock_queues.queues:
                 self._lock_queues.on_proposal(frame)
             reply = await self._replica.propose(logged, header.max_seen_ms, self._frame_head)
-            size, done_at = len(frame), clock()
+            outcome = Outcome.APPLIED
             if self._machine.participants.by_shard or self._waiters:
                 self._waiters.observe(frame, header, reply)
             return as_votes(reply, aborted) if aborted else reply
         except asyncio.CancelledError:
-            size = len(frame)  # The client has gone, and the write took at least as long as the client waited.
+            outcome = Outcome.ABANDONED
             raise
         finally:
-            self._backlog.leave(number, done_at)
-            latency.write_ended(clock(), size)
+            self._backlog.leave(number, self._now(), outcome)
