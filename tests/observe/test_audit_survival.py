@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import queue
 import time
 from random import Random
 from types import SimpleNamespace
@@ -71,6 +72,14 @@ def test_a_line_that_fits_only_partly_is_counted_and_spoils_no_other(tmp_path, m
         audit.record("denied", what=what, allowed=False)
     audit.close()
     assert [(line.get("what"), line.get("left_out")) for line in lines(path)] == [(None, None), ("later", 1)]
+
+
+def test_lines_that_find_the_queue_full_are_counted(tmp_path):
+    audit = AuditLog(tmp_path / "audit.log")
+    with mock.patch.object(audit._lines, "put_nowait", side_effect=queue.Full):
+        audit.record("login", who="app", allowed=True)
+    audit.close()
+    assert [(line["kind"], line["left_out"]) for line in lines(tmp_path / "audit.log")] == [("left-out", 1)]
 
 
 @pytest.mark.processes

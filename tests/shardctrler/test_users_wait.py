@@ -7,11 +7,16 @@ from unittest import mock
 import pytest
 
 from shardkv.backup.merge_users import merge_users
+from shardkv.process.process_list import Processes
+from shardkv.process.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused
 from shardkv.shardctrler.server import OPTIONS, ControllerServer
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
+from tests.doubles import dialer_double
 from tests.shardctrler.test_revocations import request as revocation_of
 from tests.sim.console import Console
 from tests.sim.hosts import SimGroupHost, group_handler
@@ -183,6 +188,28 @@ async def test_replicas_of_an_older_version_are_awaited_by_their_status(world):
             assert not behind(world) and not world.controller.unconfirmed
         with mock.patch.object(SimGroupHost, "users_version", return_value=None):
             assert await change(world) < 0.3 and not world.controller.unconfirmed
+
+
+@in_world(groups=(1,), users=True)
+async def test_controllers_of_an_older_version_are_awaited_by_their_status(world):
+    with mock.patch.dict(ControllerServer.HANDLERS):
+        del ControllerServer.HANDLERS["node.users"]
+        await change(world)
+    assert not behind(world) and not world.controller.unconfirmed
+
+
+@in_world(groups=(1,), users=True)
+async def test_the_supervisor_of_an_older_version_cannot_be_checked_and_is_not_named(world):
+    async def call(address, method, payload, timeout):
+        if method == "node.status":
+            return ok_reply(ReplicaStatus(revoked_certificates=0).encode())
+        return reject(Code.BAD_REQUEST, "no such call")
+
+    dialer = dialer_double(call=call)
+    processes = Processes(set(), {"node:1"}, needed={"node:1"}, others=set())
+    server = (await world.leader(CONTROLLER)).controller
+    with mock.patch("shardkv.process.users_wait.list_processes", return_value=processes):
+        assert await UsersWait(server, dialer, MAX_SECONDS).unconfirmed() == []
 
 
 @in_world(users=True)
