@@ -5,6 +5,7 @@ import errno
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -81,6 +82,7 @@ class Node:
                 return reject(Code.BAD_REQUEST, "unknown call")
             return await self.agent.handle_notice_call(method, payload)
         if method == "ctl.nodes" and self.scene.listing is not None:
+            self.scene.listings += 1
             return ok_reply(self.scene.listing.SerializeToString())
         return reject(Code.RETRY, "there are no controllers")
 
@@ -133,6 +135,7 @@ class Scene:
         self.network = SimNetwork(Random(0))
         self.nodes = {number: Node(self, number) for number in range(1, 6)}
         self.calls = []
+        self.listings = 0
         self.listing = None  # The controllers' list of the nodes, if they reply.
 
     async def start(self, *numbers, seconds=8.0):
@@ -371,6 +374,31 @@ async def test_a_notice_is_not_passed_on(scene, survivor, *_):
     assert scene.running() == {3}
 
 
+# ---- The file of a witness
+
+
+@in_scene
+async def test_a_replica_stores_its_newest_recovered_membership_once_its_disk_has_space(scene, *_):
+    disk, tasks = SimDisk(Random(0)), []
+    node = SimpleNamespace(stopped=False, spawn=lambda work: tasks.append(asyncio.create_task(work)))
+    replica = SimpleNamespace(membership=Membership.of({1: "a:1"}), node=node, on_ready=[])
+    directory = disk.open()
+    recovered_members.follow_membership(replica, directory)
+    (on_ready,) = replica.on_ready
+    assert not tasks
+
+    for voters, is_full in (({1}, False), ({1, 4}, True), ({1, 4, 5}, True)):
+        disk.faults.full = is_full
+        replica.membership = Membership(frozenset(voters), abandoned={2: 22})
+        on_ready()
+        await asyncio.sleep(1)
+        on_ready()
+        assert recovered_members.decode(directory.read(RECOVERED_MEMBERS)).voters == {1}
+    disk.faults.full = False
+    await asyncio.gather(*tasks)
+    assert recovered_members.decode(directory.read(RECOVERED_MEMBERS)) == replica.membership and len(tasks) == 2
+
+
 # ---- Operators
 
 
@@ -422,17 +450,17 @@ async def test_a_start_waits_only_for_silent_nodes_and_only_briefly(scene, first
 
 @in_scene
 async def test_nodes_that_have_all_replied_make_no_further_calls(scene, survivor, *_):
+    scene.list_nodes(reachable=[1, 2, 3], missing=[])
     await scene.start(1, 2, 3)
     scene.calls.clear()
     await asyncio.sleep(15)
-    assert not scene.calls
+    assert not scene.calls and not scene.listings
 
-    scene.list_nodes(reachable=[1, 2, 3], missing=[])
     survivor.set_log([1, 2, 3], [8, 9])
     await asyncio.sleep(5)
     scene.calls.clear()
     await asyncio.sleep(25)
-    assert not scene.calls
+    assert not scene.calls and 1 <= scene.listings <= 4
 
 
 @in_scene
