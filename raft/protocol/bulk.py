@@ -38,8 +38,6 @@ class BulkTraffic:
 
         Without that limit, a short copy over a fast link would excuse a bad one for hours.
         """
-        if not self._new_bytes:
-            return
         if now >= self._ends_at:
             self._began_at = now
             self._ends_at = now
