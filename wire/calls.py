@@ -285,6 +285,7 @@ class Call:
     is_long_poll: bool = False
     # No client waits for the reply, so the caller need not detect a dead peer quickly.
     is_background: bool = False
+    is_chunk: bool = False  # Its request or reply is a chunk of a move, a backup or a restore.
 
 
 TABLE = (
@@ -304,11 +305,11 @@ TABLE = (
     Call("kv.raise_level", ServerKind.GROUP, Permission.ADMIN),
     Call("kv.undecided", ServerKind.GROUP, Permission.ADMIN),  # Its reply contains keys.
     Call("kv.log", ServerKind.GROUP, Permission.OPERATOR),
-    Call("kv.view", ServerKind.GROUP, Permission.OPERATOR),
+    Call("kv.view", ServerKind.GROUP, Permission.OPERATOR, is_chunk=True),
     Call("kv.check", ServerKind.GROUP, Permission.OPERATOR),
     Call("kv.restore", ServerKind.GROUP, Permission.OPERATOR),
-    Call("kv.restore_chunk", ServerKind.GROUP, Permission.OPERATOR),
-    Call("shard.pull", ServerKind.GROUP, Permission.NODE),
+    Call("kv.restore_chunk", ServerKind.GROUP, Permission.OPERATOR, is_chunk=True),
+    Call("shard.pull", ServerKind.GROUP, Permission.NODE, is_chunk=True),
     Call("shard.serves", ServerKind.GROUP, Permission.NODE),
     # It resolves the transactions of unreachable clerks.
     Call("shard.settle", ServerKind.GROUP, Permission.NODE),
@@ -356,6 +357,7 @@ CALLS = {call.method: call for call in TABLE}
 METHODS = frozenset(CALLS)
 LONG_POLLS = frozenset(call.method for call in TABLE if call.is_long_poll)
 BACKGROUND_CALLS = frozenset(call.method for call in TABLE if call.is_background)
+CHUNK_CALLS = frozenset(call.method for call in TABLE if call.is_chunk)
 
 # The permissions of gRPC methods. None means no login: the call reveals no data, and its callers cannot log in.
 GRPC_PERMISSIONS: dict[str, Permission | None] = {

@@ -8,6 +8,9 @@ messages fill it, and it drains at that link's rate. A *busy period* lasts until
 that is at least as fast, no message queues for longer than the busy period. For example, a leader that sends an
 entry of 500 kB to two followers begins a busy period of 4 s. A longer wait shows that its link is narrower.
 
+A *chunk* of a move, a backup or a restore fills the whole bucket, so these transfers are excused on narrower
+links too. A handover would only interrupt them, and they end by themselves, which a client's load need not.
+
 The module is pure. All times are seconds on one monotonic clock.
 """
 
@@ -24,7 +27,7 @@ class BulkTraffic:
     """The busy periods that one replica's large messages would cause on the narrowest healthy link."""
 
     def __init__(self) -> None:
-        self._new_bytes = 0  # These were sent since the last call of `advance`.
+        self._new_bytes = 0.0  # These were sent since the last call of `advance`.
         # The latest busy period lasts between these times.
         self._began_at = -inf
         self._ends_at = -inf
@@ -32,6 +35,10 @@ class BulkTraffic:
     def on_sent(self, size: int) -> None:  # Hot path: runs per append and per reply.
         if size >= MIN_BULK_BYTES:
             self._new_bytes += size
+
+    def on_chunk(self, size: int) -> None:
+        if size >= MIN_BULK_BYTES:
+            self._new_bytes = inf
 
     def advance(self, now: float, max_seconds: float) -> None:
         """Add the recent messages to the bucket, which holds at most what drains in `max_seconds`.
@@ -43,7 +50,7 @@ class BulkTraffic:
             self._ends_at = now
         crossing_seconds = self._new_bytes / HEALTHY_BYTES_PER_SECOND
         self._ends_at = min(self._ends_at + crossing_seconds, now + max_seconds)
-        self._new_bytes = 0
+        self._new_bytes = 0.0
 
     def busy_seconds(self, now: float) -> float:
         """The whole length of the present busy period, or 0 outside of one."""

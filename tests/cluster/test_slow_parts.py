@@ -241,7 +241,8 @@ def test_probes_do_not_keep_equally_slow_disks_busy():
 
 
 @pytest.mark.parametrize(
-    ("name", "megabits"), cases([("snapshot", 1), *((name, 3) for name in TRANSFERS)], fast=1)
+    ("name", "megabits"),
+    cases([("snapshot", 0.5), ("move", 0.5), ("backup", 0.3), *((name, 3) for name in TRANSFERS)], fast=1),
 )
 def test_a_bulk_transfer_does_not_depose_its_healthy_sender(name, megabits):
     seconds, elections = run_transfer(name, megabits)

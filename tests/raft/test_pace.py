@@ -401,10 +401,18 @@ def test_a_wait_for_the_link_counts_only_if_it_outlasts_the_leaders_own_messages
     assert (leader.run(14, is_unreplicated=True) < inf) == gives_way
 
 
-@pytest.mark.parametrize(
-    ("snapshots", "wait", "gives_way"), [(0, 0.5, True), (1, 1.1, False), (1, 1.3, True), (2, 2.3, False)]
-)
-def test_each_snapshot_explains_a_bounded_wait_for_the_link(snapshots, wait, gives_way):
+@pytest.mark.parametrize(("size", "seconds"), [(MIN_BULK_BYTES, 15), (MIN_BULK_BYTES - 1, 0)])
+def test_a_chunk_of_a_transfer_explains_the_longest_wait_unless_it_is_tiny(size, seconds):
+    bulk = BulkTraffic()
+    bulk.on_chunk(size)
+    bulk.advance(0, max_seconds=15)
+    assert bulk.busy_seconds(1) == seconds
+    bulk.advance(15, max_seconds=15)
+    assert bulk.busy_seconds(15) == 0
+
+
+@pytest.mark.parametrize(("snapshots", "wait", "gives_way"), [(0, 0.5, True), (1, 0.5, False), (1, 5, False)])
+def test_a_snapshot_explains_any_wait_for_the_link(snapshots, wait, gives_way):
     leader = Judged()
     for node in list(leader.peers)[:snapshots]:
         leader.followers(node, snapshot_in_flight=True)

@@ -203,6 +203,9 @@ class Target:
         await asyncio.sleep(COMMIT_MS / 1000)
         return self.apply(command)
 
+    def on_chunk_sent(self, size):
+        pass
+
     def apply(self, command):
         (reply,) = self.machine.apply([entry(self.machine.applied.index + 1, command)])
         self.tasks.reconcile()
