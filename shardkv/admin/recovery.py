@@ -40,6 +40,7 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.state.machine import ShardMachine, recovery_command
+from shardkv.wire.rpc.resolver import is_missing_name
 from shardkv.wire.util.address import split_address
 
 # The timeout of the connection attempt that tests whether another member is running.
@@ -74,16 +75,16 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
     survivors = [_find_survivor(distinct[resolved]) for resolved in sorted(distinct)]
     _check_distinct_groups(survivors)
     # A dead machine costs a timeout, so each address is tried only once.
-    is_listening = (lambda _: False) if force else cache(_accepts_connections)
+    objection_to = (lambda _: "") if force else cache(_why_it_may_run)
     with ExitStack() as locks:
         directories = {each.data: _lock_stopped(each, locks) for each in survivors if not each.has_running_node}
         for survivor in survivors:
             directory = directories.get(survivor.data) or UnlockedDirectory(survivor.data)
-            _check(survivor, directory, address, is_listening)
+            _check(survivor, directory, address, objection_to)
         running = [each for each in survivors if each.has_running_node]
         directories |= await _pause(running, locks)
         for survivor in running:  # They may have changed until they stopped, and now allow a full check.
-            _check(survivor, directories[survivor.data], address, is_listening)
+            _check(survivor, directories[survivor.data], address, objection_to)
         lines = []
         for survivor in survivors:
             with as_owner_of(survivor.data):
@@ -131,7 +132,7 @@ def _check_distinct_groups(survivors: Sequence[_Survivor]) -> None:
 
 
 def _check(
-    survivor: _Survivor, directory: RealDirectory, address: str, is_listening: Callable[[str], bool]
+    survivor: _Survivor, directory: RealDirectory, address: str, objection_to: Callable[[str], str]
 ) -> None:
     """Raise Failed unless the replica may be recovered. It may be running."""
     data, own_id = survivor.data, survivor.identity.replica
@@ -145,11 +146,8 @@ def _check(
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
     for node in membership.members():
         other = membership.addresses.get(node, "")
-        if node != own_id and other and is_listening(other):
-            raise Failed(
-                f"{data}: replica {node} accepts connections at {other}: if it has its old data, the group may "
-                "need no recovery. Stop it first, or use --force if it is another program"
-            )
+        if node != own_id and other and (objection := objection_to(other)):
+            raise Failed(f"{data}: replica {node} {objection}")
     if not address and not membership.addresses.get(own_id):
         raise Failed(f"{data}: the log does not have this replica's address: give --address")
 
@@ -169,12 +167,24 @@ def _read_intact_membership(survivor: _Survivor, directory: RealDirectory) -> Me
         raise Failed(f"{data}: {error}{advice}") from error
 
 
-def _accepts_connections(address: str) -> bool:
+def _why_it_may_run(address: str) -> str:
+    """Return why the replica at this address may be running, and what to do. It is empty for a stopped one."""
+    host, port = split_address(address)
     try:
-        socket.create_connection(split_address(address), CONNECT_SECONDS).close()
+        socket.create_connection((host, port), CONNECT_SECONDS).close()
+    except socket.gaierror as error:
+        if is_missing_name(error):  # The name of a pod or a cloud machine disappears with it.
+            return ""
+        return (
+            f"may be running at {address}: the name server did not resolve {host} ({error.strerror}). Repair "
+            "the name server, or use --force if you are sure that the replica is gone"
+        )
     except OSError:
-        return False
-    return True
+        return ""
+    return (
+        f"accepts connections at {address}: if it has its old data, the group may need no recovery. Stop it "
+        "first, or use --force if it is another program"
+    )
 
 
 # ---- Locks

@@ -57,6 +57,9 @@ MESSAGE_PREFIX_BYTES = 5
 STATUS_FIELD_TAG = 8  # In protobuf, this byte introduces field 1 as a varint.
 
 
+_resolving: set[str] = set()  # The hosts whose lookups are in progress.
+
+
 class NoReply(Exception):
     """The replica did not send a valid reply in time."""
 
@@ -106,7 +109,9 @@ def _with_timeout(send: Callable[[], str], address: str, timeout: float) -> str:
 
     _thread.start_new_thread(request, ())
     if not done.acquire(timeout=timeout):
-        raise NoReply(f"{address} does not answer within {timeout:g} s")
+        host, _ = split_address(address)
+        cause = f": no reply from the name server for {host}" if host in _resolving else ""
+        raise NoReply(f"{address} does not answer within {timeout:g} s{cause}")
     (result,) = results
     if isinstance(result, BaseException):
         raise result
@@ -204,12 +209,28 @@ def _decode_readiness(reply: bytes) -> str | None:
 def _connect(address: str, timeout: float, tls: SSLContext | None, protocols: list[str]) -> socket.socket:
     """Open a connection. With TLS, it offers `protocols` by ALPN. Raises OSError, ValueError."""
     host, port = split_address(address)
-    plain = socket.create_connection((host, port), timeout)
+    plain = _open_socket(host, port, timeout)
     if tls is None:
         return plain
     with plain:  # The TLS socket takes over the descriptor, so this closes it only after a failure.
         tls.set_alpn_protocols(protocols)
         return tls.wrap_socket(plain, server_hostname=host)
+
+
+def _open_socket(host: str, port: int, timeout: float) -> socket.socket:
+    """Like `socket.create_connection`, but `_resolving` shows whether it still waits for the name server."""
+    _resolving.add(host)
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    finally:
+        _resolving.discard(host)
+    *others, last = [str(sockaddr[0]) for *_, sockaddr in found]
+    for ip in others:
+        try:
+            return socket.create_connection((ip, port), timeout)
+        except OSError:
+            continue
+    return socket.create_connection((last, port), timeout)
 
 
 # ---- The subset of HTTP/2 (RFC 9113) that one unary call needs

@@ -145,7 +145,7 @@ def test_a_probe_ends_in_time_whatever_it_waits_for(monkeypatch: pytest.MonkeyPa
     never = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: never.wait(60))
     began = time.monotonic()
-    with pytest.raises(probe.NoReply, match=r"does not answer within 0\.1 s"):
+    with pytest.raises(probe.NoReply, match=r"does not answer within 0\.1 s: .* name server for some\.where"):
         probe.check("some.where:1", 0.1)
     never.set()
     assert time.monotonic() - began < 30

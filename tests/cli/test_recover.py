@@ -113,6 +113,19 @@ def test_force_ignores_a_member_that_accepts_connections(replica, peer):
     assert recover(replica(1), "--force").exit_code == 0
 
 
+@pytest.mark.parametrize(("errno", "is_gone"), [(socket.EAI_AGAIN, False), (socket.EAI_NONAME, True)])
+def test_a_member_counts_as_gone_if_its_name_is_but_not_if_the_lookup_fails(
+    replica, monkeypatch, errno, is_gone
+):
+    data = replica(1)
+    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=socket.gaierror(errno, "no address")))
+    done = recover(data)
+    assert is_recovered(data) == is_gone
+    if not is_gone:
+        assert_refused(done, 1, "the name server did not resolve")
+        assert recover(data, "--force").exit_code == 0
+
+
 def test_an_address_belongs_to_one_directory(replica):
     assert_refused(recover(replica(0), replica(1), "--address", "127.0.0.1:1"), 2, "--address")
 

@@ -198,7 +198,7 @@ class Resolver:
 
     def _record_failure(self, host: str, error: Exception) -> None:
         now = self._clock()
-        is_missing = isinstance(error, socket.gaierror) and error.errno in _MISSING
+        is_missing = is_missing_name(error)
         # Unlike `str(error)`, `strerror` leaves out the errno.
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
         failure = LookupFailure(f"the name server did not resolve {host} ({reason})", is_missing)
@@ -301,6 +301,11 @@ def shared_resolver() -> Resolver:
 async def resolve(host: str) -> list[str]:
     """See `Resolver.resolve`."""
     return await _shared.resolve(host)
+
+
+def is_missing_name(error: Exception) -> bool:
+    """Whether the error of a lookup says that the name does not exist, rather than that the lookup failed."""
+    return isinstance(error, socket.gaierror) and error.errno in _MISSING
 
 
 def is_ip_address(host: str) -> bool:

@@ -32,7 +32,9 @@ from shardkv.wire.util.address import single_address
     help="Confirm that you lose the writes that only the lost replicas had.",
 )
 @click.option(
-    "--force", is_flag=True, help="Continue even if another replica of the group accepts connections."
+    "--force",
+    is_flag=True,
+    help="Continue even if another replica of the group accepts connections, or its name's lookup fails.",
 )
 @output_option_with("done, ok")
 @handle_errors
