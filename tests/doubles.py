@@ -48,7 +48,7 @@ def dialer_double(call):
 
 
 def controller_double(**members):
-    return double_of(ControllerClient, **members)
+    return double_of(ControllerClient, **{"unconfirmed": ()} | members)
 
 
 def admin_session(**controller_members):

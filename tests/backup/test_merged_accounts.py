@@ -26,7 +26,7 @@ class Controllers:
     async def export_state(self, who, timeout):
         return self.state
 
-    async def admin(self, request, timeout):
+    async def admin(self, request, timeout, awaits_replicas):
         self.requests.append(request)
 
     def merge(self, saved, who=None):

@@ -226,7 +226,7 @@ def test_only_groups_that_are_all_marked_as_new_prove_the_release_of_the_founder
 
 def test_the_command_shows_what_happens_to_a_skipped_controller(tmp_path, monkeypatch) -> None:
     Authority(tmp_path).for_user("app", tmp_path / "app")
-    controller = mock.AsyncMock(**{"users.return_value": {"revoked": []}})
+    controller = mock.AsyncMock(unconfirmed=(), **{"users.return_value": {"revoked": []}})
     session = mock.Mock(controller=controller)
     Authority(tmp_path).for_user("root", tmp_path / "root")
     tls = Tls(tmp_path / "root.pem", tmp_path / "root.key", tmp_path / "ca.pem")
