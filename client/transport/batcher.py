@@ -206,7 +206,8 @@ class Batcher:
         batch: list[Operation] = []
         queue, flow, options = self.queue, self.flow, self._options
         if len(queue) > 1:
-            max_operations, max_bytes = flow.frame_limits(len(queue), self._clerk.active_batchers)
+            repeats_key = queue[-1].predecessor is not None
+            max_operations, max_bytes = flow.frame_limits(len(queue), self._clerk.active_batchers, repeats_key)
         else:
             max_operations, max_bytes = 1, options.max_frame_bytes
         if self._replies.rejects_conditions:

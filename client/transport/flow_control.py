@@ -90,7 +90,7 @@ class FlowControl:
             self.expected_latency = max(rtt, min(self.expected_latency, self.base_latency))
             self._operation_fullness = self._fullness(operations, size) / operations
             if delay <= options.target_delay_seconds:
-                self._grow_for_slow_group(delay, operations, now)
+                self._grow_for_slow_group(operations, now)
             elif sent_at > self._shrunk_at:  # Earlier frames cannot show the effect of the last reduction.
                 unqueued_share = (rtt - delay) / rtt
                 self._shrink_for_slow_group(unqueued_share, now)
@@ -130,10 +130,11 @@ class FlowControl:
         """Record the size of a read reply, so that the next replies fit the servers' limit."""
         self._reply_bytes = max(size / max(1, operations), self._reply_bytes / 2)
 
-    def frame_limits(self, queued: int, active_batchers: int) -> tuple[int, int]:
+    def frame_limits(self, queued: int, active_batchers: int, repeats_key: bool = False) -> tuple[int, int]:
         """Return the maximum operations and bytes of the next frame.
 
-        `active_batchers` counts the clerk's batchers with frames in flight.
+        `active_batchers` counts the clerk's batchers with frames in flight. `repeats_key` means that the queue
+        ends with a write that must follow an earlier one to its key.
         """
         options = self._options
         # All frames get about the same size. Otherwise a short and a long one might alternate forever, which
@@ -148,9 +149,9 @@ class FlowControl:
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window
-        if self.frames_in_flight and self.base_latency >= options.slow_group_seconds:
-            # A few large frames would leave the group idle during each sync. The first may be large, because
-            # the writes to one key cannot be in flight in several frames.
+        if self.base_latency >= options.slow_group_seconds and not repeats_key:
+            # A few large frames would leave the group idle during each sync. But the writes to one key cannot
+            # be in flight in several frames.
             window = max(window * options.slow_group_frame_share, 1 / options.max_frame_operations)
         if window >= 1.0:
             return limit, options.max_frame_bytes
@@ -163,27 +164,19 @@ class FlowControl:
         has_slot = self.frames_in_flight < self._options.slow_group_frames
         return has_slot and self._window_used_by(self.operations_in_flight) < self._window
 
-    def on_unanswered(self, now: float) -> None:
-        """Halve a slow group's window. Its leader may be silent because it applies all that one sync held."""
-        is_slow = self.base_latency >= self._options.slow_group_seconds
-        # All frames in flight are lost together, which counts once.
-        if is_slow and now - self._shrunk_at > self.expected_latency:
-            self._shrink_for_slow_group(1 / 2, now)
-
     def _window_used_by(self, operations: int) -> float:
         """All frames together may have as much as the usual number of frames of the window's size."""
         return operations * self._operation_fullness / self.max_frames
 
-    def _grow_for_slow_group(self, delay: float, operations: int, now: float) -> None:
-        """Grow by a share of what was completed. The share falls to 0 as the delay nears its target."""
+    def _grow_for_slow_group(self, operations: int, now: float) -> None:
+        """Grow by what was completed, which doubles the window in each round trip, as in TCP's slow start."""
         options = self._options
         if now - self._shrunk_at > options.rtt_period_seconds:
             # Small frames have kept the window small without any congestion, and now each step takes seconds.
             self._window = max(self._window, options.initial_slow_group_window)
         if self._window_used_by(self.operations_in_flight) < self._window / 2:
             return  # The reply does not show that the group could handle even the present window.
-        headroom = 1 - max(delay, 0.0) / options.target_delay_seconds
-        grown = self._window + headroom * self._window_used_by(operations)
+        grown = self._window + self._window_used_by(operations)
         self._window = min(grown, options.max_slow_group_window)
 
     def _shrink_for_slow_group(self, factor: float, now: float) -> None:
@@ -216,9 +209,8 @@ class FlowControl:
 
     def needed_seconds(self) -> float:
         """The time that an operation must have left to be sent: the expected latency, with a margin."""
-        options = self._options
-        base = min(self.base_latency, self.expected_latency)
-        return options.base_latency_margin * base + options.latency_margin * (self.expected_latency - base)
+        base = min(self.base_latency, self.expected_latency)  # This needs no margin, as no load raises it.
+        return base + self._options.latency_margin * (self.expected_latency - base)
 
     def excessive_wait(self, queued: int, remaining: float, now: float) -> float:
         """Return the expected wait behind `queued` operations if the call should be shed, and otherwise 0.

@@ -54,15 +54,13 @@ class BatcherOptions:
     # For a slow group, the window may exceed one frame, because it limits the total of many frames.
     initial_slow_group_window: float = 1 / 2
     max_slow_group_window: float = 4.0
-    # While other frames to a slow group are in flight, a frame has at most this share of the window.
+    # A frame to a slow group has at most this share of the window, unless it has writes to one key.
     slow_group_frame_share: float = 1 / 4
 
     # ---- Load shedding
 
     # An operation is sent only if its remaining time is at least this multiple of the expected latency.
     latency_margin: float = 1.5
-    # This multiple applies instead to the base latency, which does not grow with the load.
-    base_latency_margin: float = 1.15
     # The group's throughput is measured over periods of this length.
     throughput_period_seconds: float = 1.0
     # A throughput estimate is at least this fraction of the previous one, so one stall does not collapse it.

@@ -274,8 +274,6 @@ class ReplyHandler:
         """Handle a frame that got no valid reply: retry its operations at another replica."""
         options = self._options
         self._replicas.on_failure(addresses, address, is_unreachable=True)
-        if was_sent:
-            self._flow.on_unanswered(self._clock())
         self._unanswered_frames += 1
         self._unanswered_operations += len(operations)
         is_unreachable = self._unanswered_frames >= options.unreachable_rounds * len(addresses)

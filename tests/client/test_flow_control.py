@@ -67,7 +67,7 @@ def allowed_in_flight(flow: FlowControl) -> int:
 
 @pytest.mark.parametrize(
     ("operations", "delay", "allowed"),
-    [(511, 0, 1024), (512, 0, 1536), (1024, -1, 2048), (1024, 0.25, 1536), (1024, 0.5, 1024), (600, 2, 300)],
+    [(511, 0, 1024), (512, 0, 1536), (1024, -1, 2048), (1024, 0.5, 2048), (1024, 0.56, 800), (600, 2, 300)],
 )
 def test_the_window_of_a_slow_group_follows_only_the_delay_above_its_base_latency(
     operations: int, delay: float, allowed: int
@@ -77,20 +77,11 @@ def test_the_window_of_a_slow_group_follows_only_the_delay_above_its_base_latenc
     assert allowed_in_flight(flow) == allowed
 
 
-def test_late_and_lost_frames_shrink_a_slow_groups_window_once_per_round_trip() -> None:
+def test_late_frames_shrink_a_slow_groups_window_once_per_round_trip() -> None:
     flow = with_slow_group()
     for sent_at, allowed in ((10.0, 512), (13.0, 512), (15.0, 256)):
         reply(flow, sent_at, 1024, BASE_SECONDS)
         assert allowed_in_flight(flow) == allowed
-    for _ in range(2):
-        flow.on_unanswered(30.0)
-        assert allowed_in_flight(flow) == 128
-
-
-def test_a_lost_frame_does_not_shrink_a_fast_groups_window() -> None:
-    flow = with_full_window()
-    flow.on_unanswered(30.0)
-    assert allowed_operations(flow) == OPTIONS.max_frame_operations
 
 
 def test_a_slow_groups_window_starts_afresh_only_long_after_congestion() -> None:
@@ -113,15 +104,14 @@ def test_busy_replies_halve_a_slow_groups_window_once_until_a_frame_succeeds() -
 def test_a_slow_groups_queue_is_forgotten_with_the_first_reply_that_did_not_wait() -> None:
     flow = with_slow_group()
     reply(flow, 10.0, 1, delay=4.0)
-    assert flow.needed_seconds() == OPTIONS.base_latency_margin * BASE_SECONDS + OPTIONS.latency_margin * 4.0
+    assert flow.needed_seconds() == BASE_SECONDS + OPTIONS.latency_margin * 4.0
     reply(flow, 20.0, 1, delay=-1.0)
-    assert flow.needed_seconds() == OPTIONS.base_latency_margin * BASE_SECONDS
+    assert flow.needed_seconds() == BASE_SECONDS
 
 
-def test_only_the_first_frame_to_a_slow_group_may_fill_the_window() -> None:
+def test_only_writes_to_one_key_may_fill_a_slow_groups_window_with_one_frame() -> None:
     flow = with_slow_group()
-    assert allowed_operations(flow) == 512
-    flow.frames_in_flight = 1
+    assert flow.frame_limits(100_000, 1, repeats_key=True)[0] == 512
     assert allowed_operations(flow) == 128
     for _ in range(20):
         flow.on_busy()

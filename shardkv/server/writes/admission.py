@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
@@ -47,6 +46,7 @@ from shardkv.wire.kv.ttl import unpack_with_ttl
 from shardkv.wire.kv.versions import is_conditional_delete, needs_versions, unpack_if_version
 
 ACCEPTED = Status.OK
+FULL_RETRY_SECONDS = 1.0  # The retry-after of an operation that has to wait until the disks have space.
 
 
 class Admission:
@@ -153,7 +153,7 @@ def _admission_statuses(
         elif len(value) > limits.value_bytes and _value_bytes(kind, value) > limits.value_bytes:
             statuses.append(Status.VALUE_SIZE)
         elif is_full and kind in (frames.ABANDON, frames.SETTLE):
-            statuses.append(frames.busy_kind(MAX_RETRY_AFTER_SECONDS))  # The client must not give up on these.
+            statuses.append(frames.busy_kind(FULL_RETRY_SECONDS))  # The client must not give up on these.
         elif is_full or not (has_space or kind in NO_GROWTH_KINDS or is_conditional_delete(kind, value)):
             statuses.append(Status.OUT_OF_SPACE)
         elif kind in KINDS_WITH_BODY and _has_long_key(kind, value, limits):

@@ -18,8 +18,8 @@ from enum import Enum, auto
 from shardkv.wire.util.rtt import update_min_rtt
 
 # A write is late if it waits this much longer than the base latency. Early clients retry after a second.
+# This is also the retry-after of a write that is rejected because of the backlog.
 LATE_SECONDS = 0.5
-MAX_RETRY_AFTER_SECONDS = 1.0  # The longest retry-after of a write that is rejected because of the backlog.
 NEGLIGIBLE_DELAY_SECONDS = 0.05  # A delay below this says nothing about the load.
 # The predicted delay is at most this multiple of the last write's, because many writes that share an fsync take
 # hardly longer than one.

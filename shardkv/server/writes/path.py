@@ -19,7 +19,7 @@ from shardkv.server.lock_queues import LockQueues
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
 from shardkv.server.writes.admission import Admission, not_served
-from shardkv.server.writes.backpressure import MAX_RETRY_AFTER_SECONDS, Outcome, WriteBacklog
+from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.server.writes.compaction_throttle import CompactionThrottle
 from shardkv.server.writes.group_commit import GroupCommit, resolve_future
@@ -188,7 +188,7 @@ class WritePath(Service):
             waited = self._backlog.sustained_delay(now)
             predicted = self._backlog.predicted_latency(now, len(frame))
             reason = f"overloaded: writes wait {waited or predicted:.2g} s at this replica"
-            retry_after = predicted if obstacles & TOO_LATE else min(waited, MAX_RETRY_AFTER_SECONDS)
+            retry_after = predicted if obstacles & TOO_LATE else LATE_SECONDS
             raise Busy(busy_text(reason, retry_after))
         if obstacles & FOLLOWER:
             return await self._commit(frame, header)
