@@ -149,9 +149,9 @@ class FlowControl:
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window
-        if self.base_latency >= options.slow_group_seconds and not repeats_key:
-            # A few large frames would leave the group idle during each sync. But the writes to one key cannot
-            # be in flight in several frames.
+        is_only_frame = repeats_key and not self.frames_in_flight  # Writes to one key cannot use several.
+        if self.base_latency >= options.slow_group_seconds and not is_only_frame:
+            # A few large frames would leave the group idle during each sync.
             window = max(window * options.slow_group_frame_share, 1 / options.max_frame_operations)
         if window >= 1.0:
             return limit, options.max_frame_bytes

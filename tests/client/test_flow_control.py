@@ -113,6 +113,8 @@ def test_only_writes_to_one_key_may_fill_a_slow_groups_window_with_one_frame() -
     flow = with_slow_group()
     assert flow.frame_limits(100_000, 1, repeats_key=True)[0] == 512
     assert allowed_operations(flow) == 128
+    flow.frames_in_flight = 1
+    assert flow.frame_limits(100_000, 1, repeats_key=True)[0] == 128
     for _ in range(20):
         flow.on_busy()
         reply(flow, 10.0, 1, delay=OPTIONS.target_delay_seconds)

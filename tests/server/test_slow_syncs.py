@@ -204,6 +204,25 @@ async def test_a_slow_group_fails_no_call_at_two_thirds_of_its_capacity(world: W
     assert not errors
 
 
+@pytest.mark.costly
+@in_one_group
+async def test_busy_replicas_with_fast_disks_apply_few_writes_that_have_timed_out(world: World) -> None:
+    """If the wait for busy followers counted as base latency, the leader would admit writes that are late."""
+    world.network.on_messages = lambda *_: None
+    clerks, capacity = [world.clerk(timeout=0.3) for _ in range(10)], 1000
+    await asyncio.gather(*(clerk.put("k", "v", timeout=5.0) for clerk in clerks))
+    for process in world.of(1):
+        work_slowly(process, capacity)
+
+    async def put(number: int) -> None:
+        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+
+    await offer(put, capacity / 5, 3, Random(1))
+    answered, errors = await offer(put, 3 * capacity, 10, Random(1))
+    await asyncio.sleep(3)
+    assert mean(answered) > 0.4 * capacity and errors["OutcomeUnknown"] < 0.05 * errors.total()
+
+
 @in_one_group
 async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: World) -> None:
     """The leader syncs nothing meanwhile. Clerks would take the loss of the estimate for a long queue."""

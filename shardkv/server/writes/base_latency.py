@@ -19,10 +19,12 @@ import asyncio
 
 from shardkv.raft.log_progress import follower_delay
 from shardkv.raft.replica import Replica
-from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
+from shardkv.server.writes.backpressure import WriteBacklog
 
 # A write waits for the remainder of the running sync, and then for its own.
 SYNCS_PER_WRITE = 2
+# A shorter wait does not count, because followers that are only busy delay a commit by almost as much.
+MIN_SLOW_SYNC_SECONDS = 0.1
 # The load is blamed for the time that its bytes would need at this rate.
 SLOW_DISK_BYTES_PER_SECOND = 4e6
 # The cap on the base latency. Beyond it a disk hangs, and further writes should be rejected.
@@ -49,7 +51,7 @@ class BaseLatencyMonitor:
         else:
             self._sync_seconds = 0.0
         self._ticked_at = now
-        is_slow = self._sync_seconds > NEGLIGIBLE_DELAY_SECONDS
+        is_slow = self._sync_seconds > MIN_SLOW_SYNC_SECONDS
         base_latency = min(SYNCS_PER_WRITE * self._sync_seconds, MAX_BASE_SECONDS)
         self._backlog.base_latency = base_latency if is_slow else 0.0
         self._backlog.apply_seconds_per_byte = self._replica.applier.cost.seconds_per_byte
