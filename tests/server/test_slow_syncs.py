@@ -31,7 +31,8 @@ def set_syncs(processes: Iterable[Process], seconds: float) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    ("seconds", "where"), cases([(1, "all"), (1, "followers"), (0.1, "all"), (0.5, "all"), (3, "all")], fast=2)
+    ("seconds", "where"),
+    cases([(1, "all"), (1, "followers"), (0.1, "all"), (0.2, "followers"), (0.5, "all"), (3, "all")], fast=2),
 )
 def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(seconds: float, where: str) -> None:
     @in_one_group

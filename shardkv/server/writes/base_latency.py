@@ -19,12 +19,12 @@ import asyncio
 
 from shardkv.raft.log_progress import follower_delay
 from shardkv.raft.replica import Replica
-from shardkv.server.writes.backpressure import WriteBacklog
+from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
 
 # A write waits for the remainder of the running sync, and then for its own.
 SYNCS_PER_WRITE = 2
-# A shorter wait does not count, because followers that are only busy delay a commit by almost as much.
-MIN_SLOW_SYNC_SECONDS = 0.1
+# A shorter commit does not count, because followers that are only busy delay one by almost as much.
+MIN_SLOW_COMMIT_SECONDS = 0.1
 # The load is blamed for the time that its bytes would need at this rate.
 SLOW_DISK_BYTES_PER_SECOND = 4e6
 # The cap on the base latency. Beyond it a disk hangs, and further writes should be rejected.
@@ -51,7 +51,7 @@ class BaseLatencyMonitor:
         else:
             self._sync_seconds = 0.0
         self._ticked_at = now
-        is_slow = self._sync_seconds > MIN_SLOW_SYNC_SECONDS
+        is_slow = self._sync_seconds > NEGLIGIBLE_DELAY_SECONDS
         base_latency = min(SYNCS_PER_WRITE * self._sync_seconds, MAX_BASE_SECONDS)
         self._backlog.base_latency = base_latency if is_slow else 0.0
         self._backlog.apply_seconds_per_byte = self._replica.applier.cost.seconds_per_byte
@@ -67,7 +67,10 @@ class BaseLatencyMonitor:
         max_commit_seconds = follower_delay(self._replica)
 
         # The estimate rises before a wait ends, so that even the first slow sync rejects no write.
-        running_seconds = max(self._idle_sync_seconds, min(self._idle_commit_seconds, max_commit_seconds))
+        running_seconds = self._idle_sync_seconds
+        commit_seconds = min(self._idle_commit_seconds, max_commit_seconds)
+        if commit_seconds > MIN_SLOW_COMMIT_SECONDS:
+            running_seconds = max(running_seconds, commit_seconds)
         unexplained_seconds = running_seconds - waiting_bytes / SLOW_DISK_BYTES_PER_SECOND
         self._sync_seconds = max(self._sync_seconds, unexplained_seconds)
 
