@@ -25,11 +25,15 @@ from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import offers_protocol
 from shardkv.wire.rpc.server_stream import ServerStream
+from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import AllowAll, AuthState, Caller, Member
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 
 ALPN_NOTICES = "shardkv-notices"
 SUPERVISOR = (SUPERVISORS, 1)  # The group and the replica as which every node logs in.
+# A node makes one call on a stream, and more only if that has timed out.
+MAX_CALLS_PER_STREAM = 4
+MAX_BYTES_PER_STREAM = MAX_CALLS_PER_STREAM * SMALL_PAYLOAD_BYTES
 
 
 class _OnlyNotices(AllowAll):
@@ -42,15 +46,38 @@ class _OnlyNotices(AllowAll):
         return None if method in NOTICE_CALLS else reject(Code.DENIED, "this call needs a certificate")
 
 
+class _NoticeStream(ServerStream):
+    """A stream that closes after a few calls or bytes, so that the rate limit of handshakes bounds all work.
+
+    A call reads files of each replica on the node's event loop, which must also send the heartbeats.
+    """
+
+    def __init__(self, authenticator: Authenticator, handler: Handler, inbound: Inbound) -> None:
+        super().__init__(authenticator, self._serve, lambda *_: None, _OnlyNotices(), inbound)
+        self._notice_handler = handler
+        self._calls_left = MAX_CALLS_PER_STREAM
+        self._bytes_left = MAX_BYTES_PER_STREAM
+
+    def data_received(self, data: bytes) -> None:
+        self._bytes_left -= len(data)
+        if self._bytes_left < 0:
+            self.abort()
+        else:
+            super().data_received(data)
+
+    async def _serve(self, method: str, payload: bytes) -> bytes:
+        self._calls_left -= 1
+        if self._calls_left < 0:
+            self.abort()  # A node would take a rejection for the reply of an old release, and ask no more.
+            return b""
+        return await self._notice_handler(method, payload)
+
+
 class NoticePort:
     """Serves the notices' calls on a TLS port to callers without a certificate."""
 
     def __init__(self, cluster: str, certificates: TlsFiles, handler: Handler, max_connections: int) -> None:
-        authenticator = Authenticator(Member(cluster, *SUPERVISOR))
-
-        def new_stream(inbound: Inbound) -> ServerStream:
-            return ServerStream(authenticator, handler, lambda *_: None, _OnlyNotices(), inbound)
-
+        new_stream = partial(_NoticeStream, Authenticator(Member(cluster, *SUPERVISOR)), handler)
         self._acceptor = Acceptor("notices", new_stream, max_connections, clients=0)
         self._acceptor.use_tls(certificates.browsers)
 

@@ -6,11 +6,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from shardkv.node.abandonment import INVITATION, QUESTION
-from shardkv.node.notice_port import ALPN_NOTICES, SUPERVISOR, NoticeDialer, NoticePort
-from shardkv.wire.calls import Code, Unreachable, ok_reply
+from shardkv.node.notice_port import (
+    ALPN_NOTICES,
+    MAX_BYTES_PER_STREAM,
+    MAX_CALLS_PER_STREAM,
+    SUPERVISOR,
+    NoticeDialer,
+    NoticePort,
+)
+from shardkv.wire.calls import Code, ConnectionBroken, Unreachable, ok_reply
 from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
+from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Member, certificate_id
 from shardkv.wire.security.tls import TlsFiles
 from tests.wire.own_ca import new_ca, new_leaf, revocation_list, write_files
@@ -70,18 +78,50 @@ def test_a_revoked_node_may_ask_and_nothing_else(tmp_path, by_list):
     run_scenario(scenario)
 
 
+@asynccontextmanager
+async def without_certificate(directory):
+    """Yields a connection to a node's port from a caller that has no certificate."""
+    witness = files(directory)
+    context = ssl.create_default_context(cafile=witness.tls.ca)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # The certificates of this test lack key identifiers.
+    context.set_alpn_protocols([ALPN_NOTICES, "h2"])
+    async with port_and_dialer(witness, witness) as (address, _):
+        connection = Connection(address, str, lambda: None, lambda: context)
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+
 def test_a_caller_without_a_certificate_reaches_only_the_notices(tmp_path):
     async def scenario():
-        witness = files(tmp_path)
-        context = ssl.create_default_context(cafile=witness.tls.ca)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # The certificates of this test lack key identifiers.
-        context.set_alpn_protocols([ALPN_NOTICES, "h2"])
-        async with port_and_dialer(witness, witness) as (address, _):
-            connection = Connection(address, str, lambda: None, lambda: context)
-            assert (await connection.call(QUESTION, b"", 10.0))[0] == Code.OK
+        async with without_certificate(tmp_path) as connection:
+            assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES), 10.0))[0] == Code.OK
             assert (await connection.call("node.status", b"", 10.0))[0] == Code.DENIED
-            assert (await connection.call(QUESTION, bytes(100_000), 10.0))[0] != Code.OK
-            await connection.close()
+            assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES + 1), 10.0))[0] != Code.OK
+
+    run_scenario(scenario)
+
+
+def test_a_stream_without_a_certificate_ends_after_a_few_calls(tmp_path):
+    async def scenario():
+        async with without_certificate(tmp_path) as connection:
+            for _ in range(MAX_CALLS_PER_STREAM):
+                assert (await connection.call(QUESTION, b"", 10.0))[0] == Code.OK
+            with pytest.raises(ConnectionBroken):
+                await connection.call(QUESTION, b"", 10.0)
+
+    run_scenario(scenario)
+
+
+def test_rejected_calls_count_against_the_bytes_of_such_a_stream(tmp_path):
+    async def scenario():
+        async with without_certificate(tmp_path) as connection:
+            half = bytes(MAX_BYTES_PER_STREAM // 2)
+            assert (await connection.call("node.status", half, 10.0))[0] == Code.DENIED
+            with pytest.raises(ConnectionBroken):
+                for _ in range(2):  # The rejection of a large call may leave before all of it has arrived.
+                    await connection.call("node.status", half, 10.0)
 
     run_scenario(scenario)
 
