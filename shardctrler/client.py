@@ -296,7 +296,9 @@ class ControllerClient:
         Raises AdminRefused, or ControllerUnavailable, after which the request may or may not have been done.
         """
         if awaits_replicas and request.WhichOneof("op") in ACCOUNT_OPERATIONS:
-            request.wait_ms = _as_wait_ms(timeout)
+            # The change may end our own login, so another controller would deny a hedge during the wait.
+            num, _ = await self.change(request, timeout)
+            return num
         return (await self._admin(request, timeout)).num
 
     async def change(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:

@@ -11,7 +11,7 @@ from shardkv.process.process_list import Processes
 from shardkv.process.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused
+from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, ControllerClient
 from shardkv.shardctrler.server import OPTIONS, ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.status import ReplicaStatus
@@ -235,3 +235,29 @@ async def test_a_retry_after_the_failure_of_the_leader_waits_too(world):
     world.kill(leader, power=False)
     await changing
     assert list(world.controller.unconfirmed) == sorted([leader.address, frozen.address])
+
+
+@in_world(groups=(1,), users=True)
+async def test_a_change_of_the_callers_own_login_succeeds_although_its_reply_waits(world):
+    """Once the change is committed, the other controllers reject the caller."""
+    called = []
+
+    async def call(address, method, payload, timeout):
+        called.append(address)
+        if address != called[0]:
+            return reject(Code.DENIED, "wrong user or token")
+        await asyncio.sleep(MAX_SECONDS)
+        return ok_reply(pb.AdminReply(unconfirmed=["frozen:1"]).SerializeToString())
+
+    client = ControllerClient(["a:1", "b:1"], dialer_double(call=call), world.rng)
+    await client.admin(pb.AdminRequest(access_control=pb.SetAccessControl(enabled=True)), 10.0)
+    assert client.unconfirmed == ("frozen:1",)
+
+
+@in_world(groups=(1,), users=True)
+async def test_a_change_passes_over_a_frozen_leader(world):
+    await world.controller.query(None, 10.0)
+    frozen = await world.leader(CONTROLLER)
+    frozen.host.pause()
+    assert await change(world) < 2 * MAX_SECONDS + PROMPT_SECONDS
+    assert list(world.controller.unconfirmed) == [frozen.address]
