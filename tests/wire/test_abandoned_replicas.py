@@ -6,8 +6,9 @@ import pytest
 
 from shardkv.wire.calls import HandshakeFailed, Unreachable
 from shardkv.wire.rpc.abandoned_replicas import PREFIX, AbandonedReplicas, announcement_of
-from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.security.auth import Member
+from tests.waiting import eventually
 from tests.wire.streams import A, node, run_scenario
 from tests.wire.test_founding_id import call, dialer_and_servers
 
@@ -44,6 +45,28 @@ def test_a_process_of_the_cluster_ignores_announcements():
             for server in (survivor, old):
                 assert (await call(dialer, server))[0] == 0
             await dialer.close()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("login", [None, node()], ids=["anonymous", "secret"])
+def test_only_a_stream_with_calls_gets_the_announcement_and_only_once(login):
+    """Raft's streams have no calls, and Raft would take the announcement for a corrupt batch."""
+
+    async def scenario():
+        async with dialer_and_servers(1) as (_, survivor):
+            recover(survivor)
+            messages = []
+            connection = Connection(survivor.address, str, lambda: None, None, login, None, messages.append)
+            connection.keep_open()
+            await eventually(lambda: survivor.streams and survivor.streams[0].caller.address != "?")
+            survivor.streams[0].send_message("", b"batch")
+            await eventually(lambda: messages)
+            assert messages == [b"batch"]
+            for _ in range(2):
+                await connection.call("echo", b"", 10.0)
+                assert messages == [b"batch", survivor.greeter.announcement()]
+            await connection.close()
 
     run_scenario(scenario)
 

@@ -1,7 +1,7 @@
 """Keeps a client that has seen a recovered cluster from going back to the replicas that it has abandoned.
 
 After `shardkv recover`, the old majority may return as a second cluster with the same name and founding id. So
-a server that knows abandoned replicas *announces* them in a one-way message after each login. The client
+a server that knows abandoned replicas *announces* them in a message before its first reply. The client
 remembers them for as long as it runs, and rejects their handshakes. That needs nothing of the old servers but
 the identity in their welcome, so it works with every release. Released clients ignore the message.
 

@@ -462,7 +462,7 @@ class Authenticator:
         self._certificate_hashes = certificate_hashes
         self._decoy_secret = random_bytes.token_hex()  # Unknown users get a made-up token, derived from this.
         self.on_dialled: Callable[[str], None] = lambda address: None  # It gets the address in each hello.
-        # It returns the message that each client gets after its login, if any (`abandoned_replicas.py`).
+        # It returns the message that each client gets before its first reply, if any (`abandoned_replicas.py`).
         self.announcement: Callable[[], bytes] = bytes
 
     def needs_refresh(self, version: int, body: bytes) -> bool:

@@ -145,6 +145,7 @@ class ServerStream(Stream):
         self._running_bytes = 0  # The total payload size of the running calls.
         self._reading = True
         self._has_announced_quota = False
+        self._has_had_call = False
         self._throttle_timer: asyncio.TimerHandle | None = None
         self._busy_rejections = 0  # The number of calls in the current read that were rejected with BUSY.
         # The handler of an authorized message may set this hook, which then gets the method of each large
@@ -228,6 +229,8 @@ class ServerStream(Stream):
 
     def _authorize(self, kind: int, number: int, method: str, payload: bytes) -> bytes | None:
         """Authorize a call or message. Returns the payload for the handler, or None if it was rejected."""
+        if kind == CALL and not self._has_had_call:
+            self._on_first_call()
         rejection = self._authorizer.rejection(self.caller, method, payload)
         if rejection is not None:
             self._update_auth_state()
@@ -248,6 +251,13 @@ class ServerStream(Stream):
         if fast_path is not None:
             self._fast_paths[method] = fast_path
         return payload
+
+    def _on_first_call(self) -> None:
+        """Announce abandoned replicas. Raft makes no calls, and would take that for a corrupt batch."""
+        self._has_had_call = True
+        announcement = self._authenticator.announcement()
+        if announcement:
+            self.send_message("", announcement)
 
     def _update_auth_state(self) -> AuthState:
         """Report the caller's current authentication state, according to the authorizer, to the listener."""
@@ -346,9 +356,6 @@ class ServerStream(Stream):
         self._inbound.recheck = self._update_auth_state
         self.keepalive.ping_interval = MAX_PING_SECONDS
         self._update_auth_state()
-        announcement = self._authenticator.announcement()
-        if announcement:
-            self.send_message("", announcement)
 
     def _log_in(self, method: str, payload: bytes) -> None:
         """Verify the proof, which must be the first record of a client that logs in. Raises MalformedStream."""
